@@ -38,10 +38,12 @@ if TYPE_CHECKING:
         TxnResult,
         WatchEvent,
     )
+    from quorate.cluster.tls.credentials import Credentials
     from quorate.cluster.wire.errors import (
         BadRequest,
         ChangeRefused,
         Compacted,
+        Forbidden,
         LeaseNotFound,
         NotLeader,
         Overloaded,
@@ -124,12 +126,14 @@ __all__ = [
     "Consistency",
     "Contender",
     "Counter",
+    "Credentials",
     "Decision",
     "DeleteResult",
     "Died",
     "DnsServer",
     "Ejected",
     "Election",
+    "Forbidden",
     "FutureRevision",
     "GetResult",
     "Gossip",
@@ -240,6 +244,7 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
     _PLACES = {
         "quorate.cluster.client": ("Client", "Connecting", "Lease", "LeaseRequest", "Subscription", "Transaction", "Watch", "connect"),
         "quorate.cluster.client.status": ("GroupStatus", "MemberStatus", "NodeIdentity", "NodeStatus", "SnapshotInfo"),
+        "quorate.cluster.tls.credentials": ("Credentials",),
         "quorate.cluster.embedded": ("embedded",),
         "quorate.cluster.replicated_log": ("Consistency", "Leadership", "ReplicatedLog"),
         "quorate.cluster.service.commands": (

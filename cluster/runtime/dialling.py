@@ -2,11 +2,12 @@
 
 import asyncio
 import dataclasses
+from functools import partial
 
 from quorate.cluster.runtime.handshake import PeerIdentity, Welcome
 from quorate.cluster.wire.errors import ProtocolError, from_wire
 from quorate.cluster.wire.rpc import PEER_FRAME_MAX, REQUEST, Outbox, Stream, pack
-from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Resolve, connect, end_if_silent, resolve, split_address
+from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Connect, Resolve, connect, end_if_silent, resolve, split_address
 from quorate.protocols.core import NodeId
 
 HELLO_S_MAX = 2.0
@@ -58,8 +59,9 @@ async def say_hello(
     The time limit begins once the name is resolved, which the caller may limit.
     """
     addresses = await resolve(*split_address(address))
+    dial: Connect[PeerOutbound] = connect if identity.tls is None else partial(identity.tls.connect, destination)
     async with asyncio.timeout(HELLO_S_MAX + NEXT_ADDRESS_S * (len(addresses) - 1)):
-        _, stream = await connect(lambda: PeerOutbound(identity, destination, outbox), addresses)
+        _, stream = await dial(lambda: PeerOutbound(identity, destination, outbox), addresses)
         try:
             return stream, await stream.welcomed
         except BaseException:

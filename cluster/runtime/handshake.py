@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from quorate.cluster.tls.node import NodeTls
 from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.core import Configuration, NodeId
 
@@ -74,6 +75,8 @@ class PeerIdentity:
         self._groups = groups
         self.bootstrap = b""
         self.member = False
+        self.tls: NodeTls | None = None
+        """By which nodes prove their names to each other."""
         self._claims: dict[NodeId, tuple[str, tuple[int, ...]]] = {}
         """What members said of themselves when they were last let in: (storage, claim)."""
 

@@ -17,6 +17,8 @@ from quorate.cluster.runtime.dialling import HELLO_S_MAX, PEER_SILENT_S, PeerOut
 from quorate.cluster.runtime.handshake import PROTOCOL_VERSION, UPGRADE, Hello, PeerIdentity
 from quorate.cluster.runtime.heartbeats import HeartbeatBatch, pack_message, unpack_heartbeats
 from quorate.cluster.runtime.logs import logger
+from quorate.cluster.tls.listening import Port
+from quorate.cluster.tls.node import Listening, listen
 from quorate.cluster.wire.codec import decode
 from quorate.cluster.wire.errors import BadRequest, ProtocolError, QuorateError, to_wire
 from quorate.cluster.wire.rpc import PEER_FRAME_MAX, RESPONSE, Outbox, Stream, pack
@@ -99,6 +101,8 @@ class PeerInbound(Stream):
                 if not hello.is_sound:
                     raise ProtocolError(f"a hello claims places of configurations, not {hello.claim!r:.50} and {hello.group_claims!r:.100}")
                 try:
+                    if identity.tls is not None:
+                        identity.tls.check_peer(hello.source, self.transport)
                     welcome = identity.welcome(hello)
                 except QuorateError as error:
                     self.send(pack((RESPONSE, request_id, to_wire(error), None)))
@@ -230,7 +234,7 @@ class PeerNetwork:
         self.sent_count = 0
         self.frame_count = 0
         self.byte_count = 0
-        self._server: asyncio.Server | None = None
+        self._server: Listening | None = None
         self._log = logger()
         self._last_message: Message | None = None
         self._last_group = ""
@@ -239,7 +243,9 @@ class PeerNetwork:
     async def listen(self, address: str, *, backlog: int = 100) -> None:
         host, port = split_address(address)
         hosts = await hosts_to_listen_on(host, self.resolve)
-        self._server = await asyncio.get_running_loop().create_server(lambda: PeerInbound(self), hosts, port, backlog=backlog)
+        refusal = BadRequest(f"{self.identity.node} speaks TLS to its peers: set tls.mode and the files of [tls] on every node")
+        served = Port(lambda: PeerInbound(self), self.refusal, pack((RESPONSE, 0, to_wire(refusal), None)), needs_certificate=True)
+        self._server = await listen(served, hosts, port, tls=self.identity.tls, backlog=backlog)
 
     @property
     def port(self) -> int | None:

@@ -4,6 +4,7 @@
     ├── definite: nothing happened, and nothing will
     │   ├── Refused              a service says no; retry_after where that is known
     │   │   ├── Overloaded       try again later, after a pause
+    │   │   ├── Forbidden        no role of this user allows it, or there is no user
     │   │   └── ChangeRefused    a membership change or hand-over that cannot be made now
     │   ├── NotLeader            ask details.leader instead
     │   ├── Superseded           another leader's entry took the place
@@ -89,6 +90,10 @@ class Refused(QuorateError):
 
 class Overloaded(Refused):
     """The node has more work than it accepts; try again after a pause. Nothing was written."""
+
+
+class Forbidden(Refused):
+    """The caller is no user of this cluster, or none of its roles allows this. Nothing happened."""
 
 
 class TooLarge(QuorateError):

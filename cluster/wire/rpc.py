@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol, cast
 import msgpack
 
 from quorate.cluster.wire.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, to_wire
+from quorate.cluster.wire.needs import Needs
 from quorate.cluster.wire.tcp import descriptor, end_if_silent, join_address
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
@@ -39,6 +40,9 @@ IN_FLIGHT_MAX = 8192
 """Requests of one connection that may wait for their reply."""
 CLIENT_SILENT_S = 60
 """A client that acknowledges nothing for so long is gone: its place, its watches and its unsent replies are given up."""
+TLS_RECORD = b"\x16\x03"
+"""With these bytes a TLS handshake begins (RFC 8446, section 5.1), and no frame."""
+UNEXPECTED_TLS = 'it speaks TLS, but tls.mode is "off" here'
 
 pack: Callable[[object], bytes] = msgpack.Packer(autoreset=True).pack
 
@@ -101,6 +105,11 @@ class Stream(asyncio.Protocol):
         return self._transport is not None and not self._transport.is_closing()
 
     @property
+    def transport(self) -> asyncio.Transport:
+        assert self._transport is not None, "not connected"
+        return self._transport
+
+    @property
     def descriptor(self) -> int:
         """The number of its socket among the open files; -1 if it has none."""
         return -1 if self._transport is None else descriptor(self._transport)
@@ -140,7 +149,8 @@ class Stream(asyncio.Protocol):
             for frame in unpacker:
                 self._on_frame(frame)
         except QuorateError as error:
-            self.close(f"{error.code}: {error.message}")
+            is_tls = self._received_bytes == len(data) and data.startswith(TLS_RECORD)
+            self.close(UNEXPECTED_TLS if is_tls else f"{error.code}: {error.message}")
         except msgpack.exceptions.BufferFull:
             self.close(f"a frame larger than {self._frame_size_max} bytes")
         except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError) as error:
@@ -249,6 +259,20 @@ class Method(NamedTuple):
 
     handler: Callable[..., None]
     types: tuple[type, ...]
+    needs: Needs | None = None
+    """The rights of whoever may call it. A node does not start with a method that leaves this out."""
+    claim: Callable[..., list[object]] | None = None
+    """`claim(owner, *params)` gives the parameters for the handler, changed so that what the request makes belongs to its user."""
+
+
+class Caller(Protocol):
+    """Who is at the other end of a connection, where access is controlled."""
+
+    owner: bytes
+    """The tag of its user; empty without one."""
+
+    def admit(self, name: str, method: Method, params: list[object]) -> list[object]:
+        """The parameters for the handler, or the QuorateError that refuses the request."""
 
 
 class ServerConnection(Stream):
@@ -267,6 +291,7 @@ class ServerConnection(Stream):
         self._methods = methods
         self._opened = on_open
         self._ended = on_closed
+        self.caller: Caller | None = None
         self.in_flight = 0
         """Requests read and not yet answered."""
         self.at_end: list[Callable[[], None]] = []
@@ -304,6 +329,8 @@ class ServerConnection(Stream):
             self.fail(request_id, BadRequest(f"{name} takes ({want}), not ({got})"))
             return
         try:
+            if self.caller is not None:
+                params = self.caller.admit(name, method, params)
             method.handler(self, request_id, *params)
         except QuorateError as error:
             self.fail(request_id, error)

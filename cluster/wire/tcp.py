@@ -130,11 +130,15 @@ async def connect(make_protocol: Callable[[], AnyProtocol], addresses: Sequence[
     loop = asyncio.get_running_loop()
     if len(addresses) == 1:
         return await loop.create_connection(make_protocol, _host_of(addresses[0]), addresses[0][4][1])
+    return await loop.create_connection(make_protocol, sock=await connect_socket(addresses))
+
+
+async def connect_socket(addresses: Sequence[Address]) -> socket.socket:
+    """As `connect`, without a protocol."""
     try:
-        connected = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, loop=loop)
+        return await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
     except RuntimeError as error:  # of uvloop
         raise OSError(str(error)) from None
-    return await loop.create_connection(make_protocol, sock=connected)
 
 
 def connect_blocking(host: str, port: int, timeout_s: float) -> socket.socket:
