@@ -72,6 +72,8 @@ class NodeStatus:
     groups: Mapping[str, GroupStatus] = field(default_factory=dict)
     unknown_groups: tuple[str, ...] = ()
     """Peers speak of these, but this node does not host them."""
+    cluster_id: str = ""
+    """What tells the cluster from every other of the same name; empty while the node does not know it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +98,7 @@ class NodeIdentity:
     version: str = ""
     peer_address: str = ""
     client_address: str = ""
+    cluster_id: str = ""
 
 
 T = TypeVar("T", NodeIdentity, MemberStatus, GroupStatus, NodeStatus, SnapshotInfo)

@@ -94,6 +94,11 @@ class Node(ServingNode):
         return self.config.node
 
     @property
+    def cluster_id(self) -> str:
+        """What tells the cluster from every other of the same name; empty while it is not known here."""
+        return self._directory.cluster_id
+
+    @property
     def clock(self) -> SkewedClock:
         return self._clock
 
@@ -148,6 +153,7 @@ class Node(ServingNode):
         return {
             "node": self.config.node,
             "cluster": self.config.cluster,
+            "cluster_id": self.cluster_id,
             "storage": self._directory.storage,
             "protocol": PROTOCOL_VERSION,
             "engine": self.config.engine,

@@ -20,6 +20,7 @@ import json
 import os
 from collections.abc import Callable, Mapping
 from errno import EACCES, EINVAL, EPERM
+from hashlib import blake2b
 from random import Random, SystemRandom
 from typing import NamedTuple
 from zlib import crc32
@@ -65,6 +66,11 @@ class DataDirectory:
         """The members that each founded group began with, as far as this node has learned of it."""
         self._release: Callable[[], None] | None = release
         self._has_journal = False
+
+    @property
+    def cluster_id(self) -> str:
+        """What tells the cluster from every other of the same name; empty while it is not known here."""
+        return cluster_id_of(self.bootstrap) if self.bootstrap is not None else ""
 
     @staticmethod
     def open(
@@ -285,6 +291,12 @@ class DataDirectory:
         if fields.pop("crc32", None) != _checksum(fields):
             raise DamagedDirectory(path, "its checksum is wrong; it was damaged, or changed by hand")
         return fields
+
+
+def cluster_id_of(first: Configuration) -> str:
+    """The hash of the first members, whose storage ids are random. Without their addresses, which each node's file may spell otherwise."""
+    members = [(member.name, member.number, member.storage) for member in first.members]
+    return blake2b(json.dumps(members).encode(), digest_size=8).hexdigest()
 
 
 def _claim(files: Files, path: str) -> Callable[[], None]:
