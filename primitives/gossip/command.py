@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -27,6 +28,7 @@ def gossip(
         list[str],
         typer.Option("--join", "-j", metavar="HOST:PORT", show_default=False, help="A member. May be repeated: one has to answer."),
     ],
+    key_file: Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="The keys that the members have.")] = None,
     json: JsonOption = False,
 ) -> None:
     """Show the members of a gossip, until Ctrl-C. In a pipe: once.
@@ -51,7 +53,7 @@ def gossip(
             raise UsageError(f"--join: {error}") from None
 
     async def work() -> None:
-        observer = Observer(join)
+        observer = Observer(join, key_file=key_file)
         try:
             if json:
                 await _tell(observer)

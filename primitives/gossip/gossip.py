@@ -14,6 +14,8 @@ All decisions are those of protocols/gossip; here are its clock and its sockets.
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
+from ipaddress import ip_address
+from os import PathLike
 from random import Random
 from types import TracebackType
 
@@ -24,12 +26,17 @@ from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_add
 from quorate.primitives.events import Events
 from quorate.primitives.gossip.collections import GossipCounter, GossipMap, GossipSet
 from quorate.primitives.gossip.format import decode, encode, is_reachable, tags_bytes
+from quorate.primitives.gossip.keyring import Keyring
 from quorate.primitives.gossip.sockets import Network, Sockets
 from quorate.protocols.gossip import TICK_MS, Changed, Died, Event, GossipNode, GossipOptions, Joined, Left, NameTaken, Peer
 from quorate.protocols.gossip.messages import NAME_BYTES_MAX, TAGS_BYTES_MAX
 
 LEAVE_S_MAX = 2.0
 """Of real time, in which the others are told. Whoever does not hear it takes this node for dead some seconds later."""
+RELOAD_MS = 1_000
+"""How often the file of keys is read."""
+WARNING_MS = 60_000
+"""Between two lines in the log about refused packets: anybody can send them."""
 WORDS = {Joined: "member joined", Left: "member left", Died: "member died", Changed: "member changed", NameTaken: "name is taken"}
 """For the log."""
 
@@ -39,7 +46,8 @@ class Gossip:
 
     `name`: no other member has it; a process that is started again takes it over. `listen`: an address for UDP and TCP; port 0 takes a free
     one. `join`: addresses of others; one that answers is enough, and they may start later. `tags`: what others should know, 512 bytes in
-    all. `advertise`: where the others reach it, if that is not `listen`.
+    all. `advertise`: where the others reach it, if that is not `listen`. `key_file`: keys that encrypt and authenticate all packets, one
+    a line; it is read again every second.
     """
 
     def __init__(
@@ -50,6 +58,7 @@ class Gossip:
         join: Sequence[str] = (),
         tags: Mapping[str, str] | None = None,
         advertise: str = "",
+        key_file: str | PathLike[str] | None = None,
         options: GossipOptions | None = None,
         clock: Timing | None = None,
         rng: Random | None = None,
@@ -60,6 +69,10 @@ class Gossip:
         self.name = name
         self.malformed_count = 0
         """Packets that were none, and were dropped."""
+        self.refused_count = 0
+        """Packets that did not have one of the keys, or were replays."""
+        self._keyring = None if key_file is None else Keyring(key_file)
+        self._reload_due_ms = self._warning_due_ms = 0
         self._listen, self._advertise = listen, advertise
         self._join = [join] if isinstance(join, str) else list(join)
         for address in (listen, *self._join, *([advertise] if advertise else [])):
@@ -137,6 +150,8 @@ class Gossip:
         except BaseException:
             await self._network.close()
             raise
+        if self._keyring is None and not ip_address(split_address(address)[0]).is_loopback:
+            program_logger().warning("gossip is open to whoever reaches its port", address=address, remedy="give all members a key_file")
         self._node = GossipNode(self.name, address, rng=self._rng, tags=self._tags, join=self._join, options=self._options)
         self._tick()
         return self
@@ -163,12 +178,21 @@ class Gossip:
 
     def _tick(self) -> None:
         self._timer = self._clock.call_later(TICK_MS, self._tick)
-        self._started.tick(self._clock.now_ms())
+        now_ms = self._clock.now_ms()
+        if self._keyring is not None and now_ms >= self._reload_due_ms:
+            self._reload_due_ms = now_ms + RELOAD_MS
+            self._keyring.reload()
+        self._started.tick(now_ms)
         self._carry_out()
 
     def _receive(self, sender: str, data: bytes, is_stream: bool) -> None:
         if self._node is None:
             return  # it arrived before the node knew its own address
+        try:
+            data = self._keyring.decrypt(data) if self._keyring else data
+        except ValueError as error:
+            self._on_refused(sender, str(error))
+            return
         try:
             packet = decode(data)
         except ValueError as error:
@@ -178,6 +202,12 @@ class Gossip:
         self._node.receive(sender, packet, is_stream=is_stream)
         self._carry_out()
 
+    def _on_refused(self, sender: str, reason: str) -> None:
+        self.refused_count += 1
+        if (now_ms := self._clock.now_ms()) >= self._warning_due_ms:
+            self._warning_due_ms = now_ms + WARNING_MS
+            program_logger().warning("gossip packet refused", sender=sender, reason=reason, count=self.refused_count)
+
     def _carry_out(self) -> None:
         effects = self._started.take()
         for event in effects.events:
@@ -185,7 +215,8 @@ class Gossip:
             log(WORDS[type(event)], name=event.peer.name, address=event.peer.address)
             self._events.tell(event)
         for send in effects.sends:
-            self._network.send(send.to, encode(send.packet), is_stream=send.is_stream)
+            data = encode(send.packet)
+            self._network.send(send.to, self._keyring.encrypt(data) if self._keyring else data, is_stream=send.is_stream)
         if self._started.has_left:
             self._has_left.set()
 

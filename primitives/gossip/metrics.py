@@ -26,6 +26,7 @@ class GossipMetrics(Collector):
             "quorate_gossip_suspicions", "members that this node suspected or heard suspected", gossip.suspicions_count
         )
         yield CounterMetricFamily("quorate_gossip_malformed", "packets that were none, and were dropped", gossip.malformed_count)
+        yield CounterMetricFamily("quorate_gossip_refused", "packets without one of the keys, and replays", gossip.refused_count)
 
 
 def export(gossip: Gossip, registry: CollectorRegistry = REGISTRY) -> None:

@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import Sequence
+from pathlib import Path
 
 from quorate.cluster.wire.errors import BadRequest, Unavailable
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.gossip.format import decode, encode
+from quorate.primitives.gossip.keyring import Keyring
 from quorate.primitives.gossip.sockets import FRAME_BYTES_MAX, LENGTH_BYTES, frame
 from quorate.protocols.gossip import Claim, Packet
 from quorate.protocols.gossip.messages import Look, Sync
@@ -19,7 +21,8 @@ OTHERS_MAX = 5
 class Observer:
     """`join`: addresses of members, of which one that answers is enough. Close it."""
 
-    def __init__(self, join: Sequence[str]) -> None:
+    def __init__(self, join: Sequence[str], *, key_file: Path | None = None) -> None:
+        self._keyring = None if key_file is None else Keyring(key_file)
         self.asked = ""
         """Who has answered last."""
         self._addresses = list(join)
@@ -27,6 +30,8 @@ class Observer:
 
     async def look(self) -> Sequence[Claim]:
         """What is claimed of each member, also of those that are down. Unavailable if nobody answers."""
+        if self._keyring is not None:
+            self._keyring.reload()
         for address in self._addresses:
             try:
                 async with asyncio.timeout(ANSWER_S):
@@ -40,7 +45,7 @@ class Observer:
             others = [claim.address for claim in claims if claim.is_live and claim.address != address]
             self._addresses = [address, *others[:OTHERS_MAX]]
             return claims
-        raise Unavailable(f"no member answers at {', '.join(self._addresses)}")
+        raise Unavailable(f"no member answers at {', '.join(self._addresses)}; members that have keys answer only with the same --key-file")
 
     def close(self) -> None:
         if self._stream is not None:
@@ -54,9 +59,11 @@ class Observer:
             self._stream = await asyncio.open_connection(host, port)
             self.asked = address
         reader, writer = self._stream
-        writer.write(frame(encode(Packet((Look(),)))))
+        question = encode(Packet((Look(),)))
+        writer.write(frame(self._keyring.encrypt(question) if self._keyring else question))
         length = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
         if length > FRAME_BYTES_MAX:
             raise ValueError(f"a frame of {length:,} bytes")
-        packet = decode(await reader.readexactly(length))
+        answer = await reader.readexactly(length)
+        packet = decode(self._keyring.decrypt(answer) if self._keyring else answer)
         return next((message.claims for message in packet.messages if isinstance(message, Sync)), ())

@@ -117,4 +117,4 @@ def test_no_datagram_is_longer_than_what_every_network_takes_whole() -> None:
         node.tick(now_ms)
         lengths += [len(encode(send.packet)) for send in node.take().sends if not send.is_stream]
 
-    assert 1_000 < max(lengths) <= 1_400
+    assert 1_000 < max(lengths) <= 1_400 - 41  # which encryption adds

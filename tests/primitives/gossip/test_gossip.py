@@ -58,7 +58,6 @@ async def test_members_learn_of_each_other_and_share_what_they_write() -> None:
     async with gossip("web-1", tags={"zone": "a"}) as one, gossip("web-2", one) as two, gossip("web-3", two) as three:
         one.map("flags")["dark"] = "on"
         for each in (one, two, three):
-            await until(lambda: each.counter)  # noqa: B023  # it is called at once
             each.counter("signups").add(1)
             each.set("online").add(each.name)
         await until(lambda: all(len(each.members) == 3 and each.counter("signups").value == 3 for each in (one, two, three)))
