@@ -12,6 +12,9 @@ DEFAULT_GROUP = "default"
 OWN_GROUP = "_"
 """With it begin the names of groups that services bring; configurations cannot name such a group."""
 
+ACCESS_GROUP = "_access"
+"""Holds users and roles."""
+
 COMMANDS_VERSION = 1
 """Names the replicated commands of this release: those of the key-value service, and the envelopes of runtime/group_machine.py. A release
 that adds commands, or changes what one does, raises it together with PROTOCOL_VERSION (runtime/handshake.py). 0 stands for the releases

@@ -159,6 +159,12 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
+    def __iter__(self) -> Iterator[Session]:
+        return iter(self._sessions.values())
+
+    def get(self, id: int) -> Session | None:
+        return self._sessions.get(id)
+
     def apply(self, entry: Entry) -> bytes:
         data = entry.data
         kind = data[0] if data else -1

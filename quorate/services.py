@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from quorate.cluster.admin.samples import Distribution, Sample
 from quorate.cluster.runtime.services import HostingNode, Service
+from quorate.cluster.wire.needs import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Need, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols.core import Clock, Entry, StateMachine
 
@@ -15,16 +16,23 @@ if TYPE_CHECKING:
     from quorate.cluster.runtime.replica import Replica
 
 __all__ = [
+    "ADMINISTRATOR",
+    "ANYBODY",
+    "ANY_USER",
+    "OPERATOR",
     "Clock",
     "Distribution",
     "Entry",
     "HostingNode",
     "Method",
+    "Need",
     "Replica",
     "Sample",
     "ServerConnection",
     "Service",
     "StateMachine",
+    "Verb",
+    "audited",
     "with_client",
 ]
 

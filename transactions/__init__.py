@@ -19,7 +19,7 @@ How to choose among the kinds of transactions, and all about each: docs/transact
     topics/                                 messages that consumers see if the transaction commits
     joining, http                           taking part in another process's transaction
     driver, service, worker, participants   who finishes what others have left
-    callbacks, http_api, http_guard         services and programs in any language
+    callbacks, http_api                     services and programs in any language
     unfinished, commands, page, doctor      what operators see and do
     commit_protocols                        two and three phases without a log, to compare
 """

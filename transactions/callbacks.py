@@ -6,6 +6,7 @@ again, and says by its headers for which transaction and branch it is.
 
 import asyncio
 import re
+import ssl
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
@@ -15,6 +16,7 @@ from typing import NamedTuple
 from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar
 from msgpack import packb, unpackb
 
+from quorate.cluster.tls.contexts import Reloading, TlsFiles
 from quorate.cluster.wire.errors import QuorateError
 from quorate.transactions.administration import Administration
 from quorate.transactions.driver import Driver, Order, Worker
@@ -85,7 +87,9 @@ class Votes:
 class Callbacks:
     """Of one node. The end of `async with` closes its connections."""
 
-    def __init__(self, addresses: Mapping[str, str]) -> None:
+    def __init__(self, addresses: Mapping[str, str], tls: TlsFiles | None = None) -> None:
+        """With `tls`, a service at https:// may have a certificate of the cluster's authority, and may ask for the node's."""
+        self._tls = Reloading(tls, lambda files: files.load_into(ssl.create_default_context())) if tls else None
         self._addresses = addresses
         self._places = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
         self._session = ClientSession(timeout=ClientTimeout(total=CALL_S), cookie_jar=DummyCookieJar())
@@ -107,10 +111,11 @@ class Callbacks:
         headers = {HEADER: gid, BRANCH_HEADER: branch.id, "Content-Type": "application/json"}
         if branch.trace:
             headers["traceparent"] = branch.trace
+        context: ssl.SSLContext | bool = self._tls.current() if self._tls else True
         try:
             async with (
                 self._places[branch.resource],
-                self._session.post(address + path, data=branch.arguments, headers=headers, allow_redirects=False) as response,
+                self._session.post(address + path, data=branch.arguments, headers=headers, allow_redirects=False, ssl=context) as response,
             ):
                 said = (await response.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").strip()
                 status, votes = response.status, votes_of(gid, response.headers.get(HEADER))

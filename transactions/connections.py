@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from quorate.cluster.client import Client
 from quorate.cluster.runtime.services import HostingNode
+from quorate.cluster.tls.credentials import files_of
 from quorate.cluster.wire.errors import Unavailable
 from quorate.transactions.administration import Administration
 from quorate.transactions.callbacks import Callbacks
@@ -31,14 +32,14 @@ class Connections:
             addresses = [member.client_address for member in replica.core.configuration.members if member.client_address]
             if not addresses:
                 raise Unavailable(f"{self._node.name} does not know the members of the cluster yet; ask again, or another node")
-            client = Client(addresses, exactly_once=False)
+            client = Client(addresses, exactly_once=False, credentials=self._node.credentials)
             self._node.start(_held(client))
             self._log = Administration(client)
         return self._log
 
     def callbacks(self) -> Callbacks:
         if self._callbacks is None:
-            self._callbacks = Callbacks(self._services)
+            self._callbacks = Callbacks(self._services, files_of(self._node.credentials))
             self._node.start(_held(self._callbacks))
         return self._callbacks
 

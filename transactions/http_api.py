@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from quorate.cluster.admin.http import error_response
 from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.transactions.administration import Known
 from quorate.transactions.callbacks import ACTION, LEADER, Steps, Votes
 from quorate.transactions.errors import Closed, Outcome
-from quorate.transactions.http_guard import NotAllowed, check_change, host_of
 from quorate.transactions.outcomes import is_gid
 from quorate.transactions.records import Answer, Branch, Mode, State, Transaction
 from quorate.transactions.resources import BRANCH_LENGTH_MAX
@@ -141,22 +141,15 @@ class HttpApi:
     # Changing
 
     def _changing(self, handler: Handler) -> Handler:
-        """Only for requests that may change something."""
+        """A change that comes after the decision is a conflict."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
             try:
-                check_change(request, self._settings.hosts, self._hosts_of_nodes())
                 return await handler(request)
-            except NotAllowed as refusal:
-                return _error(refusal.status, "NotAllowed", str(refusal))
             except Closed as error:
-                return _error(409, error.code, error.message)
+                return error_response(409, error.code, error.message)
 
         return handle
-
-    def _hosts_of_nodes(self) -> set[str]:
-        members = self._service.replica().core.configuration.members
-        return {host_of(address) for member in members for address in (member.client_address, member.peer_address)} - {""}
 
     async def _begin(self, request: web.Request) -> web.Response:
         asked = await _body(request, Begin)
@@ -188,7 +181,7 @@ class HttpApi:
         votes = Votes()
         if transaction is not None and transaction.state == State.ACTIVE:
             if transaction.worker:
-                return _error(409, "Refused", f"transaction {gid} belongs to the process that began it, which will decide")
+                return error_response(409, "Refused", f"transaction {gid} belongs to the process that began it, which will decide")
             votes = await self._ask(transaction)
         outcome, reason = await log.decide(
             gid, commit=not votes.why, ready=[*votes.ready, *asked.voted], refused=votes.refused, reason=votes.why, timeout=DECIDE_S
@@ -228,8 +221,3 @@ async def _body(request: web.Request, kind: type[B]) -> B:
 def _outcome(gid: str, outcome: Outcome, reason: str, *, wanted: Outcome) -> web.Response:
     """409 for the other one, so that a script that looks at the status alone is not mistaken."""
     return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason}, status=200 if outcome is wanted else 409)
-
-
-def _error(status: int, code: str, message: str) -> web.Response:
-    """As the node's other errors are told."""
-    return web.json_response({"error": {"code": code, "message": message, "definite": True}}, status=status)

@@ -15,6 +15,7 @@ from quorate.cluster.admin.samples import Sample
 from quorate.cluster.runtime.services import Fact, HostingNode, Service
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.wire.errors import QuorateError, Unavailable
+from quorate.cluster.wire.needs import OPERATOR, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols import sessions
 from quorate.transactions.driver import Driver, Order, Worker
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
     from quorate.transactions.connections import Connections
 
 GROUP = "_transactions"
+TAKES_PART, LOOKS = (Need(Verb.WRITE, GROUP),), (Need(Verb.READ, GROUP),)
+"""Any process may finish what another has left, so the rights are to all transactions."""
 PROPOSE_S = 5.0
 WAITING_MAX = 10_000
 """Requests that wait for decisions; further ones are answered at once, and asked again."""
@@ -103,20 +106,29 @@ class TransactionsService(Service):
 
     def methods(self) -> Mapping[str, Method]:
         return {
-            "transactions_write": Method(self._write, (bytes,)),
-            "transactions_work": Method(self._work, (int, str, list)),
-            "transactions_leave": Method(self._leave, (int,)),
-            "transactions_alive": Method(self._alive, (str,)),
-            "transactions_failed": Method(self._failed, (str, str, str)),
-            "transactions_unfinished": Method(self._unfinished, (str, int)),
-            "transactions_retry": Method(self._retry, (str, str)),
-            "transactions_settled": Method(self._settled, (str, int)),
+            "transactions_write": Method(self._write, (bytes,), TAKES_PART),
+            "transactions_work": Method(self._work, (int, str, list), TAKES_PART),
+            "transactions_leave": Method(self._leave, (int,), TAKES_PART),
+            "transactions_alive": Method(self._alive, (str,), TAKES_PART),
+            "transactions_failed": Method(self._failed, (str, str, str), TAKES_PART),
+            "transactions_unfinished": Method(self._unfinished, (str, int), LOOKS),
+            "transactions_retry": Method(self._retry, (str, str), TAKES_PART),
+            "transactions_settled": Method(self._settled, (str, int), TAKES_PART),
         }
 
     def routes(self) -> "Iterable[RouteDef]":
         from quorate.transactions.http_api import HttpApi
 
         return HttpApi(self).routes()
+
+    def hosts(self) -> Iterable[str]:
+        return self.settings.hosts
+
+    def needs_of_route(self, method: str, path: str) -> Iterable[Need]:
+        """A participant needs no `operate`, with which it could take a backup of everything."""
+        if method == "POST":
+            return TAKES_PART
+        return OPERATOR if path == "/transactions" else LOOKS
 
     def samples(self) -> Iterable[Sample]:
         for replica in self.node.replicas:

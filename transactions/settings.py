@@ -1,12 +1,12 @@
 """The section `[services.transactions]` of a node's configuration. Every node needs the same."""
 
-import re
 from typing import Annotated
 from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
 
 from quorate.cluster.wire.errors import BadRequest
+from quorate.cluster.wire.tcp import checked_host
 from quorate.transactions.resources import check_name
 
 
@@ -28,12 +28,6 @@ def _address(address: str) -> str:
     return address.rstrip("/")
 
 
-def _host(host: str) -> str:
-    if not re.fullmatch(r"[A-Za-z0-9._-]+|[0-9A-Fa-f:.]+", host):
-        raise ValueError(f'a host is a name or an address without a port, like "quorate.example.com", not {host!r:.80}')
-    return host.lower()
-
-
 class TransactionsSettings(BaseModel):
     """Who takes part over HTTP, and under which names this port is used."""
 
@@ -41,5 +35,5 @@ class TransactionsSettings(BaseModel):
 
     services: dict[Annotated[str, AfterValidator(_name)], Annotated[str, AfterValidator(_address)]] = {}
     """The services that can have branches, and where they are called. No other address is ever called."""
-    hosts: tuple[Annotated[str, AfterValidator(_host)], ...] = ()
+    hosts: tuple[Annotated[str, AfterValidator(checked_host)], ...] = ()
     """Further host names under which clients reach this node's HTTP port, for instance those of a load balancer."""

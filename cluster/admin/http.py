@@ -16,12 +16,16 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
+from quorate.cluster.admin.guard import METRICS, PROBES, HttpGuard, NotAllowed
 from quorate.cluster.admin.samples import Distribution, Sample
-from quorate.cluster.wire.errors import BadRequest, QuorateError, TooLarge
+from quorate.cluster.tls.listening import Port
+from quorate.cluster.tls.node import Listening, listen
+from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, TooLarge
 from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
 
-PATHS = ("/health", "/ready", "/metrics")
+PATHS = (*PROBES, METRICS)
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+CHALLENGE = {"WWW-Authenticate": 'Basic realm="quorate", charset="UTF-8"'}
 
 FAMILIES = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
 REFUSED = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n"
@@ -67,18 +71,19 @@ class AdminServer:
         *,
         routes: Iterable[web.RouteDef] = (),
         refusal: Callable[[int], str] = lambda descriptor: "",
+        guard: HttpGuard | None = None,
     ) -> None:
         """`health` and `ready` give the answer and its reason; an empty reason where there is nothing to say.
         `routes` are served besides. `refusal` says why the connection of this socket cannot be accepted; empty if it can."""
         self._refusal = refusal
-        self._server: asyncio.Server | None = None
+        self._guard = guard or HttpGuard()
+        self._server: Listening | None = None
         self._health = health
         self._ready = ready
         self._samples = samples
-        application = web.Application(middlewares=[_errors_as_json])
-        for path, answer in zip(PATHS, (self._is_healthy, self._is_ready, self._metrics), strict=True):
-            application.router.add_get(path, answer)
-        application.add_routes(routes)
+        application = web.Application(middlewares=[self._guarded])
+        own = map(web.get, PATHS, (self._is_healthy, self._is_ready, self._metrics))
+        self._paths = {added.resource: route.path for route in (*own, *routes) for added in route.register(application.router)}
         self._runner = web.AppRunner(application, access_log=None, handle_signals=False)
         self.address = ""
 
@@ -87,9 +92,8 @@ class AdminServer:
         await self._runner.setup()
         assert self._runner.server is not None
         serve = self._runner.server
-        self._server = await asyncio.get_running_loop().create_server(
-            lambda: _Accepted(serve, self._refusal), await hosts_to_listen_on(host), port, backlog=backlog
-        )
+        served = Port(lambda: _Accepted(serve, self._refusal), self._refusal)
+        self._server = await listen(served, await hosts_to_listen_on(host), port, tls=self._guard.tls, backlog=backlog)
         self.address = join_address(*self._server.sockets[0].getsockname()[:2])
 
     async def close(self) -> None:
@@ -99,24 +103,34 @@ class AdminServer:
 
     async def _is_healthy(self, request: web.Request) -> web.Response:
         alive, detail = self._health()
-        return web.json_response({"alive": alive} | ({"detail": detail} if detail else {}), status=200 if alive else 503)
+        return web.json_response(
+            {"alive": alive} | ({"detail": detail} if detail and not self._guard.requires_users else {}), status=200 if alive else 503
+        )
 
     async def _is_ready(self, request: web.Request) -> web.Response:
         ready, detail = self._ready()
-        return web.json_response({"ready": ready, "detail": detail}, status=200 if ready else 503)
+        return web.json_response({"ready": ready, "detail": "" if self._guard.requires_users else detail}, status=200 if ready else 503)
 
     async def _metrics(self, request: web.Request) -> web.Response:
         return web.Response(body=exposition(self._samples), headers={"Content-Type": METRICS_TYPE})
 
+    @web.middleware
+    async def _guarded(self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> web.StreamResponse:
+        """Errors become JSON: with 400 where the caller has to ask otherwise, 503 where another node or time may do."""
+        try:
+            resource = request.match_info.route.resource
+            await self._guard.check(request, None if resource is None else self._paths[resource])
+            return await handler(request)
+        except NotAllowed as refusal:
+            return error_response(refusal.status, "NotAllowed", str(refusal))
+        except QuorateError as error:
+            status = 400 if isinstance(error, BadRequest | TooLarge) else 403 if isinstance(error, Forbidden) else 503
+            return error_response(status, error.code, error.message, definite=error.definite)
 
-@web.middleware
-async def _errors_as_json(request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> web.StreamResponse:
-    """{"error": {"code", "message", "definite"}} with 400 where the caller has to ask otherwise, 503 where another node or time may do."""
-    try:
-        return await handler(request)
-    except QuorateError as error:
-        body = {"code": error.code, "message": error.message, "definite": error.definite}
-        return web.json_response({"error": body}, status=400 if isinstance(error, BadRequest | TooLarge) else 503)
+
+def error_response(status: int, code: str, message: str, *, definite: bool = True) -> web.Response:
+    body = {"error": {"code": code, "message": message, "definite": definite}}
+    return web.json_response(body, status=status, headers=CHALLENGE if status == 401 else None)
 
 
 class _Accepted(asyncio.Protocol):

@@ -53,11 +53,14 @@ def node(
     from quorate.cluster.runtime.services import settings_of_services
 
     loaded = load(config, flags, settings_of_services())
-    if check:
-        _check(loaded)
-        return
     if print_unit:
         output.line(_unit(config, loaded).rstrip())
+        return
+    from quorate.cluster.runtime.security import check_start
+
+    check_start(loaded)
+    if check:
+        _check(loaded)
         return
     from quorate.cluster.runtime.node_process import run
 
@@ -76,11 +79,12 @@ def _check(config: "NodeConfig") -> None:
     """Print that the settings are valid, or raise an error that names every problem."""
     from quorate.cluster.runtime.config import ConfigError
     from quorate.cluster.runtime.config_loading import questionable_settings, unknown_variables
+    from quorate.cluster.runtime.security import exposure
     from quorate.cluster.runtime.services import make_machine
 
     for group in (config, *map(config.of_group, config.groups)):
         make_machine(group.machine)
-    if found := [*questionable_settings(config), *unknown_variables()]:
+    if found := [*questionable_settings(config), *unknown_variables(), *filter(None, [exposure(config)])]:
         raise ConfigError("; ".join(found))
     output.line(f"The configuration of {config.node} in cluster {config.cluster} is right.")
 

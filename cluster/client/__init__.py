@@ -8,6 +8,7 @@ from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.client.transaction import Transaction
 from quorate.cluster.client.watches import Watch
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.tls.credentials import Credentials
 
 __all__ = ["Client", "Connecting", "Lease", "LeaseRequest", "Subscription", "Transaction", "Watch", "connect"]
 
@@ -21,6 +22,7 @@ def connect(
     spread_reads: bool = False,
     only_given: bool = False,
     session_ttl: float = SESSION_TTL_S,
+    credentials: Credentials | None = None,
 ) -> Connecting:
     """A client of the cluster at "host:port,host:port" (some of its nodes are enough).
 
@@ -31,7 +33,7 @@ def connect(
     `group` is one of those that the nodes host; `client.group(name)` gives the others over the same connections.
     Without `exactly_once` an uncertain write is reported at once and never repeated. With `spread_reads` linearizable reads
     go to all nodes in turn, not to the leader. With `only_given` no other node is ever asked: what one node alone says, and no
-    way to a leader that is not among them.
+    way to a leader that is not among them. `credentials` are for a cluster with TLS; left out, they are those of the environment.
     """
     return Connecting(
         Client(
@@ -42,5 +44,6 @@ def connect(
             spread_reads=spread_reads,
             only_given=only_given,
             session_ttl=session_ttl,
+            credentials=credentials,
         )
     )

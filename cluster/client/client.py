@@ -50,6 +50,7 @@ from quorate.cluster.service.commands import (
     decode_put,
     to_bytes,
 )
+from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.errors import BadRequest, Unavailable
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
 from quorate.protocols.core import Change, Member, Promote, Remove
@@ -90,6 +91,7 @@ class Client:
         spread_reads: bool = False,
         only_given: bool = False,
         session_ttl: float = SESSION_TTL_S,
+        credentials: Credentials | None = None,
         timing: Timing | None = None,
         rng: Random | None = None,
         resolve: Resolve = resolve,
@@ -103,6 +105,7 @@ class Client:
             resolve=resolve,
             connect=connect,
             discovers=not only_given,
+            credentials=credentials or Credentials.from_environment(),
         )
         self._groups: dict[str, Client] = {group: self}
         self._begin(Shared(network, to_ms(timeout), exactly_once, spread_reads, to_ms(session_ttl), make_nonce), group)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from quorate.cluster.wire.errors import Overloaded, Unavailable, Uncertain, from_wire
+from quorate.cluster.wire.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 from quorate.cluster.wire.rpc import CLOSING_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
 
 IN_FLIGHT_MAX = 2048
@@ -58,7 +58,7 @@ class Connection(Stream):
         self._has_received = False
         self._quiet_since_ms = 0
         self._pinged_ms = 0
-        self._closing_reason = ""
+        self.closing_error: QuorateError | None = None
         """Why the node closes the connection, as it said."""
         self.is_full = False
         """No other request may be sent now: wait for `room`."""
@@ -119,7 +119,7 @@ class Connection(Stream):
             entry = self._pending.pop(request_id, None)
             if entry is None or entry[0].done():
                 if request_id == CLOSING_ID:
-                    self._closing_reason = from_wire(error).message
+                    self.closing_error = from_wire(error)
                 return  # a pong, or too late: its caller has gone
             if error is None:
                 entry[0].set_result(result)
@@ -175,7 +175,7 @@ class Connection(Stream):
         self._quiet_since_ms, self._pinged_ms = now_ms, 0
 
     def _on_closed(self, error: Exception | None) -> None:
-        why = self.closed_because or self._closing_reason or (str(error) if error else "the node closed the connection")
+        why = self.closed_because or str(self.closing_error or error or "the node closed the connection")
         pending, self._pending = self._pending, {}
         queue, self._queue = self._queue, deque()
         self._ended(self, why)

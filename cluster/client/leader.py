@@ -11,12 +11,14 @@ from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint, Network
 from quorate.cluster.client.scheduling import Waiters, backoff_ms, sleep
 from quorate.cluster.client.status import NodeStatus, decode_status
-from quorate.cluster.wire.errors import NotLeader, QuorateError, Unavailable
+from quorate.cluster.wire.errors import Forbidden, NotLeader, QuorateError, Unavailable
 
 STATUS_MS_MAX = 2000
 """A node that takes longer to tell its status counts as silent."""
 REDIRECTS_MAX = 3
 """Redirects followed between two searches: two nodes that each name the other must not keep a request for ever."""
+REFUSED_ROUNDS = 5
+"""Of a search, before Forbidden counts: it may be that of an earlier search, or of a node that lacks the newest user."""
 TERM_POLL_MS = 1000
 """How often the nodes are asked for their term while somebody follows the terms."""
 
@@ -49,7 +51,9 @@ class Leader:
         network.on_sweep.append(lambda now_ms: self._node_waiters.sweep(now_ms, self.no_leader))
 
     def no_leader(self) -> QuorateError:
-        """Unavailable, with what is known about the nodes."""
+        """Unavailable, with what is known about the nodes; or why they do not let this client in."""
+        if (refusal := self._network.refusal) is not None:
+            return type(refusal)(refusal.message)
         what = "no leader" if self._network.answers else "no node can be reached"
         return Unavailable(f"{what}: {self._network.describe()}")
 
@@ -131,6 +135,9 @@ class Leader:
             finally:
                 timer.cancel()
             attempt += 1
+            if attempt >= REFUSED_ROUNDS and isinstance(self._network.refusal, Forbidden):
+                self._leader_waiters.fail(self.no_leader)
+                self._node_waiters.fail(self.no_leader)
 
     def _end_round(self) -> None:
         if self._round is not None and not self._round.done():

@@ -9,9 +9,12 @@ from dataclasses import dataclass
 from itertools import count
 from random import Random
 
-from quorate.cluster.client.connection import Connection
+from quorate.cluster.client.connection import Connection, ConnectionLost
 from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing, backoff_ms
-from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.cluster.tls.connecting import CLOSED_AT_ONCE
+from quorate.cluster.tls.credentials import Credentials, connector_to
+from quorate.cluster.tls.names import is_encrypted
+from quorate.cluster.wire.errors import BadRequest, Forbidden, Overloaded, QuorateError
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, NotResolved, Resolve, connect, join_address, resolve
 
 ENDPOINTS_MAX = 64
@@ -22,6 +25,8 @@ LATE_MS = 4 * SWEEP_MS
 """A sweep so late shows that this process was stopped: replies may lie in the socket, so they are read first."""
 CONNECT_MS_MAX = 1000
 """A host that answers neither yes nor no to a connection is given up after this, and tried again later."""
+LOGIN_MS_MAX = 5000
+"""More for the TLS handshake and the login: in a crowd they wait their turn, and who gave up early would only add to it."""
 AVOID_MS = 1000
 """A node that is cut off from the others is tried again so often with reads that any node can answer."""
 REOPEN_SWEEPS = 40
@@ -48,6 +53,8 @@ class Endpoint:
     """Until then it is not asked what any node could answer."""
     problem: str = "no answer yet"
     """Why there is no connection or no answer, for people."""
+    refusal: QuorateError | None = None
+    """Why the node did not let this client in, the last time."""
 
     @property
     def address(self) -> str:
@@ -69,6 +76,7 @@ class Network:
         resolve: Resolve = resolve,
         connect: Connect[Connection] = connect,
         discovers: bool = True,
+        credentials: Credentials | None = None,
     ) -> None:
         self.endpoints = [Endpoint(host, port, given=True) for host, port in endpoints]
         self.timing = timing
@@ -90,6 +98,10 @@ class Network:
         """Called with the time; True while something there waits."""
 
         self._resolve = resolve
+        self._credentials = credentials or Credentials()
+        # A file that cannot be used is told now, not as a node that cannot be reached.
+        connector_to("", self._credentials)
+        self._credentials.login()
         self._connect_socket = connect
         self._sweep_timer: Cancellable | None = None
         self._sweep_due_ms = 0
@@ -106,6 +118,13 @@ class Network:
     def answers(self) -> bool:
         """Whether any node does."""
         return any(endpoint.answers for endpoint in self.endpoints)
+
+    @property
+    def refusal(self) -> QuorateError | None:
+        """Why this client is not let in, once every node that can be reached has refused it."""
+        if any(endpoint.refusal is None and (endpoint.connection is not None or not endpoint.failures) for endpoint in self.endpoints):
+            return None
+        return next((endpoint.refusal for endpoint in self.endpoints if endpoint.refusal is not None), None)
 
     def open_connections(self) -> list[Connection]:
         return [endpoint.connection for endpoint in self.endpoints if endpoint.connection is not None]
@@ -161,7 +180,7 @@ class Network:
 
     def identify(self, endpoint: Endpoint, name: str) -> None:
         """This endpoint is the node of that name. Discovered addresses of the same node are no longer needed."""
-        endpoint.name, endpoint.answers = name, endpoint.connection is not None
+        endpoint.name, endpoint.answers, endpoint.refusal = name, endpoint.connection is not None, None
         for other in [other for other in self.endpoints if other.name == name and other is not endpoint and not other.given]:
             if other.connection is None and not other.connecting:
                 self.endpoints.remove(other)
@@ -227,13 +246,18 @@ class Network:
     async def _connect_to(self, endpoint: Endpoint, addresses: Sequence[Address]) -> None:
         """With a limit on the time."""
         limit_ms = CONNECT_MS_MAX + round(NEXT_ADDRESS_S * 1000) * (len(addresses) - 1)
+        limit_ms += LOGIN_MS_MAX if self._credentials.authority else 0
         connection = Connection(on_notification=self._on_notification, on_closed=lambda closed, why: self._on_closed(endpoint, closed, why))
-        attempt = asyncio.ensure_future(self._connect_socket(lambda: connection, addresses))
+        attempt = asyncio.ensure_future(self._establish(endpoint, connection, addresses))
         timer = self.timing.call_later(limit_ms, attempt.cancel)
         try:
             await attempt
         except OSError as error:
             self._on_unreachable(endpoint, _describe(error))
+        except ConnectionLost as error:
+            self._on_unreachable(endpoint, error.message if connection.closing_error else CLOSED_AT_ONCE)
+        except QuorateError as error:
+            self._on_unreachable(endpoint, error.message, error if isinstance(error, Forbidden | Overloaded) else None)
         except asyncio.CancelledError:
             if self.is_closed or not attempt.cancelled():
                 raise
@@ -245,8 +269,21 @@ class Network:
             if endpoint.connection is not connection:
                 connection.abort("not wanted any more")
 
+    async def _establish(self, endpoint: Endpoint, connection: Connection, addresses: Sequence[Address]) -> None:
+        """Connect, and over TLS log in."""
+        connector = connector_to(endpoint.host, self._credentials)
+        if connector is None:
+            await self._connect_socket(lambda: connection, addresses)
+            return
+        await connector.connect(lambda: connection, addresses)
+        if not connection.is_open:
+            raise ConnectionLost
+        if is_encrypted(connection.transport):
+            await connection.call("login", self._credentials.login(), self.timing.now_ms() + LOGIN_MS_MAX)
+
     def _on_connected(self, endpoint: Endpoint, connection: Connection) -> None:
         if self.is_closed or not connection.is_open:
+            endpoint.problem = str(connection.closing_error or "the node closed the connection")
             return
         connection.begin_watching_silence(self.timing.now_ms())
         endpoint.connection = connection
@@ -255,14 +292,16 @@ class Network:
         for call in self.on_open:
             call(endpoint)
 
-    def _on_unreachable(self, endpoint: Endpoint, problem: str) -> None:
-        endpoint.problem = problem
+    def _on_unreachable(self, endpoint: Endpoint, problem: str, refusal: QuorateError | None = None) -> None:
+        endpoint.problem, endpoint.refusal = problem, refusal
         endpoint.retry_at_ms = self.timing.now_ms() + backoff_ms(endpoint.failures, self.rng)
         endpoint.failures += 1
 
     def _on_closed(self, endpoint: Endpoint, connection: Connection, why: str) -> None:
-        endpoint.problem = why
         if endpoint.connection is connection:
+            endpoint.problem = why
+            if isinstance(connection.closing_error, Forbidden):
+                self._on_unreachable(endpoint, why, connection.closing_error)
             endpoint.connection, endpoint.answers = None, False
             for call in self.on_lost:
                 call(endpoint, connection)

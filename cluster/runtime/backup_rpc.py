@@ -9,9 +9,11 @@ from collections.abc import Callable, Iterator
 
 from xxhash import xxh3_128
 
+from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.services import HostingNode
 from quorate.cluster.wire.errors import BadRequest, Overloaded
+from quorate.cluster.wire.needs import OPERATOR, Need, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 
 PIECE_BYTES = 256 << 10
@@ -61,7 +63,7 @@ class BackupService:
         """Every connection over which a group was read; None between two groups."""
 
     def methods(self) -> dict[str, Method]:
-        return {"backup": Method(self._backup, (str,)), "backup_piece": Method(self._piece, ())}
+        return {"backup": Method(self._backup, (str,), _needs), "backup_piece": Method(self._piece, (), OPERATOR)}
 
     def _backup(self, connection: ServerConnection, id: int, group: str) -> None:
         self._node.answer(connection, id, self._begin(connection, self._node.replica(group)))
@@ -93,3 +95,7 @@ class BackupService:
 
     def _forget(self, connection: ServerConnection) -> None:
         del self._reading[connection]
+
+
+def _needs(group: str) -> tuple[Need, ...]:
+    return audited(f"backup of group {group}", Verb.ADMINISTER if group == ACCESS_GROUP else Verb.OPERATE)

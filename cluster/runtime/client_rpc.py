@@ -6,8 +6,10 @@ from collections.abc import Coroutine, Mapping
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.runtime.config import checked_name
 from quorate.cluster.runtime.engines import ENVELOPED_BYTES_MAX
-from quorate.cluster.runtime.services import HostingNode
+from quorate.cluster.runtime.log_needs import LogNeeds
+from quorate.cluster.runtime.services import HostingNode, NoSettings, Service
 from quorate.cluster.wire.errors import BadRequest, QuorateError, TooLarge, Unavailable
+from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.cluster.wire.tcp import split_address
 from quorate.protocols.core import NUMBER_MAX, AddLearner, Change, Member, Promote, PromoteByHand, Remove
@@ -19,6 +21,10 @@ STORAGE_LENGTH_MAX = 128
 
 class ServingNode(HostingNode):
     """A node that also tells clients about itself."""
+
+    def service_of(self, group: str) -> Service:
+        """The one whose state machine this group has; the base class for a machine that comes without one."""
+        return Service(self, NoSettings())
 
     @abstractmethod
     def identity(self) -> Mapping[str, object]: ...
@@ -37,16 +43,17 @@ class ClientService:
         self._node = node
 
     def methods(self) -> dict[str, Method]:
+        log = LogNeeds(self._node, self._node.service_of)
         return {
-            "ping": Method(lambda connection, id: connection.reply(id, "pong"), ()),
-            "identity": Method(lambda connection, id: connection.reply(id, self._node.identity()), ()),
-            "status": Method(lambda connection, id: connection.reply(id, self._node.status()), ()),
-            "status_of": Method(lambda connection, id, group: connection.reply(id, self._node.status_of(group)), (str,)),
-            "propose": Method(self._propose, (str, bytes)),
-            "query": Method(self._query, (str, int, bytes)),
-            "reconfigure": Method(self._reconfigure, (str, list)),
-            "transfer": Method(self._transfer, (str, str)),
-            "snapshot": Method(self._snapshot, (str,)),
+            "ping": Method(lambda connection, id: connection.reply(id, "pong"), (), ANYBODY),
+            "identity": Method(lambda connection, id: connection.reply(id, self._node.identity()), (), ANY_USER),
+            "status": Method(lambda connection, id: connection.reply(id, self._node.status()), (), OPERATOR),
+            "status_of": Method(lambda connection, id, group: connection.reply(id, self._node.status_of(group)), (str,), ANY_USER),
+            "propose": Method(self._propose, (str, bytes), log.to_propose, log.claim),
+            "query": Method(self._query, (str, int, bytes), log.to_query),
+            "reconfigure": Method(self._reconfigure, (str, list), lambda group, change: audited(f"members of group {group}: {change}")),
+            "transfer": Method(self._transfer, (str, str), lambda group, to: audited(f"hand group {group} over to {to or 'another'}")),
+            "snapshot": Method(self._snapshot, (str,), OPERATOR),
         }
 
     def _propose(self, connection: ServerConnection, id: int, group: str, command: bytes) -> None:

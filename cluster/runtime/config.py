@@ -1,6 +1,7 @@
 """The settings of a node, and what makes them valid. config_loading.py reads them."""
 
 from collections.abc import Mapping
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -9,7 +10,7 @@ from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.wire.errors import QuorateError
-from quorate.cluster.wire.tcp import split_address
+from quorate.cluster.wire.tcp import checked_host, split_address
 from quorate.protocols.core import NUMBER_MAX, Configuration, Member
 from quorate.protocols.engines import ENGINES
 
@@ -51,6 +52,15 @@ def _is_any(address: str) -> bool:
     return split_address(address)[0] in ("0.0.0.0", "::", "0")
 
 
+def is_loopback(address: str) -> bool:
+    """Whether only this machine reaches it. Of names that is certain for `localhost` alone."""
+    host, _ = split_address(address)
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 def checked_name(name: str) -> str:
     """ValueError if it is no name of a node, a cluster or a machine."""
     if not name or len(name) > 64 or not all(letter.isalnum() or letter in "-_." for letter in name):
@@ -69,6 +79,7 @@ def checked_group(name: str) -> str:
     return name
 
 
+Host = Annotated[str, AfterValidator(checked_host)]
 Address = Annotated[str, AfterValidator(_checked_address)]
 Name = Annotated[str, AfterValidator(checked_name)]
 GroupName = Annotated[str, AfterValidator(checked_group)]
@@ -106,6 +117,38 @@ class HttpConfig(Section):
 
     listen: Address = "127.0.0.1:0"
     enabled: bool = True
+    hosts: tuple[Host, ...] = Field(default=(), description="further names under which it is asked: those of a load balancer, say")
+
+
+class TlsConfig(Section):
+    """For peers, clients and HTTP. The files are read again when they change."""
+
+    mode: Literal["off", "both", "required"] = "off"
+    certificate: Path | None = None
+    key: Path | None = None
+    authority: Path | None = None
+
+    @model_validator(mode="after")
+    def _check_files(self) -> "TlsConfig":
+        if self.mode != "off" and not (self.certificate and self.key and self.authority):
+            raise ValueError(f'mode = "{self.mode}" needs certificate, key and authority; `quorate certificates create` makes them')
+        if "mode" not in self.model_fields_set and self.model_fields_set:
+            raise ValueError('the files have no effect without a mode: set mode = "required", "both" or "off"')
+        return self
+
+
+class AccessConfig(Section):
+    """Who may do what."""
+
+    mode: Literal["open", "observe", "required"] = "open"
+    administrators: tuple[str, ...] = Field(default=(), description="users with all rights, whom no command can remove")
+    audit: Literal["changes", "writes"] = "changes"
+
+    @model_validator(mode="after")
+    def _check_administrators(self) -> "AccessConfig":
+        if self.mode != "open" and not any(self.administrators):
+            raise ValueError(f'mode = "{self.mode}" needs administrators = ["NAME"], the user of a certificate: else nobody can add users')
+        return self
 
 
 class TimingConfig(Section):
@@ -187,6 +230,9 @@ class NodeConfig(BaseSettings):
     peer: Listener
     client: Listener
     http: HttpConfig = HttpConfig()
+    tls: TlsConfig = TlsConfig()
+    access: AccessConfig = AccessConfig()
+    insecure: bool = Field(default=False, description="listen beyond the loopback although TLS and access are not required")
     members: dict[Name, MemberConfig] = Field(default_factory=dict, description="the initial members; the same on every node")
     join: bool = Field(default=False, description="wait to be added to a running cluster instead of taking part in its bootstrap")
     routes: dict[Name, Address] = Field(default_factory=dict, description="where this node dials a peer: a proxy in between, say")
@@ -222,6 +268,14 @@ class NodeConfig(BaseSettings):
                     f"{section}.advertise: needed, because {address} is no address that others can dial: every machine means itself by "
                     f"it; give the host:port at which the others reach {self.node}"
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _check_security(self) -> "NodeConfig":
+        if self.access.mode == "required" and self.tls.mode != "required":
+            raise ValueError('access.mode = "required" needs tls.mode = "required": else anybody could come as a peer')
+        if self.access.mode == "observe" and self.tls.mode == "off":
+            raise ValueError('access.mode = "observe" needs tls.mode = "both" or "required": users log in over TLS only')
         return self
 
     @field_validator("groups", mode="before")

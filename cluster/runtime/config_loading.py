@@ -15,8 +15,8 @@ from pydantic import BaseModel, Field, ValidationError, create_model
 from pydantic_core import ErrorDetails
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsError
 
-from quorate.cluster.runtime.config import ENVIRONMENT_PREFIX, ConfigError, NodeConfig, ServicesConfig
-from quorate.cluster.wire.tcp import split_address
+from quorate.cluster.runtime.config import ENVIRONMENT_PREFIX, ConfigError, NodeConfig, ServicesConfig, is_loopback
+from quorate.cluster.tls.credentials import VARIABLES
 
 FOR_COMMANDS = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
 """Variables that tell the `quorate` command which cluster is meant, or that it sets for commands under a lock; no settings of a node."""
@@ -81,16 +81,16 @@ def questionable_settings(config: NodeConfig) -> Iterator[str]:
         listed = "" if mine is None else mine.peer if section == "peer" else mine.client
         if listed and listed != advertised:
             yield f"members.{config.node}.{section} is {listed}, but {config.node} itself tells others {advertised}: make them the same"
-        elif _is_loopback(listener.listen) and not _is_loopback(advertised):
+        elif is_loopback(listener.listen) and not is_loopback(advertised):
             yield f"{section}.listen = {listener.listen} is reached from this machine only, but others are told {advertised}"
     others = [member.peer for name, member in config.members.items() if name != config.node]
-    if _is_loopback(config.peer_address) and not all(map(_is_loopback, others)):
+    if is_loopback(config.peer_address) and not all(map(is_loopback, others)):
         yield f"the other members have addresses on other machines, where {config.peer_address} is not {config.node}: set peer.advertise"
 
 
 def unknown_variables(environment: Mapping[str, str] = os.environ) -> Iterator[str]:
     """A sentence for each QUORATE_* that is no setting, with the nearest one that is: a mistyped setting has no effect."""
-    known = [*_variables(NodeConfig, ENVIRONMENT_PREFIX), *FOR_COMMANDS]
+    known = [*_variables(NodeConfig, ENVIRONMENT_PREFIX), *FOR_COMMANDS, *VARIABLES.values()]
     for given, value in environment.items():
         name = given.upper()
         if not name.startswith(ENVIRONMENT_PREFIX) or name in known or not value:
@@ -131,8 +131,3 @@ def _accepted(place: tuple[int | str, ...], settings: type[BaseModel]) -> str:
         else:  # a table: its values are of one kind, whatever their names
             kind = get_args(kind)[-1]
     return f"; accepted: {', '.join(kind.model_fields)}" if isinstance(kind, type) and issubclass(kind, BaseModel) else ""
-
-
-def _is_loopback(address: str) -> bool:
-    host, _ = split_address(address)
-    return host in ("localhost", "::1") or host.startswith("127.")

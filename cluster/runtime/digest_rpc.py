@@ -9,6 +9,7 @@ import xxhash
 
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.services import HostingNode
+from quorate.cluster.wire.needs import OPERATOR
 from quorate.cluster.wire.rpc import Method, ServerConnection
 
 
@@ -19,7 +20,7 @@ class DigestService:
         self._node = node
 
     def methods(self) -> dict[str, Method]:
-        return {"digest": Method(self._digest, (str,))}
+        return {"digest": Method(self._digest, (str,), OPERATOR)}
 
     def _digest(self, connection: ServerConnection, id: int, group: str) -> None:
         self._node.answer(connection, id, digest(self._node.replica(group)))

@@ -13,6 +13,7 @@ from quorate.cluster.runtime.clock import SkewedClock
 from quorate.cluster.runtime.first_process import kill_self
 from quorate.cluster.storage.faulty import Faults, FaultyFiles
 from quorate.cluster.wire.errors import BadRequest
+from quorate.cluster.wire.needs import OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 
 TTL_MS_MAX = 3_600_000
@@ -59,11 +60,11 @@ class FaultService:
 
     def methods(self) -> dict[str, Method]:
         return {
-            "fault_disk": Method(self._disk, (dict, int, str)),
-            "fault_clock": Method(self._clock, (int, int, int, str)),
-            "fault_heal": Method(self._heal, (bool, bool, str)),
-            "fault_status": Method(self._status, ()),
-            "fault_crash": Method(self._crash, (bool, int, int)),
+            "fault_disk": Method(self._disk, (dict, int, str), audited("fault: disk")),
+            "fault_clock": Method(self._clock, (int, int, int, str), audited("fault: clock")),
+            "fault_heal": Method(self._heal, (bool, bool, str), audited("fault: heal")),
+            "fault_status": Method(self._status, (), OPERATOR),
+            "fault_crash": Method(self._crash, (bool, int, int), audited("fault: crash")),
         }
 
     @property

@@ -31,6 +31,7 @@ from quorate.cluster.runtime.open_files import ConnectionLimit
 from quorate.cluster.runtime.peers import PeerNetwork
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.restored import install_restored
+from quorate.cluster.runtime.security import NodeSecurity, exposure
 from quorate.cluster.runtime.services import Fact, NoSettings, Service, groups_of_services, installed
 from quorate.cluster.runtime.status import group_status
 from quorate.cluster.runtime.turns import TurnScheduler
@@ -38,8 +39,11 @@ from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.faulty import FaultyFiles
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.journal import JournalOptions
-from quorate.cluster.wire.errors import BadRequest, Unavailable
-from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection
+from quorate.cluster.tls.credentials import Credentials
+from quorate.cluster.tls.listening import Port, TlsListener
+from quorate.cluster.tls.node import Listening, listen
+from quorate.cluster.wire.errors import BadRequest, Forbidden, Unavailable
+from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
 from quorate.cluster.wire.tcp import hosts_to_listen_on, split_address
 from quorate.protocols.core import Configuration, Recovered
 
@@ -78,6 +82,8 @@ class Node(ServingNode):
         self._outbox = Outbox()
         self._connections: dict[ServerConnection, None] = {}
         self._client_methods: Mapping[str, Method] = {}
+        self._security = NodeSecurity(self, config, CONNECTIONS_MAX)
+        self._clients: Listening | None = None
         self._services = [kind(self, getattr(config.services, name, None) or kind.Settings()) for name, kind in installed().items()]
         self._started: set[asyncio.Task[None]] = set()
         """What services have started and has not ended."""
@@ -106,6 +112,14 @@ class Node(ServingNode):
         return self._environment.unix_ms()
 
     @property
+    def credentials(self) -> Credentials:
+        return self._security.credentials
+
+    def service_of(self, group: str) -> Service:
+        machine = self.config.of_group(group).machine
+        return next((service for service in self._services if service.name == machine), None) or super().service_of(group)
+
+    @property
     def replicas(self) -> Iterable[Replica]:
         return self.groups.values()
 
@@ -124,6 +138,7 @@ class Node(ServingNode):
     def facts(self) -> Iterator[Fact]:
         for service in self._services:
             yield from service.facts()
+        yield from self._security.facts()
 
     def start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         task = self._tasks.create_task(self._guarded(work))
@@ -239,6 +254,7 @@ class Node(ServingNode):
 
     def samples(self) -> Iterator[Sample]:
         yield from metrics.samples(self._readings())
+        yield from self._security.samples()
         for service in self._services:
             yield from service.samples()
 
@@ -326,10 +342,12 @@ class Node(ServingNode):
 
     async def _listen(self) -> "_Listening":
         """At all ports."""
-        from quorate.cluster.admin.http import AdminServer
-
         config = self.config
-        admin = AdminServer(self.health, self.ready, self.samples, routes=self._routes(), refusal=partial(self._limit.refusal, "http"))
+        admin = self._admin_server()
+        if why := exposure(config):
+            self._log.warning("not protected", what=why)
+        if self._security.tls is not None:
+            self.start(self._security.tls.keep_checking())
         if config.http.enabled:
             with _naming("http", config.http.listen):
                 await admin.listen(config.http.listen, backlog=self._limit.backlog)
@@ -337,7 +355,7 @@ class Node(ServingNode):
         with _naming("peer", config.peer.listen):
             await self._network.listen(config.peer.listen, backlog=self._limit.backlog)
         with _naming("client", config.client.listen):
-            clients = await self._listen_to_clients()
+            clients = self._clients = await self._listen_to_clients()
         self._log.info("listening", peers=config.peer.listen, clients=config.client.listen, http=self._http_address, data=str(config.data))
         return _Listening(admin, clients)
 
@@ -358,6 +376,7 @@ class Node(ServingNode):
             engine=config.engine,
             groups=hosting.further_configurations,
         )
+        self._identity.tls = self._security.tls
         self._network = PeerNetwork(
             self._identity,
             hosting.on_message,
@@ -382,6 +401,7 @@ class Node(ServingNode):
         self._environment.on_hosting()
 
     def _on_hosted(self, replica: Replica) -> None:
+        self._security.on_hosted(replica)
         for service in self._services:
             if type(service).lead is not Service.lead:
                 LeaderTask(self, service, replica).begin()
@@ -420,15 +440,15 @@ class Node(ServingNode):
 
     # Clients.
 
-    async def _listen_to_clients(self) -> asyncio.Server:
+    async def _listen_to_clients(self) -> Listening:
         host, port = split_address(self.config.client.listen)
         hosts = await hosts_to_listen_on(host, self._environment.resolve)
-        return await asyncio.get_running_loop().create_server(
+        served = Port(
             lambda: ServerConnection(self._client_methods, outbox=self._outbox, on_open=self._on_open, on_closed=self._on_closed),
-            hosts,
-            port,
-            backlog=self._limit.backlog,
+            self._refusal_of_client,
+            closing_frame(Forbidden(f"{self.config.node} speaks TLS on this port: give --authority FILE, or set QUORATE_AUTHORITY")),
         )
+        return await listen(served, hosts, port, tls=self._security.tls, backlog=self._limit.backlog)
 
     async def attach(self, connected: socket.socket) -> None:
         """Serve the client at the other end of this socket."""
@@ -440,19 +460,31 @@ class Node(ServingNode):
     def _on_attached(self, connection: ServerConnection) -> None:
         self._connections[connection] = None
 
-    def _routes(self) -> "Iterator[RouteDef]":
-        from quorate.cluster.admin.http import PATHS
+    def _admin_server(self) -> "AdminServer":
+        from quorate.cluster.admin.guard import HttpGuard
+        from quorate.cluster.admin.http import PATHS, AdminServer
 
-        owners = dict.fromkeys(PATHS, "the node")
+        routes: list[RouteDef] = []
+        owners: dict[str, Service] = {}
         for service in self._services:
             for route in service.routes():
-                if (owner := owners.setdefault(route.path, service.name)) != service.name:
+                owner = "the node" if route.path in PATHS else owners.setdefault(route.path, service).name
+                if owner != service.name:
                     raise BadRequest(f"service {service.name!r}: the route {route.path} is that of {owner} already; choose another path")
-                yield route
+                routes.append(route)
+        guard = HttpGuard(
+            {*self.config.http.hosts, *(host for service in self._services for host in service.hosts())},
+            self._security.http_hosts,
+            self._security.tls,
+            self._security.access,
+            lambda method, path: owners[path].needs_of_route(method, path),
+        )
+        return AdminServer(self.health, self.ready, self.samples, routes=routes, refusal=partial(self._limit.refusal, "http"), guard=guard)
 
     def _methods(self) -> Mapping[str, Method]:
         backups = BackupService(self, lambda group: self.config.of_group(group).machine)
         methods = ClientService(self).methods() | DigestService(self).methods() | backups.methods()
+        methods |= self._security.methods()
         if self.config.faults.admin:
             methods |= FaultService(self.clock, self.faulty_files).methods()
         for service in self._services:
@@ -462,25 +494,35 @@ class Node(ServingNode):
                     f"service {service.name!r}: there is a method {min(taken)!r} already; begin its name with that of the service"
                 )
             methods |= own
+        if unguarded := [name for name, method in methods.items() if method.needs is None]:
+            raise BadRequest(f"the method {unguarded[0]!r} does not say who may call it: give its Method `needs` (docs/services.md)")
         return methods
 
+    def _refusal_of_client(self, descriptor: int) -> str:
+        pending_count = self._clients.pending_count if isinstance(self._clients, TlsListener) else 0
+        if len(self._connections) + pending_count >= CONNECTIONS_MAX:
+            return self._limit.refuse(f"there are {CONNECTIONS_MAX} client connections already")
+        return self._limit.refusal("client", descriptor)
+
     def _on_open(self, connection: ServerConnection) -> None:
+        refusal = self._refusal_of_client(connection.descriptor)
         self._connections[connection] = None
-        refusal = self._limit.refusal("client", connection.descriptor)
-        if len(self._connections) > CONNECTIONS_MAX:
-            refusal = self._limit.refuse(f"there are {CONNECTIONS_MAX} client connections already")
+        if self._security.access is not None:
+            self._security.access.guard(connection)
         if refusal:
             connection.close(f"{self.config.node} takes no more clients: {refusal}")
 
     def _on_closed(self, connection: ServerConnection) -> None:
         self._connections.pop(connection, None)
+        if connection.closed_because == UNEXPECTED_TLS:
+            self._security.failed_handshakes.note("a client", UNEXPECTED_TLS)
 
 
 class _Listening(NamedTuple):
     """What is closed when the node ends, beside the network of the peers."""
 
     admin: "AdminServer"
-    clients: asyncio.Server
+    clients: Listening
 
 
 @contextmanager

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import copy_context
 
-from quorate.cluster.replicated_log import OWN_GROUP
+from quorate.cluster.replicated_log import ACCESS_GROUP, OWN_GROUP
 from quorate.cluster.runtime.config import NodeConfig
 from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.runtime.logs import logger
@@ -30,6 +30,8 @@ class OwnGroups:
     ) -> None:
         """`make` gives the replica of a group that begins with these members, or continues; `begin` sets replicas going."""
         self.names = tuple(group for group in config.groups if group.startswith(OWN_GROUP))
+        self._wanted = tuple(group for group in self.names if group != ACCESS_GROUP or config.access.mode != "open")
+        """Those that this node founds if it leads."""
         self._node = config.node
         self._directory = directory
         self._start = start
@@ -45,7 +47,7 @@ class OwnGroups:
 
     def default_machine(self, inner: StateMachine, members: Callable[[], Configuration]) -> GroupMachine:
         """That of the default group, which founds the others. `members`: those it has now."""
-        self._machine = GroupMachine(inner, self.names, members, self._on_founded)
+        self._machine = GroupMachine(inner, self._wanted, members, self._on_founded)
         return self._machine
 
     async def recorded(self) -> list[Replica]:

@@ -17,7 +17,9 @@ from pydantic import BaseModel, ConfigDict
 from quorate.cluster.admin.samples import Sample
 from quorate.cluster.replicated_log import OWN_GROUP
 from quorate.cluster.runtime.clock import unix_ms
+from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.errors import BadRequest
+from quorate.cluster.wire.needs import OPERATOR, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols.core import Clock, StateMachine
 
@@ -31,7 +33,8 @@ ENTRY_POINTS = "quorate.services"
 MACHINES = "quorate.machines"
 """Entry points that name a state machine alone: a function that makes a fresh one."""
 KEYVALUE = EntryPoint("keyvalue", "quorate.cluster.service.keyvalue_rpc:KeyValueService", ENTRY_POINTS)
-"""As pyproject.toml has it: the metadata of a checkout that was installed earlier may not list it."""
+ACCESS = EntryPoint("access", "quorate.cluster.runtime.access_service:AccessService", ENTRY_POINTS)
+"""As pyproject.toml has them: the metadata of a checkout that was installed earlier may not list them."""
 
 
 class HostingNode(ABC):
@@ -57,6 +60,11 @@ class HostingNode(ABC):
     @abstractmethod
     def replica(self, group: str) -> "Replica":
         """BadRequest names the groups there are; Unavailable while the node is not part of a cluster yet."""
+
+    @property
+    def credentials(self) -> Credentials:
+        """With which it is a client of the other nodes, with all rights."""
+        return Credentials()
 
     def facts(self) -> "Iterable[Fact]":
         """Of all services."""
@@ -126,6 +134,25 @@ class Service:
         """For the node's HTTP port. A QuorateError that a handler raises becomes an answer in JSON."""
         return ()
 
+    def hosts(self) -> Iterable[str]:
+        """Names for the node's HTTP port beside those of `http.hosts`."""
+        return ()
+
+    def needs_of_route(self, method: str, path: str) -> Iterable[Need]:
+        """The rights of whoever may ask for one of its routes."""
+        return OPERATOR
+
+    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Need]:
+        """The rights of whoever may propose this to its state machine. Asked before the command is in the log, and at one node alone."""
+        return Need(Verb.WRITE, replica.group), Need(Verb.READ, replica.group)
+
+    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
+        return (Need(Verb.READ, replica.group),)
+
+    def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
+        """The command to propose in place of this one, if it makes something that belongs to the user with this tag."""
+        return None
+
     def samples(self) -> Iterable[Sample]:
         """For /metrics, read when it is asked."""
         return ()
@@ -146,7 +173,7 @@ class Service:
 @cache
 def installed() -> Mapping[str, type[Service]]:
     """All services by name."""
-    points = {point.name: point for point in (KEYVALUE, *entry_points(group=ENTRY_POINTS))}
+    points = {point.name: point for point in (KEYVALUE, ACCESS, *entry_points(group=ENTRY_POINTS))}
     return {name: _load(point) for name, point in points.items()}
 
 

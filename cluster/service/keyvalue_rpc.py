@@ -18,9 +18,11 @@ from quorate.cluster.runtime.services import HostingNode, Service
 from quorate.cluster.service.commands import FutureRevision, error_of
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.service.leases import Renewal
-from quorate.cluster.service.limits import Refusal, checked_bound, checked_number, decoded
+from quorate.cluster.service.limits import LEASES_MAX, WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
+from quorate.cluster.service.needs import needs, of_using_lease
 from quorate.cluster.service.watches import Watcher, WatchHub
 from quorate.cluster.wire.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
+from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, Method, ServerConnection
 from quorate.protocols.core import Clock
 
@@ -31,6 +33,8 @@ PENDING_MAX = 10_000
 """Keep-alives that wait for the outcome of an expiry; each lease has a client or two."""
 BLOCKED_POLL_S = 0.02
 """How often it is checked whether the clients of blocked watches have taken what was sent."""
+WATCHES_OF_USER_MAX, LEASES_OF_USER_MAX = WATCHERS_MAX // 2, LEASES_MAX // 2
+"""So that one user cannot take the places of all others."""
 ID_MAX = (1 << 63) - 1
 GAUGES = {
     "quorate_keys": "keys in the store",
@@ -56,11 +60,13 @@ class KeyValueService(Service):
 
     def methods(self) -> Mapping[str, Method]:
         return {
-            "keep_alive": Method(self._keep_alive, (str, int)),
-            "watch": Method(self._watch, (str, int, bytes)),
-            "unwatch": Method(self._unwatch, (str, int)),
-            "watch_progress": Method(self._watch_progress, (str, int)),
+            "keep_alive": Method(self._keep_alive, (str, int), lambda group, id: of_using_lease(self.node.replica(group), id)),
+            "watch": Method(self._watch, (str, int, bytes), lambda group, _, request: (Need(Verb.READ, group, *_checked(request)[:2]),)),
+            "unwatch": Method(self._unwatch, (str, int), ANY_USER),
+            "watch_progress": Method(self._watch_progress, (str, int), ANY_USER),
         }
+
+    needs_to_propose = needs_to_query = staticmethod(needs)
 
     def samples(self) -> Iterator[Sample]:
         for replica in self.node.replicas:
@@ -167,6 +173,7 @@ class Watching:
         start, end, from_revision, previous = _checked(request)
         if not 0 <= watch_id <= ID_MAX:
             raise BadRequest(f"watch id {watch_id} is out of range")
+        self._check_share(connection)
         client = self._clients.get(connection)
         if client is None:
             client = self._clients[connection] = _Client({}, {})
@@ -196,6 +203,14 @@ class Watching:
         except QuorateError:
             client.beginning.pop(watch_id, None)
             raise
+
+    def _check_share(self, connection: ServerConnection) -> None:
+        caller = connection.caller
+        if caller is None or len(self.hub) < WATCHES_OF_USER_MAX:
+            return
+        own = [client for other, client in self._clients.items() if other.caller is not None and other.caller.owner == caller.owner]
+        if sum(len(client.sinks) for client in own) >= WATCHES_OF_USER_MAX:
+            raise Overloaded(f"this user is at its limit of {WATCHES_OF_USER_MAX} watches at one node")
 
     def unwatch(self, connection: ServerConnection, id: int, watch_id: int) -> None:
         """Also ends a watch that has not begun yet."""

@@ -32,10 +32,12 @@ QUEUE_SLACK = 1_024
 class Lease:
     """One lease. `granted` is the index of the entry that made it: it distinguishes a lease from a later one with the same id."""
 
-    __slots__ = ("granted", "id", "keys", "ttl_ms")
+    __slots__ = ("granted", "id", "keys", "owner", "ttl_ms")
 
-    def __init__(self, id: int, ttl_ms: int, granted: int) -> None:
+    def __init__(self, id: int, ttl_ms: int, granted: int, owner: bytes = b"") -> None:
         self.id = id
+        self.owner = owner
+        """The tag of the user that asked for it; empty where access was not controlled."""
         self.ttl_ms = ttl_ms
         self.granted = granted
         self.keys: set[bytes] = set()

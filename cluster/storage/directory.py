@@ -110,6 +110,11 @@ class DataDirectory:
             raise
 
     @staticmethod
+    def was_started(path: str | os.PathLike[str]) -> bool:
+        """Whether a node has ever run with this directory."""
+        return os.path.exists(os.path.join(path, "state.json"))
+
+    @staticmethod
     def prepare(path: str | os.PathLike[str]) -> "DataDirectory":
         """An empty directory for `record_restored`. WrongDirectory if it holds anything."""
         files, where = RealFiles(), os.path.abspath(path)

@@ -91,8 +91,6 @@ def _host(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
-        if not host or not all(letter.isalnum() or letter in "-_." for letter in host):
-            raise BadRequest(f"a host is a name or an address without a port, not {host!r}") from None
         return x509.DNSName(host)
 
 

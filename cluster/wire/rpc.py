@@ -47,6 +47,11 @@ UNEXPECTED_TLS = 'it speaks TLS, but tls.mode is "off" here'
 pack: Callable[[object], bytes] = msgpack.Packer(autoreset=True).pack
 
 
+def closing_frame(error: QuorateError) -> bytes:
+    """Tells a client why its connection is about to be closed."""
+    return pack((RESPONSE, CLOSING_ID, to_wire(error), None))
+
+
 class Flushable(Protocol):
     def flush(self) -> None:
         """Write what this turn has queued, or give it to a stream."""
@@ -338,7 +343,7 @@ class ServerConnection(Stream):
     def close(self, because: str) -> None:
         """Tell the client why, write out what is queued, then close."""
         if self.is_open:
-            self.send(pack((RESPONSE, CLOSING_ID, to_wire(Unavailable(because)), None)))
+            self.send(closing_frame(Unavailable(because)))
         super().close(because)
 
     def reply(self, request_id: int, result: object) -> None:

@@ -8,6 +8,7 @@ quarter of an hour with what it holds, and a peer that came back is written to o
 """
 
 import asyncio
+import re
 import socket
 import threading
 import time
@@ -50,6 +51,13 @@ def split_address(address: str) -> tuple[str, int]:
 def join_address(host: str, port: int) -> str:
     """The text that `split_address` takes."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def checked_host(host: str) -> str:
+    """In lower case. ValueError if it is none."""
+    if not re.fullmatch(r"[A-Za-z0-9._-]+|[0-9A-Fa-f.]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*", host):
+        raise ValueError(f'a host is a name or an address without a port, like "quorate.example.com", not {host!r:.80}')
+    return host.lower()
 
 
 class NotResolved(OSError):

@@ -8,9 +8,11 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.runtime.services import HostingNode
 from quorate.cluster.runtime.timing import LoopTiming
 from quorate.cluster.wire.errors import Overloaded, ProtocolError
+from quorate.cluster.wire.needs import Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.primitives.limiting.limiter import Decision, Limiter
 from quorate.primitives.limiting.rate import Rate
+from quorate.primitives.places.keys import PREFIX
 
 METHOD = "limit_take"
 LIMITS_MAX = 10_000
@@ -26,7 +28,7 @@ class OwnedLimits:
         self._limiters: dict[tuple[str, int, str, Rate, int], Limiter] = {}
 
     def method(self) -> Method:
-        return Method(self._take, (str, str, int, int, int, str, int))
+        return Method(self._take, (str, str, int, int, int, str, int), _needs)
 
     def _take(
         self, connection: ServerConnection, id: int, group: str, name: str, count: int, period_s: int, burst: int, key: str, cost: int
@@ -52,6 +54,11 @@ class OwnedLimits:
                 raise Overloaded(f"{self._node.name} decides about {LIMITS_MAX:,} limits already: use keys of one limit instead of names")
             limiter = self._limiters[defined] = Limiter(name, rate=rate, burst=burst, clock=self._timing)
         return limiter
+
+
+def _needs(group: str, name: str, *_: object) -> tuple[Need, ...]:
+    """As if it were kept in keys, like the limits of the other modes."""
+    return (Need.of_key(Verb.WRITE, group, f"{PREFIX}limit/{name}\0".encode()),)
 
 
 async def ask(client: Client, name: str, rate: Rate, burst: int, key: str, cost: int) -> Decision:

@@ -14,6 +14,7 @@ from msgpack import packb, unpackb
 from quorate.cluster.admin.samples import Sample
 from quorate.cluster.runtime.services import HostingNode, Service
 from quorate.cluster.wire.errors import BadRequest, QuorateError, Unavailable
+from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols import sessions
 from quorate.transactions.machine import stamped
@@ -21,6 +22,8 @@ from quorate.transactions.records import Answer, State
 from quorate.transactions.records import Query as TransactionsQuery
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.service import GROUP as COORDINATOR
+from quorate.transactions.service import TAKES_PART
+from quorate.transactions.topics import needs
 from quorate.transactions.topics.delivery import Consumer, Delivery, Process
 from quorate.transactions.topics.machine import Rules, TopicsMachine
 from quorate.transactions.topics.metrics import samples
@@ -57,13 +60,18 @@ class TopicsService(Service):
 
     def methods(self) -> Mapping[str, Method]:
         return {
-            "topics_write": Method(self._write, (bytes,)),
-            "topics_consume": Method(self._consume, (int, str, int, str, str, int, int, bytes)),
-            "topics_answer": Method(self._answer, (int, str, list)),
-            "topics_leave": Method(self._leave, (int,)),
-            "topics_alive": Method(self._alive, (str,)),
-            "topics_databases": Method(self._databases, ()),
+            "topics_write": Method(self._write, (bytes,), needs.of_command),
+            "topics_consume": Method(
+                self._consume, (int, str, int, str, str, int, int, bytes), lambda *params: (needs.of_topic(Verb.READ, params[3]),)
+            ),
+            "topics_answer": Method(self._answer, (int, str, list), TAKES_PART),
+            "topics_leave": Method(self._leave, (int,), ANY_USER),
+            "topics_alive": Method(self._alive, (str,), TAKES_PART),
+            "topics_databases": Method(self._databases, (), (needs.READS_ALL,)),
         }
+
+    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
+        return needs.of_query(query)
 
     def samples(self) -> Iterable[Sample]:
         for replica in self.node.replicas:

@@ -1,0 +1,79 @@
+"""The audit log, as JSON lines on standard error whatever `[logging]` says, and the list of refusals that a node keeps in memory."""
+
+import json
+import sys
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+LISTED_MAX = 1_000
+"""Kinds of refusals; the one that was not seen for longest gives way."""
+REFUSALS_PER_S_MAX = 100
+"""Lines for one user. Anybody can be refused, and must not fill the disk by it: the user's next line counts those left out."""
+TEXT_LENGTH_MAX = 1_000
+
+
+class Request(NamedTuple):
+    """Who asked for what."""
+
+    user: str
+    address: str
+    method: str
+
+
+class Refusals(NamedTuple):
+    """Of one kind, with the address and the reason of the latest."""
+
+    user: str
+    address: str
+    method: str
+    reason: str
+    times: int
+    last_unix_ms: int
+
+
+def _to_standard_error(line: str) -> None:
+    with suppress(OSError):
+        sys.stderr.write(line + "\n")
+
+
+class Audit:
+    """Of one node."""
+
+    def __init__(self, node: str, unix_ms: Callable[[], int], write: Callable[[str], None] = _to_standard_error) -> None:
+        self._node = node
+        self._unix_ms = unix_ms
+        self._write = write
+        self.refusal_count = 0
+        self.refusals: dict[object, Refusals] = {}
+        self._second = 0
+        self._in_second: Counter[str] = Counter()
+        self._left_out: Counter[str] = Counter()
+
+    def allowed(self, request: Request, what: str) -> None:
+        self._line(request, "allowed", what)
+
+    def refused(self, request: Request, reason: str, *, kind: object = None, is_enforced: bool = True) -> None:
+        """Refusals of one user, method and `kind` are listed as one."""
+        now_ms, user = self._unix_ms(), request.user
+        self.refusal_count += 1
+        before = self.refusals.pop(key := (user, request.method, kind), None)
+        self.refusals[key] = Refusals(*request, reason[:TEXT_LENGTH_MAX], before.times + 1 if before else 1, now_ms)
+        if len(self.refusals) > LISTED_MAX:
+            del self.refusals[next(iter(self.refusals))]
+        if now_ms // 1000 != self._second:
+            self._second, self._in_second = now_ms // 1000, Counter()
+        self._in_second[user] += 1
+        if self._in_second[user] > REFUSALS_PER_S_MAX:
+            self._left_out[user] += 1
+        else:
+            self._line(request, "refused" if is_enforced else "would be refused", reason)
+
+    def _line(self, request: Request, outcome: str, what: str) -> None:
+        when = datetime.fromtimestamp(self._unix_ms() / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        line = {"event": "audit", "outcome": outcome, **request._asdict(), "what": what[:TEXT_LENGTH_MAX]}
+        if left_out := self._left_out.pop(request.user, 0):
+            line["refusals_left_out"] = left_out
+        self._write(json.dumps(line | {"node": self._node, "level": "info", "timestamp": when}))

@@ -1,0 +1,75 @@
+"""What `propose` and `query` need of their callers: the session is the caller's own, and the group's service says the rest."""
+
+from collections.abc import Callable, Iterable
+from functools import cache, lru_cache
+from struct import Struct
+
+from quorate.cluster.access.owners import MARK, TAG_BYTES, owned_nonce
+from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.cluster.runtime.replica import Replica
+from quorate.cluster.runtime.services import HostingNode, Service
+from quorate.cluster.wire.errors import Overloaded
+from quorate.cluster.wire.needs import Need, Verb
+from quorate.protocols.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions
+
+SESSIONS_OF_USER_MAX = SESSIONS_MAX // 2
+"""So that one user cannot take the places of all others."""
+NO_SESSION = 0
+"""No entry has this index."""
+
+_NAMING = Struct("<BQ")
+"""So begins every envelope that names a session."""
+
+
+class LogNeeds:
+    """`service_of` a group: the one whose state machine it has."""
+
+    def __init__(self, node: HostingNode, service_of: Callable[[str], Service]) -> None:
+        self._node = node
+        self._service_of = service_of
+        self._hosted = cache(self._look_up)
+
+    def to_query(self, group: str, consistency: int, query: bytes) -> Iterable[Need]:
+        replica, _, service = self._hosted(group)
+        return service.needs_to_query(replica, query)
+
+    def to_propose(self, group: str, envelope: bytes) -> Iterable[Need]:
+        replica, sessions, service = self._hosted(group)
+        kind = envelope[0] if envelope else PLAIN
+        if kind == PLAIN:
+            return service.needs_to_propose(replica, envelope[1:])
+        if kind == OPEN or len(envelope) < _NAMING.size:
+            return (Need(Verb.ADMINISTER if group == ACCESS_GROUP else None),)
+        needs = service.needs_to_propose(replica, envelope[COMMAND_OFFSET:]) if kind == IN_SESSION else ()
+        session = sessions.get(_NAMING.unpack_from(envelope)[1])
+        if session is None or not session.nonce.startswith(MARK):
+            return needs
+        return (*needs, _being(session.nonce[:TAG_BYTES]))
+
+    def claim(self, owner: bytes, group: str, envelope: bytes) -> list[object]:
+        replica, sessions, service = self._hosted(group)
+        kind = envelope[0] if envelope else PLAIN
+        if kind == OPEN and len(envelope) > NONCE_BYTES:
+            if len(sessions) >= SESSIONS_OF_USER_MAX and sum(each.nonce.startswith(owner) for each in sessions) >= SESSIONS_OF_USER_MAX:
+                raise Overloaded(f"this user is at its limit of {SESSIONS_OF_USER_MAX} sessions: close clients that are not needed")
+            return [group, envelope[:1] + owned_nonce(owner, envelope[1 : 1 + NONCE_BYTES]) + envelope[1 + NONCE_BYTES :]]
+        if kind != PLAIN and len(envelope) >= _NAMING.size and sessions.get(_NAMING.unpack_from(envelope)[1]) is None:
+            # It has ended, or is another's that is being opened just now. A node that serves knows every session that a client knows.
+            if not replica.serving:
+                raise replica.not_leader()
+            return [group, _NAMING.pack(kind, NO_SESSION) + envelope[_NAMING.size :]]
+        if kind > IN_SESSION:
+            return [group, envelope]
+        begins = COMMAND_OFFSET if kind == IN_SESSION else 1
+        claimed = service.claim(replica, envelope[begins:], owner)
+        return [group, envelope if claimed is None else envelope[:begins] + claimed]
+
+    def _look_up(self, group: str) -> tuple[Replica, Sessions, Service]:
+        replica = self._node.replica(group)
+        assert isinstance(replica.applier.machine, Sessions), replica.applier.machine
+        return replica, replica.applier.machine, self._service_of(group)
+
+
+@lru_cache(SESSIONS_MAX)
+def _being(owner: bytes) -> Need:
+    return Need(Verb.ADMINISTER, owner=owner)

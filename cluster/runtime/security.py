@@ -1,0 +1,188 @@
+"""The security of one node, made of its settings: TLS, access control, the methods that go with them, and what they tell operators."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from quorate.cluster.access.accounts import Accounts
+from quorate.cluster.access.audit import Audit
+from quorate.cluster.access.control import AccessControl, ConnectedCaller
+from quorate.cluster.admin.samples import Sample
+from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
+from quorate.cluster.runtime.config import ConfigError, NodeConfig, is_loopback
+from quorate.cluster.runtime.replica import Replica
+from quorate.cluster.runtime.services import Fact, HostingNode
+from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.tls.contexts import TlsFiles
+from quorate.cluster.tls.credentials import Credentials
+from quorate.cluster.tls.node import FailedHandshakes, NodeTls
+from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR
+from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.tcp import split_address
+from quorate.protocols.core import Member
+
+BARRIER_S, BARRIER_PAUSE_S = 5.0, 0.1
+"""For the users and roles of this node to catch up, and between two attempts."""
+ALARM_S = 14 * 86_400
+"""A certificate that ends so soon is an alarm on the page, as it is in deploy/alerts.yaml."""
+CURES = (
+    'set tls.mode and access.mode to "required" (docs/security.md), listen on 127.0.0.1, '
+    "or set insecure = true if only machines that you trust reach it"
+)
+
+
+def exposure(config: NodeConfig) -> str:
+    """Why strangers could use this node, with the cures; empty if they cannot, or if its settings accept that."""
+    for section, listener in (("client", config.client), ("peer", config.peer)):
+        if not (is_loopback(listener.listen) or config.access.mode == "required" or config.insecure):
+            return f"whoever reaches {section}.listen = {listener.listen} can read and change everything: {CURES}"
+    return ""
+
+
+def check_start(config: NodeConfig) -> None:
+    """ConfigError if the files of TLS cannot be used, or if a node without data would begin unprotected."""
+    if (why := exposure(config)) and not DataDirectory.was_started(config.data):
+        raise ConfigError(why)
+    _tls_of(config, lambda node: [split_address(config.peer_address)[0]], FailedHandshakes())
+
+
+class NodeSecurity:
+    """`tls` is None where it is off, `access` where it is open. `connections_max`: of all clients together."""
+
+    def __init__(self, node: HostingNode, config: NodeConfig, connections_max: int) -> None:
+        self._node = node
+        self._config = config
+        self.failed_handshakes = FailedHandshakes()
+        self.tls = _tls_of(config, self._peer_hosts, self.failed_handshakes)
+        self._audit = Audit(config.node, node.unix_ms)
+        self.access: AccessControl | None = None
+        if self.tls is not None and config.access.mode != "open":
+            self.access = AccessControl(
+                is_required=config.access.mode == "required",
+                administrators=config.access.administrators,
+                audit=self._audit,
+                audits_writes=config.access.audit == "writes",
+                is_node=self.tls.is_node,
+                now_ms=node.clock.now_ms,
+                connections_max=connections_max // 2,
+            )
+
+    @property
+    def credentials(self) -> Credentials:
+        """With which this node is a client of the others."""
+        tls = self._config.tls
+        if tls.mode == "off":
+            return Credentials()
+        return Credentials(authority=tls.authority, certificate=tls.certificate, key=tls.key, accepts_plain=tls.mode == "both")
+
+    def http_hosts(self) -> set[str]:
+        """The names under which this node is known without `http.hosts`."""
+        config = self._config
+        addresses = [config.http.listen, config.client_address, *(member.client_address for member in self._members())]
+        in_certificate = self.tls.contexts().own.hosts if self.tls is not None else ()
+        return {*(split_address(address)[0].lower() for address in addresses if address), *self._peer_hosts(None), *in_certificate}
+
+    def _peer_hosts(self, node: str | None) -> list[str]:
+        """As the cluster and this node's settings have them. What a caller says of its own address proves nothing."""
+        config = self._config
+        known = [
+            *((member.name, member.peer_address) for member in self._members()),
+            *((name, member.peer) for name, member in config.members.items()),
+            (config.node, config.peer_address),
+        ]
+        return [split_address(address)[0].lower() for name, address in known if address and node in (None, name)]
+
+    def _members(self) -> Sequence[Member]:
+        try:
+            return self._node.replica(DEFAULT_GROUP).core.configuration.members
+        except QuorateError:
+            return ()
+
+    def on_hosted(self, replica: Replica) -> None:
+        if replica.group == ACCESS_GROUP and self.access is not None:
+            self._node.start(self._learn_users())
+
+    async def _learn_users(self) -> None:
+        while True:
+            try:
+                return await self._catch_up()
+            except QuorateError:
+                await asyncio.sleep(BARRIER_PAUSE_S)
+
+    async def _catch_up(self) -> None:
+        """Returns once every change of users and roles that was made before holds here."""
+        replica = self._node.replica(ACCESS_GROUP)
+        await replica.barrier(timeout=BARRIER_S)
+        assert isinstance(replica.machine, Accounts), replica.machine
+        if self.access is not None and not self.access.knows_users:
+            self.access.follow(replica.machine)
+
+    # What clients call
+
+    def methods(self) -> dict[str, Method]:
+        return {
+            "login": Method(self._login, (str, str), ANYBODY),
+            "access_catch_up": Method(lambda connection, id: self._node.answer(connection, id, self._catch_up()), (), ANY_USER),
+            "access_refused": Method(lambda connection, id: connection.reply(id, list(self._audit.refusals.values())), (), OPERATOR),
+            "security": Method(lambda connection, id: connection.reply(id, self._status()), (), OPERATOR),
+        }
+
+    def _login(self, connection: ServerConnection, id: int, user: str, secret: str) -> None:
+        if isinstance(connection.caller, ConnectedCaller):
+            self._node.answer(connection, id, connection.caller.log_in(user, secret))
+        else:
+            connection.reply(id, "")
+
+    # What operators see
+
+    def _status(self) -> Mapping[str, object]:
+        return {
+            "tls": self._config.tls.mode,
+            "access": self._config.access.mode,
+            "administrators": self._config.access.administrators,
+            "ends_unix_s": self._ends_unix_s(),
+            "problem": self.tls.problem if self.tls is not None else "",
+        }
+
+    def _ends_unix_s(self) -> dict[str, int]:
+        """Of the node's certificate, and of the first of its authorities to end."""
+        if self.tls is None:
+            return {}
+        contexts = self.tls.contexts()
+        first = min(each.ends_unix_s for each in contexts.authorities or [contexts.own])
+        return {"certificate": contexts.own.ends_unix_s, "authority": first}
+
+    def samples(self) -> Iterator[Sample]:
+        for file, ends in self._ends_unix_s().items():
+            yield Sample("quorate_certificate_expiry_timestamp_seconds", "gauge", "when the one in use ends", {"file": file}, ends)
+        is_unusable = self.tls is not None and bool(self.tls.problem)
+        yield Sample("quorate_tls_files_unusable", "gauge", "1 while new certificate files cannot be used", {}, int(is_unusable))
+        failed = self.failed_handshakes.count
+        yield Sample("quorate_tls_handshakes_failed_total", "counter", "connections that ended at the TLS handshake", {}, failed)
+        refused = self._audit.refusal_count
+        yield Sample("quorate_access_refusals_total", "counter", "requests that were forbidden, or would have been", {}, refused)
+
+    def facts(self) -> Iterator[Fact]:
+        config = self._config
+        yield Fact("security", f"TLS {config.tls.mode}, access {config.access.mode}", is_alarming=bool(exposure(config)))
+        if self.tls is not None:
+            file, ends = min(self._ends_unix_s().items(), key=lambda item: item[1])
+            when = f"the {file} of {config.node} ends on {time.strftime('%F', time.gmtime(ends))}"
+            yield Fact("certificates", when, is_alarming=ends - self._node.unix_ms() / 1000 < ALARM_S)
+            if self.tls.problem:
+                yield Fact("new certificates", f"not in use: {self.tls.problem}", is_alarming=True)
+        if self.access is not None:
+            yield Fact("refusals", f"{self._audit.refusal_count:,} at {config.node} since it started")
+
+
+def _tls_of(config: NodeConfig, hosts_of: Callable[[str | None], list[str]], failed: FailedHandshakes) -> NodeTls | None:
+    tls = config.tls
+    if tls.mode == "off":
+        return None
+    assert tls.authority is not None, tls
+    try:
+        files = TlsFiles(tls.authority, tls.certificate, tls.key)
+        return NodeTls(config.node, files, is_required=tls.mode == "required", hosts_of=hosts_of, failed=failed)
+    except BadRequest as error:
+        raise ConfigError(f"tls: {error.message}") from None

@@ -1,0 +1,139 @@
+"""The rights that each operation on keys needs.
+
+The rules: whatever tells something of a key reads it, as comparisons and `previous` do. Both branches of a transaction count, whichever
+will run. A range counts whole, whatever its limit. What is not recognised needs all rights to the group.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from msgpack import unpackb
+
+from quorate.cluster.service import commands
+from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.service.leases import Lease
+from quorate.cluster.service.limits import CHOSEN_LEASE_ID_MIN, MALFORMED, TXN_OPERATIONS_MAX
+from quorate.cluster.wire.errors import LeaseNotFound, TooLarge
+from quorate.cluster.wire.needs import Need, Verb, audited
+
+if TYPE_CHECKING:  # see quorate.cluster.runtime.services
+    from quorate.cluster.runtime.replica import Replica
+
+READ, WRITE = Verb.READ, Verb.WRITE
+TAKES_PART = Need(WRITE, "_transactions")
+"""In distributed transactions. Who may write the coordinator's log decides about every branch anyway."""
+
+
+def needs(replica: "Replica", encoded: bytes) -> Iterable[Need]:
+    """Of a command or a query."""
+    group = replica.group
+    try:
+        operation = unpackb(encoded)
+        if type(operation) is list and len(operation) == 3 and operation[0] == commands.PUT:  # nearly every write
+            return (Need(WRITE, group, operation[1], operation[1] + b"\0"),)
+        return list(_of_operation(replica, operation))
+    except MALFORMED:
+        return Need(READ, group), Need(WRITE, group)
+
+
+def of_using_lease(replica: "Replica", id: int) -> Iterator[Need]:
+    """To keep it alive, or tie a key to it. One from before there were users is for whoever may write all its keys."""
+    lease = _lease(replica, id)
+    if lease is not None and lease.owner:
+        yield Need(Verb.ADMINISTER, owner=lease.owner)
+    elif lease is not None:
+        yield from _of_keys_on(lease, WRITE, replica.group)
+
+
+def _of_operation(replica: "Replica", operation: object) -> Iterator[Need]:
+    """ValueError or TypeError if it is none."""
+    group = replica.group
+    match operation:
+        case [commands.TXN, list(comparisons), list(then), list(otherwise)]:
+            _check_count(comparisons, then, otherwise)
+            if not (comparisons or then or otherwise):
+                yield Need(READ, group, None)
+            for _, key, _, _ in comparisons:
+                yield Need.of_key(READ, group, key)
+            for step in then + otherwise:
+                yield from _of_step(replica, step)
+        case [commands.SWAP, bytes(key), _, _, int(lease)]:
+            yield from _of_writing(group, commands.single(key), commands.PREVIOUS)
+            yield from of_using_lease(replica, lease)
+        case [commands.LEASE_GRANT, *_]:
+            yield Need(WRITE, group, None)
+        case [commands.LEASE_REVOKE | commands.LEASE_EXPIRE | commands.LEASE as number, int(id), *_]:
+            yield from _of_keys_on(_lease(replica, id), READ if number == commands.LEASE else WRITE, group)
+        case [commands.PREPARE, _, _, list(reads), list(ranges), list(writes)]:
+            _check_count(reads, ranges, writes)
+            yield TAKES_PART
+            for key, _ in reads:
+                yield Need.of_key(READ, group, key)
+            for start, end, _, _ in ranges:
+                yield from _of_step(replica, [commands.RANGE, start, end])
+            for key, value, lease in writes:
+                yield from _of_step(replica, [commands.PUT, key, value, lease, 0])
+        case [commands.FINISH | commands.PREPARED, *_]:
+            yield TAKES_PART
+        case [commands.COMPACT, revision]:
+            yield from audited(f"compact group {group} up to revision {revision!r:.20}")
+        case [commands.LEASES, _]:
+            yield Need(READ, group)
+        case [commands.STATS]:
+            yield Need(READ, group, None)
+        case _:
+            yield from _of_step(replica, operation)
+
+
+def _of_step(replica: "Replica", step: object) -> Iterator[Need]:
+    """Of what may stand alone or in a transaction."""
+    group = replica.group
+    match step:
+        case [commands.GET, bytes(key), *_]:
+            yield Need.of_key(READ, group, key)
+        case [commands.RANGE, bytes(start), bytes(end), *_]:
+            yield Need(READ, group, start, end)
+        case [commands.PUT, bytes(key), _] | [commands.DELETE, bytes(key)]:
+            yield Need.of_key(WRITE, group, key)
+        case [commands.PUT, bytes(key), _, int(lease), int(flags)]:
+            yield from _of_writing(group, commands.single(key), flags)
+            yield from of_using_lease(replica, lease)
+        case [commands.DELETE, bytes(key), int(flags)]:
+            yield from _of_writing(group, commands.single(key), flags)
+        case [commands.DELETE_RANGE, bytes(start), bytes(end), _, int(flags)]:
+            yield from _of_writing(group, (start, end), flags)
+        case _:
+            raise ValueError("no operation")
+
+
+def _of_writing(group: str, bounds: tuple[bytes, bytes], flags: int) -> Iterator[Need]:
+    yield Need(WRITE, group, *bounds)
+    if flags & commands.PREVIOUS:
+        yield Need(READ, group, *bounds)
+
+
+def _of_keys_on(lease: Lease | None, verb: Verb, group: str) -> Iterable[Need]:
+    """Not of its owner. A lease of another user that has no key yet may get any."""
+    if lease is None or not (lease.keys or lease.owner):
+        return (Need(verb, group, None),)
+    return [Need.of_key(verb, group, key, owner=lease.owner) for key in lease.keys] or [Need(verb, group, owner=lease.owner)]
+
+
+def _lease(replica: "Replica", id: int) -> Lease | None:
+    """None for one that has ended: the log refuses that, or gives the result of the request's first attempt. One that may be granted
+    between now and the request's entry cannot be judged, so that is refused here."""
+    if not isinstance(replica.machine, KeyValueMachine):
+        return None
+    lease = replica.machine.leases.get(id)
+    if lease is None and id > replica.applier.index:
+        if not replica.serving:
+            raise replica.not_leader()
+        if id < CHOSEN_LEASE_ID_MIN:
+            raise LeaseNotFound(f"lease {id} was never granted")
+    return lease
+
+
+def _check_count(*lists: list[object]) -> None:
+    """Before the work of looking at each."""
+    if (count := sum(map(len, lists))) > TXN_OPERATIONS_MAX:
+        raise TooLarge(f"a transaction of {count} operations; at most {TXN_OPERATIONS_MAX}")
