@@ -19,6 +19,8 @@ x-node: &node
 # A node dials its peers at the proxy's ports for just that pair (routes), and is known to clients by the proxy's published ports.
 x-environment: &environment
   QUORATE_CLUSTER: compose
+  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/security.md.
+  QUORATE_INSECURE: "true"
   QUORATE_MEMBERS: >-
     {"n1": {"number": 1, "peer": "n1:7101", "client": "127.0.0.1:${QUORATE_PORT_1:-7001}"},
      "n2": {"number": 2, "peer": "n2:7101", "client": "127.0.0.1:${QUORATE_PORT_2:-7002}"},

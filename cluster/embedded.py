@@ -23,6 +23,7 @@ from quorate.cluster.runtime import engines, logs
 from quorate.cluster.runtime.config import HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
+from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.tcp import Address
 from quorate.protocols.core import Configuration, Core, Idling, Recovered
 from quorate.protocols.raft import RaftOptions, raft
@@ -56,7 +57,9 @@ class EmbeddedClient(Client):
     """Use `embedded` to make one. Its node runs from `start` to `close`."""
 
     def __init__(self, data: Path, *, timeout: float, exactly_once: bool) -> None:
-        super().__init__([PLACE], timeout=timeout, exactly_once=exactly_once, resolve=_resolve, connect=self._connect_pair)
+        super().__init__(
+            [PLACE], timeout=timeout, exactly_once=exactly_once, resolve=_resolve, connect=self._connect_pair, credentials=Credentials()
+        )
         self._data = data
         self._node: Node | None = None
         self._running: asyncio.Task[None] | None = None

@@ -1,45 +1,27 @@
 """Users and roles: the state machine of the group `_access`.
 
-A command is a msgpack array [Change, name, ...]. Its result is [index of its entry, ""], or [0, why it was refused]. The only query gives
+A command is a msgpack array [Change, name, ...]. Its result is empty, or the text of why it was refused. The only query gives
 all users and roles, without the digests of their secrets.
 """
 
-import re
 from collections.abc import Callable, Iterable, Iterator
-from enum import StrEnum
 from typing import NamedTuple
 
 from msgpack import Unpacker, packb, unpackb
 from msgpack.exceptions import UnpackException
 
+from quorate.cluster.access.changes import NAME, Change, grant_of
 from quorate.cluster.access.rights import Grant
 from quorate.cluster.access.secrets import DIGEST_BYTES, SALT_BYTES
 from quorate.cluster.wire.errors import BadRequest
-from quorate.cluster.wire.needs import Verb
 from quorate.protocols.core import Entry, StateMachine
 
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 USERS_MAX, ROLES_MAX = 10_000, 1_000
 """All are listed in one reply."""
 GRANTS_MAX = 256
 """Of one role: the rights of its connected users are computed anew when it changes."""
 SNAPSHOT_VERSION = 1
 MALFORMED = (ValueError, TypeError, UnpackException)
-
-
-class Change(StrEnum):
-    """What follows the name of the user or role is given beside each."""
-
-    ADD_USER = "user add"  # roles
-    REMOVE_USER = "user remove"
-    SET_ROLES = "user roles"  # roles
-    ADD_TOKEN = "user token"  # digest
-    RETIRE_TOKEN = "user token --retire"
-    SET_PASSWORD = "user password"  # digest, or empty for none
-    LIMIT = "user limit"  # connections, rate: nil leaves one as it is
-    ALLOW = "role allow"  # grants
-    REVOKE = "role revoke"  # grants
-    REMOVE_ROLE = "role remove"
 
 
 class User(NamedTuple):
@@ -69,11 +51,11 @@ class Accounts(StateMachine):
         try:
             self._change(unpackb(entry.data))
         except BadRequest as refusal:
-            return packb((0, refusal.message))
+            return refusal.message.encode()
         except MALFORMED:
-            return packb((0, "no change of a user or role"))
+            return b"no change of a user or role"
         self.on_changed()
-        return packb((entry.index, ""))
+        return b""
 
     def _change(self, command: object) -> None:
         match command:
@@ -167,16 +149,6 @@ class Accounts(StateMachine):
         self.users = {name: User(*fields) for name, fields in rows[role_count:]}
         self.users_by_token = {token: name for name, user in self.users.items() for token in user.tokens}
         self.on_changed()
-
-
-def grant_of(row: object) -> Grant:
-    """ValueError if it is none."""
-    match row:
-        case [Verb.READ | Verb.WRITE as verb, str(group), bytes(start), bytes(end)] if group and (not end or start < end):
-            return Grant(Verb(verb), group, start, end)
-        case [Verb.OPERATE | Verb.ADMINISTER as verb, "", b"", b""]:
-            return Grant(Verb(verb))
-    raise ValueError("no right")
 
 
 def describe(command: bytes) -> str:

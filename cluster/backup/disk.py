@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from os import PathLike
 from typing import NoReturn
 
-from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.runtime import engines
 from quorate.cluster.runtime.config import NodeConfig
 from quorate.cluster.runtime.group_machine import GroupMachine
@@ -45,7 +45,7 @@ class _NoLoop:
 
 
 def take_from_disk(
-    path: str | PathLike[str], write: Callable[[bytes], object], config: NodeConfig | None, *, taken_unix_ms: int
+    path: str | PathLike[str], write: Callable[[bytes], object], config: NodeConfig | None, *, taken_unix_ms: int, with_users: bool = False
 ) -> TakenFromDisk:
     """Write a backup of all groups. `config` says which state machines they have: without it that of the key-value service."""
     machines = groups_of_services()
@@ -60,6 +60,8 @@ def take_from_disk(
         term = index = 0
         left_out: dict[str, int] = {}
         for group in sorted(journal.names, key=lambda name: (name != DEFAULT_GROUP, name)):
+            if group == ACCESS_GROUP and not with_users:
+                continue
             name = machines.get(group) or (config.of_group(group).machine if config is not None else KEYVALUE.name)
             machine = GroupMachine(make_machine(name))
             snapshots = SnapshotStore(directory.snapshots_path(group), files=files)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.status import NodeStatus
-from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.runtime.config import UNSAFE
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
 from quorate.cluster.wire.errors import ProtocolError, QuorateError, Unavailable
@@ -22,7 +22,7 @@ Write = Callable[[bytes], Awaitable[None]]
 """Writes so many bytes, and waits until there is room for more."""
 
 
-async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms: int, timeout: float) -> None:
+async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms: int, with_users: bool = False, timeout: float) -> None:
     """Write a backup of all groups that this node hosts; without a name, a follower that has caught up. `timeout` in seconds, for each
     piece of it."""
     status = await client.status(node or await _follower(client))
@@ -40,6 +40,8 @@ async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms:
         written.clear()
 
     for group in status.groups:
+        if group == ACCESS_GROUP and not with_users:
+            continue
         backup.begin(_header(group, await client.ask(status.node, "backup", group, timeout=max(timeout, BEGIN_S))))
         while isinstance(piece := await client.ask(status.node, "backup_piece", timeout=timeout), bytes):
             backup.add(piece)

@@ -213,4 +213,4 @@ class MemberInjector(Injector):
             data.rename(next(path for path in candidates if not path.exists()))
 
     def _client(self) -> AbstractAsyncContextManager[Client]:
-        return connect(self._cluster.endpoints, timeout=REQUEST_S)
+        return connect(self._cluster.endpoints, timeout=REQUEST_S, credentials=self._cluster.credentials)

@@ -12,8 +12,10 @@ from typing import Annotated
 import typer
 
 from quorate.cluster.cli import (
+    access,
     backups,
     bench,
+    certificates,
     chaos,
     compare,
     keys,
@@ -58,6 +60,11 @@ def _show_version(asked: bool) -> None:
         raise typer.Exit
 
 
+def _credential(name: str, text: str, metavar: str = "FILE") -> object:
+    flag = f"--{name.replace('_', '-')}"
+    return typer.Option(flag, metavar=metavar, help=f"{text} Default: $QUORATE_{name.upper()}.", rich_help_panel="Credentials")
+
+
 @app.callback()
 def quorate(
     context: typer.Context,
@@ -66,6 +73,12 @@ def quorate(
     group: Annotated[
         str | None, typer.Option("--group", "-g", metavar="NAME", help="Which group of the cluster. Default: $QUORATE_GROUP, else default.")
     ] = None,
+    authority: Annotated[str | None, _credential("authority", "Speak TLS, and trust this authority.")] = None,
+    certificate: Annotated[str | None, _credential("certificate", "Be the user of this certificate.")] = None,
+    key: Annotated[str | None, _credential("key", "Its key, unless that is NAME.key beside it.")] = None,
+    token_file: Annotated[str | None, _credential("token_file", "Be the user of this token.")] = None,
+    user: Annotated[str | None, _credential("user", "Be this user, by its password.", "NAME")] = None,
+    password_file: Annotated[str | None, _credential("password_file", "Its password.")] = None,
     version: Annotated[bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")] = False,
 ) -> None:
     """Replicated, linearizable coordination: a key-value service, its nodes, and tools to test them.
@@ -75,6 +88,15 @@ def quorate(
     if not isinstance(context.obj, Invocation):
         context.obj = Invocation()
     context.obj.endpoints, context.obj.data, context.obj.named_group = endpoints, data, group
+    given = {
+        "authority": authority,
+        "certificate": certificate,
+        "key": key,
+        "token_file": token_file,
+        "user": user,
+        "password_file": password_file,
+    }
+    context.obj.named_credentials = {name: value for name, value in given.items() if value}
 
 
 for part in (
@@ -89,6 +111,8 @@ for part in (
     watching,
     leases,
     members,
+    certificates,
+    access,
     backups,
     bench,
     proxy,

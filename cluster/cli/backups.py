@@ -61,6 +61,7 @@ def create(
         Path | None,
         typer.Option("--config", metavar="FILE", help="With --data: that node's settings, if they name a `machine`.", show_default=False),
     ] = None,
+    with_users: Annotated[bool, typer.Option("--with-users", help="Also users, roles, and the digests of their secrets.")] = False,
     endpoints: EndpointsOption = None,
     timeout: Annotated[
         float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Give up when nothing has come for so long.")
@@ -88,9 +89,9 @@ def create(
 
     def write_to(opened: BinaryIO) -> None:
         if data is None:
-            _take(context, opened, node, endpoints, timeout)
+            _take(context, opened, node, endpoints, timeout, with_users=with_users)
         else:
-            _take_from_disk(data, config, opened)
+            _take_from_disk(data, config, opened, with_users=with_users)
 
     if file == STDIO:
         try:
@@ -112,14 +113,14 @@ def create(
     _show(file, made, json=json)
 
 
-def _take_from_disk(data: Path, config: Path | None, file: BinaryIO) -> None:
+def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_users: bool) -> None:
     from quorate.cluster.backup.disk import take_from_disk
     from quorate.cluster.runtime.clock import unix_ms
     from quorate.cluster.runtime.config_loading import load
     from quorate.cluster.runtime.services import settings_of_services
 
     settings = None if config is None else load(config, {}, settings_of_services())
-    taken = take_from_disk(data, file.write, settings, taken_unix_ms=unix_ms())
+    taken = take_from_disk(data, file.write, settings, taken_unix_ms=unix_ms(), with_users=with_users)
     # Not to standard output, where the backup may be.
     output.error_line(
         f"{taken.node} was last in term {taken.term}, at index {taken.index}. Do this with the disk of each survivor, and use the backup "
@@ -130,7 +131,7 @@ def _take_from_disk(data: Path, config: Path | None, file: BinaryIO) -> None:
         output.error_line(f"Group {group}: {output.count(left, 'vote')} after the first gap in its log left out.")
 
 
-def _take(context: typer.Context, file: BinaryIO, node: str | None, endpoints: str | None, timeout: float) -> None:
+def _take(context: typer.Context, file: BinaryIO, node: str | None, endpoints: str | None, timeout: float, *, with_users: bool) -> None:
     import asyncio
 
     from quorate.cluster.backup.taking import take
@@ -141,7 +142,7 @@ def _take(context: typer.Context, file: BinaryIO, node: str | None, endpoints: s
         await asyncio.to_thread(file.write, data)
 
     async def work(client: "Client") -> None:
-        await take(client, write, node=node, taken_unix_ms=unix_ms(), timeout=timeout)
+        await take(client, write, node=node, taken_unix_ms=unix_ms(), with_users=with_users, timeout=timeout)
 
     with_client(context, endpoints, None, timeout, work, heavy=True)
 

@@ -4,6 +4,7 @@ The exit code is the verdict: 0 passed, 1 violated, 2 unknown or inconclusive. F
 command or scenario, and the common ones for a cluster that is not available."""
 
 import asyncio
+import os
 import secrets
 import sys
 import tempfile
@@ -18,7 +19,7 @@ from quorate.cluster.cli.exits import Exit, ExitWith, Misused
 from quorate.cluster.cli.options import JsonOption
 from quorate.cluster.cli.output import Column
 from quorate.cluster.cli.verification import VerifyCommand
-from quorate.cluster.wire.errors import BadRequest
+from quorate.cluster.wire.errors import BadRequest, QuorateError
 
 if TYPE_CHECKING:
     from quorate.cluster.chaos.record import RunRecord
@@ -152,6 +153,12 @@ def _run_options(
 
 def _run(options: "RunOptions", data: Path | None, *, quiet: bool) -> "RunRecord":
     from quorate.cluster.chaos.execution import execute
+    from quorate.cluster.local import LocalCluster
+
+    if data is not None:
+        with suppress(QuorateError):  # the run says what is wrong with the cluster
+            # Workloads make their own clients, some in other processes.
+            os.environ.update(LocalCluster.open(data).credentials.as_environment())
 
     def report_progress(words: str) -> None:
         # Closing the terminal ends the run; a failed write must not end the healing.

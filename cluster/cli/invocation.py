@@ -20,18 +20,19 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from quorate.cluster.client import Client
+    from quorate.cluster.tls.credentials import Credentials
 
 T = TypeVar("T")
-Connector = Callable[[str, float, bool], "AbstractAsyncContextManager[Client]"]
-"""(endpoints, timeout of an operation in seconds, whether to use only these endpoints) -> a client."""
+Connector = Callable[[str, float, bool, "Credentials"], "AbstractAsyncContextManager[Client]"]
+"""(endpoints, timeout of an operation in seconds, whether to use only these endpoints, credentials) -> a client."""
 
 
 @asynccontextmanager
-async def connector(endpoints: str, timeout_s: float, only_given: bool) -> "AsyncIterator[Client]":
+async def connector(endpoints: str, timeout_s: float, only_given: bool, credentials: "Credentials") -> "AsyncIterator[Client]":
     from quorate.cluster.client import Client
 
     # The client is entered before it is connected, so that Ctrl-C while it connects closes it too.
-    async with Client(endpoints, timeout=timeout_s, only_given=only_given) as client:
+    async with Client(endpoints, timeout=timeout_s, only_given=only_given, credentials=credentials) as client:
         yield await client.start()
 
 
@@ -45,6 +46,8 @@ class Invocation:
     """As given before the sub-command; options after it take precedence."""
     data: str | None = None
     named_group: str | None = None
+    named_credentials: Mapping[str, str] = field(default_factory=dict)
+    """By the fields of Credentials."""
 
     @property
     def group(self) -> str:
@@ -88,6 +91,23 @@ class Invocation:
         if not any(node.running for node in nodes.values()):
             raise Unavailable(f"no node of the local cluster in {place.path} runs; start it with `quorate up`")
         return ",".join(node.client for node in nodes.values())
+
+    def credentials(self, endpoints: str | None, data: str | None) -> "Credentials":
+        """The authority and the user each come from the first that names one: the flags, the environment, the local cluster."""
+        from quorate.cluster.local.directory import Directory
+        from quorate.cluster.tls.credentials import VARIABLES, Credentials
+
+        named = {VARIABLES[name]: value for name, value in self.named_credentials.items()}
+        sources = [named, self.environment]
+        if not self.named_endpoints(endpoints, data):
+            local = Directory(self.directory(data)).read().credentials.as_environment()
+            if not local and not named:
+                return Credentials()  # those of the environment are for another cluster
+            sources.append(local)
+        authority, proofs = VARIABLES["authority"], [VARIABLES[name] for name in ("certificate", "token_file", "user")]
+        trusted = next((source[authority] for source in sources if source.get(authority)), "")
+        user = next((source for source in sources if any(map(source.get, proofs))), named)
+        return Credentials.from_environment({**user, **named, authority: trusted})
 
     def _tell_of_mistyped_variables(self) -> None:
         """Warn of unknown variables: with a mistyped QUORATE_ENDPOINTS a command would use another cluster than intended."""
@@ -184,7 +204,7 @@ def with_client(
     only_given = only_named and here.named_endpoints(endpoints, data) is not None
 
     async def working() -> T:
-        async with here.connect(reached, timeout_s, only_given) as client:
+        async with here.connect(reached, timeout_s, only_given, here.credentials(endpoints, data)) as client:
             return await work(client.group(here.group) if here.group else client)
 
     try:

@@ -4,6 +4,7 @@ When `up` in the foreground ends, for whatever reason, its nodes end. With --det
 
 import contextlib
 import os
+import shlex
 import signal
 import sys
 import time
@@ -64,6 +65,9 @@ def up(
         ),
     ] = None,
     proxy: Annotated[bool, typer.Option("--proxy", help="On the first start: put a fault proxy between all nodes.")] = False,
+    tls: Annotated[
+        bool, typer.Option("--tls", help="Make certificates, and require TLS and users. Commands are the user `admin`.")
+    ] = False,
     faults: Annotated[bool, typer.Option("--faults", help="Let `quorate chaos` break disks and clocks.")] = False,
     data: DataOption = None,
     json: JsonOption = False,
@@ -77,6 +81,7 @@ def up(
     - `quorate up`
     - `quorate up --nodes 5 --data ./cluster`
     - `quorate up --detach && quorate put greeting hello`
+    - `quorate up --tls`
     - `quorate up --groups orders,users`
     - `quorate up --proxy --faults`, and then `quorate chaos --help`
     """
@@ -86,7 +91,7 @@ def up(
     chosen = dict(parse_settings([*(FAULT_SETTINGS if faults else ()), *(settings or [])]))
     if groups is not None:
         chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}
-    cluster = _open_or_create(path, nodes, engine, chosen, attached=not detach, proxied=proxy)
+    cluster = _open_or_create(path, nodes, engine, chosen, attached=not detach, proxied=proxy, tls=tls)
     if detach and cluster.directory.up_is_held():
         cluster.directory.hold_up()  # the error names the holder
     if not detach:
@@ -113,18 +118,19 @@ def _mapping(value: object) -> Mapping[str, object]:
 
 
 def _open_or_create(
-    path: Path, nodes: int | None, engine: str | None, settings: Mapping[str, object], *, attached: bool, proxied: bool
+    path: Path, nodes: int | None, engine: str | None, settings: Mapping[str, object], *, attached: bool, proxied: bool, tls: bool
 ) -> "LocalCluster":
     from quorate.cluster.local import LocalCluster, NoLocalCluster
-    from quorate.cluster.local.directory import checked_settings
+    from quorate.cluster.local.directory import checked_settings, merged
 
     wanted = checked_settings(settings)
     try:
         cluster = LocalCluster.open(path, attached=attached)
     except NoLocalCluster:
-        _check(wanted, engine or ENGINE_DEFAULT)
+        first = {name: value for name, value in wanted.items() if not (tls and name in ("tls", "access"))}
+        _check(first, engine or ENGINE_DEFAULT)
         count, chosen = nodes or NODES_DEFAULT, engine or ENGINE_DEFAULT
-        return LocalCluster.create(path, nodes=count, engine=chosen, settings=wanted, attached=attached, proxied=proxied)
+        cluster = LocalCluster.create(path, nodes=count, engine=chosen, settings=first, attached=attached, proxied=proxied)
     record = cluster.record
     if nodes is not None and nodes != len(record.remaining):
         raise UsageError(
@@ -135,8 +141,12 @@ def _open_or_create(
         raise UsageError(f"the cluster in {path} runs {record.engine}, not {engine}: give another directory with --data")
     if proxied and record.proxy is None:
         raise UsageError(f"the cluster in {path} began without a proxy: give another directory with --data")
+    if tls and record.certificates is None:
+        if any(node.running for node in record.nodes.values()):
+            raise UsageError(f"the cluster in {path} runs without TLS: stop it first with `quorate down`")
+        cluster.secure()
     if wanted:
-        _check(wanted, record.engine)
+        _check(merged(cluster.record.settings, wanted), record.engine)
         cluster.configure_all(wanted)
     return cluster
 
@@ -192,8 +202,9 @@ def _wait_ready(cluster: "LocalCluster", started: Sequence[str]) -> None:
 def _next_steps(path: Path, cluster: "LocalCluster", context: typer.Context) -> str:
     default = invocation.Invocation(environment=invocation.of(context).environment).directory(None)
     where = "" if path == default else f" --data {_short(path)}"
-    elsewhere = f"From elsewhere on this machine: export QUORATE_ENDPOINTS={cluster.endpoints}"
-    page = f"See it in a browser: http://{cluster.http_address(cluster.names[0])}/"
+    variables = {"QUORATE_ENDPOINTS": cluster.endpoints, **cluster.credentials.as_environment()}
+    elsewhere = "From elsewhere on this machine: export " + " ".join(f"{name}={shlex.quote(value)}" for name, value in variables.items())
+    page = f"See it in a browser: {'https' if cluster.credentials.authority else 'http'}://{cluster.http_address(cluster.names[0])}/"
     steps = f"Try, in another terminal: quorate put greeting hello{where}\n{elsewhere}\n{page}"
     proxy = cluster.record.proxy
     return f"{steps}\nFault proxy between the nodes: http://{proxy.control} (docs/proxy.md)" if proxy is not None else steps

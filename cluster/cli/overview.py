@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -17,12 +18,14 @@ from quorate.cluster.cli.exits import Exit, ExitWith
 from quorate.cluster.cli.options import DataOption, EndpointsOption, JsonOption
 from quorate.cluster.cli.output import Column, Json
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
     from quorate.cluster.local.directory import ClusterRecord
+    from quorate.cluster.tls.credentials import Credentials
 
 ASK_S = 1.0
 """The timeout of each node; all are asked at once."""
@@ -62,6 +65,7 @@ class NodeView:
     """Why it did not answer: down, paused, no answer ..."""
     group_name: str = DEFAULT_GROUP
     """The group that is shown."""
+    refusal: QuorateError | None = None
 
     @property
     def group(self) -> "GroupStatus | None":
@@ -130,14 +134,14 @@ class View:
         return bool(node.reported and member and member.storage and node.reported.storage and member.storage != node.reported.storage)
 
 
-def view_endpoints(endpoints: Sequence[str]) -> View:
+def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" = None) -> View:
     """Ask the nodes at these addresses, and the members that they name."""
     asked: dict[str, NodeView] = {}
     names: dict[str, str] = {}
     waiting = list(dict.fromkeys(endpoints))
     while waiting and len(asked) < ENDPOINTS_MAX:
         with ThreadPoolExecutor(max_workers=len(waiting)) as asking:
-            for view in asking.map(_ask, waiting):
+            for view in asking.map(partial(_ask, credentials), waiting):
                 asked[view.client] = view
         known = {view.reported.client_address for view in asked.values() if view.reported}
         members = [member for view in asked.values() if view.group for member in view.group.members]
@@ -152,28 +156,29 @@ def view_endpoints(endpoints: Sequence[str]) -> View:
     return View(sorted(by_name.values(), key=lambda view: view.name), is_local=False)
 
 
-def _ask(address: str) -> NodeView:
+def _ask(credentials: "Credentials | None", address: str) -> NodeView:
     from quorate.cluster.local.probe import status
-    from quorate.cluster.wire.errors import QuorateError
 
     try:
-        return NodeView("?", address, status(address, timeout_s=ASK_S))
+        return NodeView("?", address, status(address, timeout_s=ASK_S, credentials=credentials))
+    except (Forbidden, BadRequest) as error:
+        return NodeView("?", address, None, "refuses this user", refusal=error)
     except QuorateError as error:
         return NodeView("?", address, None, _short(error.message, address))
 
 
 def _short(message: str, address: str) -> str:
-    for words, short in (("refuses", "down"), ("no answer", "no answer"), ("closed the connection", "closes the connection")):
+    for words, short in (("refuses", "down"), ("no answer", "no answer"), ("closed the connection without", "closes the connection")):
         if words in message:
             return short
     return message.replace(address, "").strip(": ")
 
 
-def view_local(record: "ClusterRecord") -> View:
+def view_local(record: "ClusterRecord", credentials: "Credentials | None" = None) -> View:
     """Ask the nodes of a local cluster, and look at their processes. A node that was taken out is shown while it runs."""
     nodes = {name: node for name, node in record.nodes.items() if node.running or not node.removed}
     with ThreadPoolExecutor(max_workers=max(1, len(nodes))) as asking:
-        views = list(asking.map(_ask, [node.client for node in nodes.values()]))
+        views = list(asking.map(partial(_ask, credentials or record.credentials), [node.client for node in nodes.values()]))
     for view, (name, node) in zip(views, nodes.items()):
         view.name = name
         if view.reported is None:
@@ -368,14 +373,17 @@ def status(
     """
     here = invocation.of(context)
     named = here.named_endpoints(endpoints, data)
+    credentials = here.credentials(endpoints, data)
 
     def now() -> View:
         if named:
-            view = view_endpoints([part.strip() for part in named.split(",") if part.strip()])
+            view = view_endpoints([part.strip() for part in named.split(",") if part.strip()], credentials)
         else:
             from quorate.cluster.local.directory import Directory
 
-            view = view_local(Directory(here.directory(data)).read())
+            view = view_local(Directory(here.directory(data)).read(), credentials)
+        if not view.answering and (refusals := [node.refusal for node in view.nodes if node.refusal]):
+            raise refusals[0]
         for node in view.nodes:
             node.group_name = here.group or DEFAULT_GROUP
         return view

@@ -47,7 +47,7 @@ class DashboardService(Service):
             members = self.node.replica(DEFAULT_GROUP).core.configuration.members
         except QuorateError as error:
             return self._render(View([], is_local=False), notice=error.message)
-        view = await asyncio.to_thread(view_endpoints, [member.client_address for member in members])
+        view = await asyncio.to_thread(view_endpoints, [member.client_address for member in members], self.node.credentials)
         self._made_at = asyncio.get_running_loop().time()
         return self._render(view)
 

@@ -10,12 +10,23 @@ from typing import TYPE_CHECKING, Protocol, cast
 import msgpack
 
 from quorate.cluster.runtime.engines import known_messages
-from quorate.cluster.wire.rpc import CLIENT_ELEMENTS_MAX, CLIENT_FRAME_MAX, DECODER_BYTES, NOTIFICATION, PEER_FRAME_MAX, REQUEST, RESPONSE
+from quorate.cluster.wire.rpc import (
+    CLIENT_ELEMENTS_MAX,
+    CLIENT_FRAME_MAX,
+    DECODER_BYTES,
+    NOTIFICATION,
+    PEER_FRAME_MAX,
+    REQUEST,
+    RESPONSE,
+    TLS_RECORD,
+)
 
 if TYPE_CHECKING:
     from quorate.cluster.faults.tap import TappedFrame
 
 MESSAGES = known_messages()
+ENCRYPTED = "encrypted"
+"""The type of whatever one read gives of a connection in TLS."""
 KIND_CHARACTERS_MAX = 40
 """A type is a key of tables and metrics: a client's input must not make it long."""
 _INT_SIZES = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8}
@@ -68,8 +79,12 @@ class RpcFramer:
         """The pieces of the frame that is not whole yet."""
         self._end = 0
         """Where in the stream the last whole frame ended."""
+        self._is_encrypted = False
 
     def feed(self, data: bytes) -> list[Frame]:
+        if not self._end and not self._begun and (self._is_encrypted or data.startswith(TLS_RECORD)):
+            self._is_encrypted = True
+            return [Frame(bytes(data), ENCRYPTED)]
         unpacker = self._unpacker
         frames: list[Frame] = []
         at = -sum(map(len, self._begun)) if self._begun else 0

@@ -6,11 +6,14 @@ no other process can take the port."""
 import asyncio
 import socket
 from collections.abc import Callable
+from typing import NamedTuple
 
 from quorate.cluster.faults.framing import Framer
 from quorate.cluster.faults.link import Link
 from quorate.cluster.faults.relay import Relay
 from quorate.cluster.faults.timing import Timing
+from quorate.cluster.tls.listening import Port as Served
+from quorate.cluster.tls.node import Listening, NodeTls
 from quorate.cluster.wire.errors import QuorateError
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 
@@ -23,6 +26,13 @@ ANSWER_S_MAX = 0.5
 
 class PortTaken(QuorateError):
     """The proxy cannot listen at the configured address."""
+
+
+class LinkTls(NamedTuple):
+    """The proxy accepts as the destination, and connects as the source."""
+
+    source: NodeTls
+    destination: NodeTls
 
 
 class Port:
@@ -45,9 +55,10 @@ class Port:
         self.framer, self.reply_framer = framer, reply_framer
         self.is_of_peers = is_of_peers
         self.enabled = True
+        self.tls: LinkTls | None = None
         self._timing = timing
         self._reservation: socket.socket | None = None
-        self._server: asyncio.Server | None = None
+        self._server: Listening | None = None
         self._changing = asyncio.Lock()
         self._stopped = False
         self.relays: dict[Relay, None] = {}
@@ -120,7 +131,10 @@ class Port:
         wanted = self.enabled and not self._stopped and not self.forward.fault.refuse
         if wanted and self._server is None and self._reservation is not None:
             listening = _bound(*self._reservation.getsockname()[:2])
-            self._server = await asyncio.get_running_loop().create_server(self._accept, sock=listening, backlog=BACKLOG)
+            if self.tls is not None:
+                self._server = self.tls.destination.listen(Served(self._accept, lambda _: "", needs_certificate=True), [listening])
+            else:
+                self._server = await asyncio.get_running_loop().create_server(self._accept, sock=listening, backlog=BACKLOG)
         elif not wanted and self._server is not None:
             server, self._server = self._server, None
             server.close()

@@ -12,9 +12,10 @@ from quorate.cluster.faults.events import Events
 from quorate.cluster.faults.fault import Mode
 from quorate.cluster.faults.framing import ClientFramer, PeerFramer, RawFramer, ReplyFramer
 from quorate.cluster.faults.link import Link
-from quorate.cluster.faults.listener import Port
+from quorate.cluster.faults.listener import LinkTls, Port
 from quorate.cluster.faults.tap import Tap
 from quorate.cluster.faults.timing import Timing
+from quorate.cluster.tls.node import NodeTls
 from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.simulation.shapes import Pair
 
@@ -28,6 +29,8 @@ class Upstream:
 
     peer: str
     client: str = ""
+    tls: NodeTls | None = None
+    """With it the proxy stands in for the node towards its peers, and so sees their frames."""
 
 
 class ProxyNetwork:
@@ -53,6 +56,8 @@ class ProxyNetwork:
             self.links[pair] = Link(pair, peer_mode, seed, self.events)
         for pair in permutations(nodes, 2):
             self._add_port(pair, where.get(pair, f"{host}:0"), nodes[pair[1]].peer, is_of_peers=True)
+            if (source := nodes[pair[0]].tls) and (destination := nodes[pair[1]].tls):
+                self.ports[pair].tls = LinkTls(source, destination)
         for name, node in nodes.items():
             if node.client:
                 self.links[CLIENT, name] = Link((CLIENT, name), Mode.STREAM, seed, self.events)

@@ -9,15 +9,17 @@ import socket
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from quorate.cluster.faults.framing import Frame, Framer, NotFrames
+from quorate.cluster.faults.framing import ENCRYPTED, Frame, Framer, NotFrames
 from quorate.cluster.faults.link import Link
 from quorate.cluster.faults.pipe import Pipe
 from quorate.cluster.faults.timing import Timing
+from quorate.cluster.tls.names import Certificate, certificate_of
 from quorate.cluster.wire.errors import BadRequest, to_wire
 from quorate.cluster.wire.rpc import RESPONSE, WRITE_HIGH_WATER, pack
-from quorate.cluster.wire.tcp import connect, end_if_silent, resolve, split_address
+from quorate.cluster.wire.tcp import Connect, connect, end_if_silent, resolve, split_address
 
 if TYPE_CHECKING:
     from quorate.cluster.faults.listener import Port
@@ -45,10 +47,12 @@ class End(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._paused = False
         self._ended = False
+        self.certificate: Certificate | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_WATER)
+        self.certificate = certificate_of(transport)
         end_if_silent(transport, PEER_SILENT_S)
         if self._ended:
             self.reset()
@@ -198,6 +202,10 @@ class Relay:
                     self._source_identity = fields[HELLO_STORAGE], fields[HELLO_INCARNATION]
                     return True
                 wrong = f"{fields[HELLO_SOURCE]!r:.70} looks for {fields[HELLO_DESTINATION]!r:.70}"
+            case _ if first.kind == ENCRYPTED:
+                self._port.refused(f"{source} speaks TLS: name the nodes' `certificates` in the proxy's file")
+                self.near.close()
+                return False
             case _:
                 request_id, wrong = 0, f"the first frame is no hello but {first.kind!r}"
         problem = BadRequest(f"this port of the fault proxy belongs to {source}>{destination} alone, but {wrong}; check the peer addresses")
@@ -220,10 +228,15 @@ class Relay:
             self._dialling = asyncio.get_running_loop().create_task(self._dial(), name=f"dial {self._port.forward.name}")
 
     async def _dial(self) -> None:
+        source, destination = self._port.forward.pair
+        dial: Connect[End] = connect
+        # Only for who has proven to be the source: else the proxy would lend its key to anybody.
+        if self._port.tls is not None and self.near.certificate is not None and self.near.certificate.names_node(source, ()):
+            dial = partial(self._port.tls.source.connect, destination)
         try:
             async with asyncio.timeout(DIAL_S_MAX):
-                await connect(lambda: self.far, await resolve(*split_address(self._port.upstream)))
-        except (OSError, TimeoutError, ValueError) as error:
+                await dial(lambda: self.far, await resolve(*split_address(self._port.upstream)))
+        except (OSError, TimeoutError, ValueError, BadRequest) as error:
             self._port.unreachable(error)
             self.reset_both(f"{self._port.upstream} cannot be reached")
             return

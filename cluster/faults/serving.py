@@ -17,6 +17,8 @@ from quorate.cluster.faults.payloads import explain
 from quorate.cluster.faults.selectors import WORDS
 from quorate.cluster.faults.timing import LoopTiming
 from quorate.cluster.runtime.config import Address, ConfigError, Name, Section
+from quorate.cluster.tls.contexts import TlsFiles
+from quorate.cluster.tls.node import NodeTls
 from quorate.protocols.simulation.shapes import Pair
 
 CONTROL_DEFAULT = "127.0.0.1:8474"
@@ -41,6 +43,7 @@ class ProxyConfig(Section):
     seed: int = Field(default=0, ge=0, lt=1 << 63)
     nodes: dict[Name, NodeSection] = Field(min_length=1, max_length=NODES_MAX)
     links: dict[str, Address] = {}
+    certificates: Path | None = None
 
     @model_validator(mode="after")
     def _links_exist(self) -> "ProxyConfig":
@@ -60,8 +63,11 @@ class ProxyConfig(Section):
         for link, address in self.links.items():
             source, _, destination = link.partition(">")
             listen[source, destination] = address
-        nodes = {name: Upstream(node.peer, node.client or "") for name, node in self.nodes.items()}
+        nodes = {name: Upstream(node.peer, node.client or "", self._tls_of(name)) for name, node in self.nodes.items()}
         return ProxyNetwork(nodes, LoopTiming(), seed=self.seed, host=self.host, listen=listen, peer_mode=Mode(self.mode))
+
+    def _tls_of(self, node: str) -> NodeTls | None:
+        return None if self.certificates is None else NodeTls(node, TlsFiles.in_directory(self.certificates, node), is_required=False)
 
 
 def load(path: Path) -> ProxyConfig:
@@ -91,10 +97,12 @@ async def serve(config: ProxyConfig, on_listening: Callable[[Control], None]) ->
             why = error.strerror or error
             raise PortTaken(f"cannot listen on {config.control} for control: {why}; choose another with control = ...") from None
         async with asyncio.TaskGroup() as tasks:
-            keeping = tasks.create_task(control.transactions.keep_ports())
+            works = [control.transactions.keep_ports(), *(node.tls.keep_checking() for node in network.nodes.values() if node.tls)]
+            keeping = [tasks.create_task(work) for work in works]
             on_listening(control)
             await stopping.wait()
-            keeping.cancel()
+            for task in keeping:
+                task.cancel()
     finally:
         await control.stop()
         await network.stop()

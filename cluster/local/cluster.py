@@ -17,6 +17,7 @@ from types import TracebackType
 from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.local.directory import (
+    ADMINISTRATOR,
     NODES_MAX,
     ClusterRecord,
     Directory,
@@ -37,6 +38,8 @@ from quorate.cluster.local.probe import TIMEOUT_S, Silent, call, has_stopped, st
 from quorate.cluster.local.process import identity_of, leave_to_parent, node_command, send, spawn, wait_gone
 from quorate.cluster.local.proxy import LocalProxy, new_proxy, ports_needed
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.tls.contexts import TlsFiles
+from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.errors import QuorateError
 
 READY_S = 30.0
@@ -141,6 +144,11 @@ class LocalCluster:
         """The client addresses of all nodes that were not taken out, as `connect` takes them."""
         return ",".join(node.client for node in self.record.remaining.values())
 
+    @property
+    def credentials(self) -> Credentials:
+        """With all rights, as `connect` takes them."""
+        return self.record.credentials
+
     def client_address(self, name: str) -> str:
         return self._node(name).client
 
@@ -186,6 +194,14 @@ class LocalCluster:
         with self._directory.changing() as record:
             record.settings = dict(merged(record.settings, settings))
 
+    def secure(self) -> None:
+        """Make certificates for the nodes and for the user `admin`, and require TLS and users from the next start on."""
+        if self.record.certificates is None:
+            _make_certificates(self._directory.certificates_path, self.names, [ADMINISTRATOR])
+        authority = TlsFiles.in_directory(self._directory.certificates_path, ADMINISTRATOR).authority
+        access: Settings = {"mode": "required", "administrators": [ADMINISTRATOR]}
+        self.configure_all({"tls": {"mode": "required", "authority": str(authority)}, "access": access})
+
     def add_node(self, settings: Settings | None = None) -> str:
         """One more node, which waits to be added to the running cluster (`quorate member add`). Gives its name; start it."""
         with self._directory.changing() as record:
@@ -197,6 +213,8 @@ class LocalCluster:
             name = f"n{number}"
             record.nodes[name] = new_node(number, iter(free_ports(3, self._directory.lock_path)), join=True)
             record.nodes[name].settings = dict(settings or {})
+            if record.certificates is not None:
+                _make_certificates(record.certificates, [name], [])
         return name
 
     def start(self, *names: str, environment: Mapping[str, str] | None = None) -> tuple[str, ...]:
@@ -325,6 +343,8 @@ class LocalCluster:
         self.proxy.destroy()
         for name in self.names:
             shutil.rmtree(self._directory.node_path(name), ignore_errors=True)
+        if self.record.certificates == self._directory.certificates_path:
+            shutil.rmtree(self._directory.certificates_path, ignore_errors=True)
         self._directory.remove()
 
     def _chosen(self, names: tuple[str, ...]) -> tuple[str, ...]:
@@ -339,11 +359,11 @@ class LocalCluster:
 
     def status(self, name: str, *, timeout_s: float = TIMEOUT_S) -> NodeStatus:
         """A node's own status; Unavailable if it does not answer."""
-        return status(self.client_address(name), timeout_s=timeout_s)
+        return status(self.client_address(name), timeout_s=timeout_s, credentials=self.credentials)
 
     def call(self, name: str, method: str, *params: object, timeout_s: float = TIMEOUT_S) -> object:
         """Any method of a node's client port."""
-        return call(self.client_address(name), method, *params, timeout_s=timeout_s)
+        return call(self.client_address(name), method, *params, timeout_s=timeout_s, credentials=self.credentials)
 
     def statuses(self, *, timeout_s: float = TIMEOUT_S) -> dict[str, NodeStatus | None]:
         """Of all nodes, asked at once; None for one that does not answer."""
@@ -353,7 +373,7 @@ class LocalCluster:
             if not nodes[name].running:
                 return None
             try:
-                return status(nodes[name].client, timeout_s=timeout_s)
+                return status(nodes[name].client, timeout_s=timeout_s, credentials=self.credentials)
             except QuorateError:
                 return None
 
@@ -426,6 +446,12 @@ class LocalCluster:
         if self._ends_with_block and self._directory.record_path.exists():
             self.kill()
             self.proxy.stop()
+
+
+def _make_certificates(directory: Path, nodes: Iterable[str], users: list[str]) -> None:
+    from quorate.cluster.tls import authority  # its library takes long to import
+
+    authority.create(directory, nodes=dict.fromkeys(nodes, ("127.0.0.1", "localhost")), users=users)
 
 
 def _exit_reason(code: int) -> str:

@@ -3,6 +3,7 @@
 DIR/cluster.json     names, ports, settings and process ids
 DIR/lock             held for the moment of a change to cluster.json
 DIR/up.lock          held by a `quorate up` in the foreground
+DIR/certificates/    with TLS: the authority, and the certificates of the nodes and of the user admin
 DIR/proxy/           of the fault proxy, if there is one: proxy.toml, generated at each start, and proxy.log
 DIR/n1/node.toml     generated at each start from cluster.json
 DIR/n1/data/         what the node keeps
@@ -19,13 +20,17 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from quorate.cluster.local.process import Identity, is_paused, is_running, process_of
+from quorate.cluster.tls.contexts import TlsFiles
+from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.errors import QuorateError
 
 FORMAT = 1
 NODES_MAX = 15
 """More would not make a cluster safer, only slower; odd numbers up to seven are usual."""
+ADMINISTRATOR = "admin"
+"""The user that commands are, in a cluster with TLS."""
 
-Setting = str | int | float | bool | Mapping[str, "Setting"]
+Setting = str | int | float | bool | list[str] | Mapping[str, "Setting"]
 Settings = Mapping[str, Setting]
 """Settings of a node, nested as in its configuration file."""
 
@@ -109,6 +114,25 @@ class ClusterRecord:
     format: int = FORMAT
 
     @property
+    def certificates(self) -> Path | None:
+        """The directory that `LocalCluster.secure` has made, if it has."""
+        match self.settings.get("tls"):
+            case {"authority": str(authority)} if Path(authority).with_name(f"{ADMINISTRATOR}.pem").exists():
+                return Path(authority).parent
+        return None
+
+    @property
+    def credentials(self) -> Credentials:
+        """Of its administrator; those of the environment where TLS was set up by hand."""
+        tls = self.settings.get("tls")
+        if not isinstance(tls, Mapping) or tls.get("mode") == "off":
+            return Credentials()
+        if self.certificates is None:
+            return Credentials.from_environment()
+        files = TlsFiles.in_directory(self.certificates, ADMINISTRATOR)
+        return Credentials(authority=files.authority, certificate=files.certificate, accepts_plain=tls.get("mode") == "both")
+
+    @property
     def remaining(self) -> dict[str, NodeRecord]:
         """The nodes that were not taken out of the cluster."""
         return {name: node for name, node in self.nodes.items() if not node.removed}
@@ -136,6 +160,10 @@ class Directory:
 
     def config_path(self, name: str) -> Path:
         return self.path / name / "node.toml"
+
+    @property
+    def certificates_path(self) -> Path:
+        return self.path / "certificates"
 
     @property
     def proxy_config_path(self) -> Path:
@@ -276,10 +304,10 @@ def checked_settings(values: Mapping[str, object]) -> dict[str, Setting]:
     for name, value in values.items():
         if isinstance(value, Mapping):
             result[name] = checked_settings(value)
-        elif isinstance(value, (str, int, float, bool)):
+        elif isinstance(value, (str, int, float, bool)) or (isinstance(value, list) and all(isinstance(each, str) for each in value)):
             result[name] = value
         else:
-            raise LocalError(f"{name}: a setting is a text, a number, true or false, not {value!r:.80}")
+            raise LocalError(f"{name}: a setting is a text, a list of texts, a number, true or false, not {value!r:.80}")
     return result
 
 
@@ -308,6 +336,9 @@ def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
     }
     if record.proxy is not None:
         base = {**base, "routes": {other: record.proxy.ports[f"{name}>{other}"] for other in record.nodes if other != name}}
+    if record.certificates is not None:
+        files = TlsFiles.in_directory(record.certificates, name)
+        base = {**base, "tls": {"certificate": str(files.certificate), "key": str(files.key)}}
     return merged(merged(base, record.settings), node.settings)
 
 

@@ -14,6 +14,7 @@ from itertools import permutations
 from quorate.cluster.local.directory import ClusterRecord, Directory, ProxyRecord, Settings, toml
 from quorate.cluster.local.logs import tail
 from quorate.cluster.local.process import identity_of, is_running, leave_to_parent, send, spawn, wait_gone
+from quorate.cluster.tls.credentials import VARIABLES
 
 STOP_S = 5.0
 """It has nothing to flush."""
@@ -35,7 +36,8 @@ def proxy_settings(record: ClusterRecord) -> Settings:
     """The proxy's whole configuration."""
     assert record.proxy is not None, record
     nodes: Settings = {name: {"peer": node.peer, "client": node.client} for name, node in record.nodes.items()}
-    return {"control": record.proxy.control, "nodes": nodes, "links": record.proxy.ports}
+    tls: Settings = {} if record.certificates is None else {"certificates": str(record.certificates)}
+    return {"control": record.proxy.control, **tls, "nodes": nodes, "links": record.proxy.ports}
 
 
 class LocalProxy:
@@ -71,9 +73,10 @@ class LocalProxy:
         config.write_text("# Made from cluster.json at every start: changes here are lost.\n" + toml(proxy_settings(record)), "utf-8")
         command = [sys.executable, "-m", "quorate.cluster.cli.main", "proxy", str(config), "--json"]
         command += ["--until-stdin-closes"] if self._attached else []
+        credentials = dict.fromkeys(VARIABLES.values(), "") | record.credentials.as_environment()  # it asks the nodes who leads
         proxy.spawning = True
         self._directory.write(record)
-        self._child = spawn(command, log=place / "proxy.log", directory=place, attached=self._attached, environment={})
+        self._child = spawn(command, log=place / "proxy.log", directory=place, attached=self._attached, environment=credentials)
         identity = identity_of(self._child.pid)
         proxy.pid, proxy.started, proxy.spawning = self._child.pid, identity.started if identity else "", False
 

@@ -94,10 +94,7 @@ class NodeSecurity:
         return [split_address(address)[0].lower() for name, address in known if address and node in (None, name)]
 
     def _members(self) -> Sequence[Member]:
-        try:
-            return self._node.replica(DEFAULT_GROUP).core.configuration.members
-        except QuorateError:
-            return ()
+        return next((replica.core.configuration.members for replica in self._node.replicas if replica.group == DEFAULT_GROUP), ())
 
     def on_hosted(self, replica: Replica) -> None:
         if replica.group == ACCESS_GROUP and self.access is not None:

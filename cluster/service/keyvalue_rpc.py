@@ -7,7 +7,7 @@ Events of watches are sent as they come. A client that does not read them delays
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import BaseModel
@@ -66,7 +66,11 @@ class KeyValueService(Service):
             "watch_progress": Method(self._watch_progress, (str, int), ANY_USER),
         }
 
-    needs_to_propose = needs_to_query = staticmethod(needs)
+    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Need]:
+        return needs(replica, command)
+
+    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
+        return needs(replica, query)
 
     def samples(self) -> Iterator[Sample]:
         for replica in self.node.replicas:

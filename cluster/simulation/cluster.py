@@ -22,6 +22,7 @@ from quorate.cluster.simulation.loop import Process, SimulatedLoop
 from quorate.cluster.simulation.settings import QUIET, RunSettings
 from quorate.cluster.simulation.streams import SimulatedStreams, resolve
 from quorate.cluster.simulation.trace import Trace
+from quorate.cluster.tls.credentials import Credentials
 from quorate.protocols.core import NodeId
 from quorate.protocols.sessions import NONCE_BYTES
 from quorate.protocols.simulation.policy import Rule
@@ -123,6 +124,7 @@ class SimulatedCluster:
             resolve=resolve,
             timeout=self.settings.timeout_ms / 1000,
             exactly_once=exactly_once,
+            credentials=Credentials(),
             make_nonce=lambda: rng.randbytes(NONCE_BYTES),
         )
         self.clients[name] = client

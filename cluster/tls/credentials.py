@@ -38,8 +38,10 @@ class Credentials:
             raise BadRequest("users log in over TLS only: name the cluster's authority too, with --authority FILE or QUORATE_AUTHORITY")
         if has_token and has_password:
             raise BadRequest("give a token or a password, not both")
-        if has_password and not self.user:
-            raise BadRequest("a password needs its user: give --user NAME or QUORATE_USER")
+        if has_password != bool(self.user):
+            raise BadRequest(
+                "a user and its password go together: give --user and --password-file, or QUORATE_USER and QUORATE_PASSWORD_FILE"
+            )
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] = os.environ) -> "Credentials":

@@ -12,7 +12,7 @@ from quorate.cluster.wire.needs import Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.primitives.limiting.limiter import Decision, Limiter
 from quorate.primitives.limiting.rate import Rate
-from quorate.primitives.places.keys import PREFIX
+from quorate.primitives.places.keys import prefix_of
 
 METHOD = "limit_take"
 LIMITS_MAX = 10_000
@@ -58,7 +58,7 @@ class OwnedLimits:
 
 def _needs(group: str, name: str, *_: object) -> tuple[Need, ...]:
     """As if it were kept in keys, like the limits of the other modes."""
-    return (Need.of_key(Verb.WRITE, group, f"{PREFIX}limit/{name}\0".encode()),)
+    return (Need.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
 
 
 async def ask(client: Client, name: str, rate: Rate, burst: int, key: str, cost: int) -> Decision:
