@@ -254,7 +254,6 @@ class Node(ServingNode):
 
     def samples(self) -> Iterator[Sample]:
         yield from metrics.samples(self._readings())
-        yield from self._security.samples()
         for service in self._services:
             yield from service.samples()
 
@@ -263,6 +262,7 @@ class Node(ServingNode):
         yield "client_connections", {}, len(self._connections)
         yield "connections_refused", {}, self._limit.refused_count
         yield from metrics.of_disk(self.config.data)
+        yield from self._security.readings()
         yield from metrics.of_peers(self._network)
         yield from metrics.of_log(self._journal.counters)
         for replica in self.groups.values():

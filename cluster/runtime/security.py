@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from quorate.cluster.access.accounts import Accounts
 from quorate.cluster.access.audit import Audit
 from quorate.cluster.access.control import AccessControl, ConnectedCaller
-from quorate.cluster.admin.samples import Sample
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.runtime.config import ConfigError, NodeConfig, is_loopback
+from quorate.cluster.runtime.metrics import Reading
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.services import Fact, HostingNode
 from quorate.cluster.storage.directory import DataDirectory
@@ -150,15 +150,12 @@ class NodeSecurity:
         first = min(each.ends_unix_s for each in contexts.authorities or [contexts.own])
         return {"certificate": contexts.own.ends_unix_s, "authority": first}
 
-    def samples(self) -> Iterator[Sample]:
+    def readings(self) -> Iterator[Reading]:
         for file, ends in self._ends_unix_s().items():
-            yield Sample("quorate_certificate_expiry_timestamp_seconds", "gauge", "when the one in use ends", {"file": file}, ends)
-        is_unusable = self.tls is not None and bool(self.tls.problem)
-        yield Sample("quorate_tls_files_unusable", "gauge", "1 while new certificate files cannot be used", {}, int(is_unusable))
-        failed = self.failed_handshakes.count
-        yield Sample("quorate_tls_handshakes_failed_total", "counter", "connections that ended at the TLS handshake", {}, failed)
-        refused = self._audit.refusal_count
-        yield Sample("quorate_access_refusals_total", "counter", "requests that were forbidden, or would have been", {}, refused)
+            yield "certificate_expiry_timestamp_seconds", {"file": file}, ends
+        yield "tls_files_unusable", {}, int(self.tls is not None and bool(self.tls.problem))
+        yield "tls_handshakes_failed", {}, self.failed_handshakes.count
+        yield "access_refusals", {}, self._audit.refusal_count
 
     def facts(self) -> Iterator[Fact]:
         config = self._config

@@ -19,7 +19,7 @@ HISTORIES, LOCKS, SERVICES, TRANSACTIONS = "docs/histories.md", "docs/locks.md",
 TESTED = {
     "console": (*TOURS, *COMMANDS, *PROGRAMS, HISTORIES, SERVICES, TRANSACTIONS),
     "python": (*TOURS, *SESSIONS, *PROGRAMS, HISTORIES, LOCKS, SERVICES),
-    "toml": ("docs/configuration.md", "docs/groups.md", "docs/proxy.md", SERVICES, TRANSACTIONS),
+    "toml": ("docs/configuration.md", "docs/groups.md", "docs/proxy.md", "docs/security.md", SERVICES, TRANSACTIONS),
     "yaml": ("docs/chaos.md",),
     "json": (HISTORIES,),
     "scenario": ("docs/scenarios.md",),

@@ -1,6 +1,7 @@
 """docs/configuration.md lists every setting with its default and what it accepts, as the code has them."""
 
 import re
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal, get_args, get_origin
@@ -76,3 +77,9 @@ def test_the_timings_for_slow_networks_are_accepted(tmp_path: Path) -> None:
     timing = {name: int(value) for name, value in re.findall(r"`(\w+_ms) = (\d+)`", text)}
 
     assert timing == {name: getattr(load(file, {"timing": timing}).timing, name) for name in timing}
+
+
+def test_the_sections_for_security_are_those_of_the_configuration_file() -> None:
+    [whole], [sections] = (blocks(page(f"docs/{name}.md"), "toml")[:1] for name in ("configuration", "security"))
+
+    assert {name: tomllib.loads(whole.body)[name] for name in ("tls", "access")} == tomllib.loads(sections.body)

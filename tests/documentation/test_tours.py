@@ -12,7 +12,15 @@ import pytest
 
 from tests.documentation.pages import ROOT, blocks, page
 
-TOURS = ("README.md", "docs/quickstart.md", "docs/embedded.md", "docs/gossip.md", "docs/operation.md", "docs/writing-an-engine.md")
+TOURS = (
+    "README.md",
+    "docs/quickstart.md",
+    "docs/embedded.md",
+    "docs/gossip.md",
+    "docs/operation.md",
+    "docs/security.md",
+    "docs/writing-an-engine.md",
+)
 """Pages whose commands begin and end with a cluster of their own, or need none."""
 COMMAND_S = 120
 """The longest command of a tour starts three nodes on a busy machine."""

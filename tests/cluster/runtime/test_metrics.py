@@ -19,8 +19,8 @@ from tests.cluster.runtime.test_node import alone, running
 from tests.cluster.runtime.world import World
 
 PAGE = Path(__file__).parents[3] / "docs" / "metrics.md"
-OF_PEERS = {"peer_up", "peer_messages_dropped", "match_index"}
-"""There only where there are peers."""
+OF_PEERS = {"peer_up", "peer_messages_dropped", "match_index", "certificate_expiry_timestamp_seconds"}
+"""There only where there are peers, or TLS."""
 
 
 def written(name: str) -> str:
