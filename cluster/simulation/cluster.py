@@ -12,7 +12,7 @@ import structlog
 
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.scheduling import Cancellable
-from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.runtime.engines import make_core
 from quorate.cluster.runtime.environment import MakeCore
 from quorate.cluster.runtime.replica import Replica
@@ -157,7 +157,7 @@ class SimulatedCluster:
 
     @property
     def groups(self) -> tuple[str, ...]:
-        return DEFAULT_GROUP, *self.settings.group_names, *groups_of_services()
+        return DEFAULT_GROUP, *self.settings.group_names, *(group for group in groups_of_services() if group != ACCESS_GROUP)
 
     def replicas(self, group: str = DEFAULT_GROUP) -> Iterator[Replica]:
         """Of the nodes that serve."""

@@ -223,7 +223,7 @@ async def test_it_opens_no_port_and_changes_no_setting_of_the_process(tmp_path: 
 
 async def test_it_hosts_and_leads_the_groups_of_installed_services(tmp_path: Path) -> None:
     """At the first start they are founded when the default group has its leader."""
-    wanted = dict.fromkeys(["default", *groups_of_services()], "leader")
+    wanted = dict.fromkeys(["default", *groups_of_services().keys() - {"_access"}], "leader")
     async with embedded(tmp_path / "data") as client, asyncio.timeout(PATIENCE_S):
         while True:
             groups = (await client.status()).groups

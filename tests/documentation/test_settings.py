@@ -80,6 +80,6 @@ def test_the_timings_for_slow_networks_are_accepted(tmp_path: Path) -> None:
 
 
 def test_the_sections_for_security_are_those_of_the_configuration_file() -> None:
-    [whole], [sections] = (blocks(page(f"docs/{name}.md"), "toml")[:1] for name in ("configuration", "security"))
+    [whole], [sections] = (blocks(page(f"docs/{name}.md"), "toml") for name in ("configuration", "security"))
 
     assert {name: tomllib.loads(whole.body)[name] for name in ("tls", "access")} == tomllib.loads(sections.body)

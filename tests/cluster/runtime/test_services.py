@@ -98,7 +98,7 @@ def test_a_group_gets_the_machine_of_the_service_that_it_names(install_tally: In
 
     assert isinstance(make_machine("keyvalue"), KeyValueMachine)
     assert ["Tally", "Tally"] == [type(make_machine(name)).__name__ for name in ("tally", "alone")]
-    with pytest.raises(BadRequest, match="unknown state machine 'talley'; known: alone, keyvalue, tally"):
+    with pytest.raises(BadRequest, match="unknown state machine 'talley'; known: access, alone, keyvalue, tally"):
         make_machine("talley")
 
 
@@ -202,7 +202,7 @@ def test_a_service_has_a_section_of_the_configuration_and_of_the_environment(
         load(None, plain, services)
     with pytest.raises(ConfigError, match=r"services\.tally\.stop: no such setting; accepted: step, names, password"):
         load(None, {**plain, "services": {"tally": {"step": 1, "stop": 2}}}, services)
-    with pytest.raises(ConfigError, match=r"services\.taly: no such setting; accepted: keyvalue, tally"):
+    with pytest.raises(ConfigError, match=r"services\.taly: no such setting; accepted: keyvalue, access, tally"):
         load(None, {**plain, "services": {"taly": {}}}, services)
     monkeypatch.setenv("QUORATE_SERVICES__TALLY__STEP", "3")
     monkeypatch.setenv("QUORATE_SERVICES__TALLY__NAMES", '["a", "b"]')
