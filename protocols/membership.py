@@ -16,6 +16,7 @@ from quorate.protocols.core import (
     Entry,
     Kind,
     Member,
+    Move,
     NodeId,
     Promote,
     Reason,
@@ -128,6 +129,12 @@ class Membership(ABC, Generic[Role]):
                 if current.voters == {name}:
                     return None, Reason.BAD_CHANGE, f"{name} is the last voter"
                 return current.without(name), None, ""
+            case Move(name, peer, client):
+                known = current.get(name)
+                if known is None:
+                    return None, Reason.BAD_CHANGE, f"{name} is not a member"
+                moved = replace(known, peer_address=peer or known.peer_address, client_address=client or known.client_address)
+                return current.with_member(moved), None, ""
             case _:
                 return None, Reason.BAD_CHANGE, f"this engine knows no {type(change).__name__}"
 

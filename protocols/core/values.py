@@ -107,6 +107,10 @@ class Member:
     peer_address: str = ""
     client_address: str = ""
 
+    @property
+    def addresses(self) -> tuple[str, str]:
+        return self.peer_address, self.client_address
+
 
 _MEMBER_TYPES = (str, int, str, bool, bool, str, str)
 
@@ -222,13 +226,22 @@ class Remove:
 
 
 @dataclass(frozen=True, slots=True)
+class Move:
+    """Record other addresses for a member; an empty one stays as it is. Its disk, its number and its vote do not change."""
+
+    name: NodeId
+    peer_address: str = ""
+    client_address: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class PromoteByHand:
     """Log shipping only: make this node the primary, whatever that loses."""
 
     name: NodeId
 
 
-Change = AddLearner | Promote | Remove | PromoteByHand
+Change = AddLearner | Promote | Remove | Move | PromoteByHand
 
 
 @dataclass(frozen=True, slots=True)
