@@ -96,7 +96,7 @@ if TYPE_CHECKING:
     from quorate.primitives.places.redis import RedisPlace
     from quorate.primitives.places.zookeeper import ZooKeeperPlace
     from quorate.primitives.queue import Job, Queue
-    from quorate.protocols.core import AddLearner, Change, Member, Promote, PromoteByHand, Remove
+    from quorate.protocols.core import AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
     from quorate.protocols.gossip import Changed, Died, GossipOptions, Joined, Left, NameTaken, Peer
 
 __all__ = [
@@ -180,6 +180,7 @@ __all__ = [
     "ManualTimer",
     "Member",
     "MemberStatus",
+    "Move",
     "NameTaken",
     "NodeIdentity",
     "NodeStatus",
@@ -327,7 +328,7 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
         "quorate.primitives.gossip.collections": ("GossipCounter", "GossipMap", "GossipSet"),
         "quorate.primitives.gossip.gossip": ("Gossip",),
         "quorate.protocols.gossip": ("Changed", "Died", "GossipOptions", "Joined", "Left", "NameTaken", "Peer"),
-        "quorate.protocols.core": ("AddLearner", "Change", "Member", "Promote", "PromoteByHand", "Remove"),
+        "quorate.protocols.core": ("AddLearner", "Change", "Member", "Move", "Promote", "PromoteByHand", "Remove"),
     }
     _PLACE = {name: place for place, names in _PLACES.items() for name in names}
 

@@ -55,7 +55,9 @@ def take_from_disk(
         engines.load(identity.engine)
         journal = directory.open_journal(_NoLoop(), JournalOptions(threads=False))
         release = importlib.metadata.version("quorate")
-        header = BackupHeader(identity.cluster, identity.engine, identity.node, release, taken_unix_ms, is_of_disk=True)
+        header = BackupHeader(
+            identity.cluster, identity.engine, identity.node, release, taken_unix_ms, is_of_disk=True, cluster_id=directory.cluster_id
+        )
         backup = BackupWriter(write, header)
         term = index = 0
         left_out: dict[str, int] = {}

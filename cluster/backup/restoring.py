@@ -1,7 +1,7 @@
 """Restoring a backup: on each node an empty data directory becomes that of a member of a new cluster.
 
 The rules, so that nobody mistakes the new cluster for the old one:
-- it has another name, and nodes of two names refuse each other;
+- its disks have new storage ids, so it has another cluster id, and nodes of two ids refuse each other, whatever their names;
 - its logs and revisions go on from the next multiple of 2^40, far beyond what the old cluster can have reached since the backup. Lease ids
   are indices of the log, so none is given twice. Watches of earlier revisions end with Compacted, sessions are forgotten;
 - each node says by its storage id which backup it holds, and the cluster forms only of nodes that hold the same (runtime/forming.py).
@@ -30,11 +30,6 @@ def restore(read: Callable[[int], bytes], name: str, config: NodeConfig) -> Back
     """Prepare the data directory of this node, which must be empty. The first start of all nodes together ends the restoration."""
     backup = BackupReader(read, name)
     header = backup.header
-    if config.cluster == header.cluster:
-        raise ConfigError(
-            f"the backup is of cluster {header.cluster!r}, and so is this configuration: give the new cluster a name of its own, the "
-            f"same on all nodes, for instance {header.cluster + '-2'!r}. It keeps the nodes of the old one out"
-        )
     if config.engine in UNSAFE:
         raise ConfigError(f"a backup is not restored into this engine: {UNSAFE[config.engine]} Choose another `engine`")
     with DataDirectory.prepare(config.data) as directory:

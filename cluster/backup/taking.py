@@ -32,7 +32,9 @@ async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms:
     if not status.groups:
         raise Unavailable(f"{status.node} has no groups yet: {status.ready_detail}")
     written: list[bytes] = []
-    header = BackupHeader(status.cluster, status.engine, status.node, status.version, taken_unix_ms, is_of_disk=False)
+    header = BackupHeader(
+        status.cluster, status.engine, status.node, status.version, taken_unix_ms, is_of_disk=False, cluster_id=status.cluster_id
+    )
     backup = BackupWriter(written.append, header)
 
     async def flush() -> None:

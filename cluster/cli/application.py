@@ -30,6 +30,7 @@ from quorate.cluster.cli import (
     ranges,
     simulation,
     transactions,
+    upgrades,
     verification,
     watching,
 )
@@ -113,6 +114,7 @@ for part in (
     members,
     certificates,
     access,
+    upgrades,
     backups,
     bench,
     proxy,

@@ -191,6 +191,7 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool) -> None:
             for group in groups
         ]
         about: dict[str, Json] = {"file": name, "cluster": header.cluster, "node": header.node, "engine": header.engine}
+        about["cluster_id"] = header.cluster_id
         output.document({**about, "release": header.release, "taken": taken.isoformat(), "of_disk": header.is_of_disk, "groups": rows})
         return
     output.line(f"{name} is whole: cluster {header.cluster} as {header.node} had it at {taken:%Y-%m-%d %H:%M:%S} UTC")
@@ -205,8 +206,8 @@ def restore(
 ) -> None:
     """Make this node's empty data directory that of a member of a new cluster, which begins with a backup.
 
-    Do it on every node with the same file, then start them all. The new cluster needs a name of its own (`cluster` in the
-    settings): it keeps the nodes of the old one out. Nothing is done where the directory is in use or the file is not whole.
+    Do it on every node with the same file, then start them all. The new cluster may have the names of the old one:
+    its id keeps the nodes of the old one out. Nothing is done where the directory is in use or the file is not whole.
 
     A single lost node never comes back from a backup: see `quorate member replace`.
 
@@ -228,6 +229,8 @@ def restore(
         output.document({"node": settings.node, "cluster": settings.cluster, "data": str(settings.data), "backup_of": header.cluster})
         return
     others = [name for name in settings.members if name != settings.node]
+    if settings.discover.is_on:
+        others = ["the other members"]
     output.line(f"{settings.node} holds the backup of cluster {header.cluster}, as a node of the new cluster {settings.cluster}.")
     output.line(f"Restore it on {', '.join(others)} too, then start all." if others else "Start it.")
 

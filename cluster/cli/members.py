@@ -269,6 +269,44 @@ def remove(
         output.line(f"{name} is no member any more; stop its process. A new node joins with `quorate member add`.")
 
 
+@member_app.command("move")
+def move(
+    context: typer.Context,
+    name: NameArgument,
+    peer: Annotated[str, typer.Option("--peer", metavar="HOST:PORT", help="Where the other nodes reach it.", show_default=False)] = "",
+    client: Annotated[str, typer.Option("--client", metavar="HOST:PORT", help="Where clients reach it.", show_default=False)] = "",
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = CHANGE_S,
+    json: JsonOption = False,
+) -> None:
+    """Record other addresses for a member, in all groups.
+
+    Not needed for a node that starts elsewhere with its disk and reaches the others: the leader records what it advertises.
+    It is for one that does not know where they are, and for one that moved and lost its disk, before `quorate member replace`.
+
+    Example:
+
+    - `quorate member move n3 --peer 10.0.0.9:7101 --client 10.0.0.9:7001`
+    """
+    if not peer and not client:
+        raise UsageError(f"where is {name} now? give --peer HOST:PORT, --client HOST:PORT, or both")
+
+    async def work(cluster: "Client") -> None:
+        await cluster.group(DEFAULT_GROUP).move_member(name, peer_address=peer, client_address=client)
+        # The others would follow by themselves, but the next command may rely on them.
+        for group in map(cluster.group, sorted(set((await cluster.status()).groups) - {DEFAULT_GROUP})):
+            if any(member.name == name for member in await group.members()):
+                await group.move_member(name, peer_address=peer, client_address=client)
+
+    with_client(context, endpoints, data, timeout, work)
+    if json:
+        output.document({"name": name, "peer_address": peer or None, "client_address": client or None})
+    else:
+        places = " and ".join(f"{address} for {whom}" for address, whom in ((peer, "peers"), (client, "clients")) if address)
+        output.line(f"{name} is recorded at {places}. Its own settings must say the same: a running node's addresses are recorded again.")
+
+
 @member_app.command("replace")
 def replace(
     context: typer.Context,

@@ -22,7 +22,7 @@ from quorate.cluster.client.status import (
 )
 from quorate.cluster.wire.errors import BadRequest, ChangeRefused, Unavailable, Uncertain
 from quorate.cluster.wire.tcp import join_address
-from quorate.protocols.core import AddLearner, Change, Member, Promote, PromoteByHand, Remove
+from quorate.protocols.core import AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
 from quorate.protocols.core.values import NUMBER_MAX
 
 CONNECT_POLL_MS = 20
@@ -140,6 +140,8 @@ class Administration:
         identity = await self.identity(member.client_address, deadline_ms)
         if identity.node != member.name:
             raise BadRequest(f"the node at {member.client_address} is {identity.node}, not {member.name}")
+        if identity.cluster_id and (await self.status(None, deadline_ms)).cluster_id not in ("", identity.cluster_id):
+            raise ChangeRefused(f"{member.name} holds the data of another cluster: start it with an empty data directory first")
         return replace(member, storage=identity.storage)
 
     async def _to_leader_once(self, method: str, params: tuple[object, ...], deadline_ms: int) -> None:
@@ -199,5 +201,7 @@ def _row(change: Change) -> list[object]:
             return ["promote", name]
         case Remove(name):
             return ["remove", name]
+        case Move(name, peer_address, client_address):
+            return ["move", name, peer_address, client_address]
         case PromoteByHand(name):
             return ["promote_by_hand", name]

@@ -53,7 +53,7 @@ from quorate.cluster.service.commands import (
 from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.errors import BadRequest, Unavailable
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
-from quorate.protocols.core import Change, Member, Promote, Remove
+from quorate.protocols.core import Change, Member, Move, Promote, Remove
 
 TIMEOUT_S = 5.0
 """A healthy cluster answers in milliseconds and fails over in well under a second; a person waits five."""
@@ -415,6 +415,10 @@ class Client:
     async def remove_member(self, name: str, *, timeout: float | None = None) -> None:
         """Take a member out."""
         await self._administration.reconfigure(Remove(name), self._deadline_ms(timeout))
+
+    async def move_member(self, name: str, *, peer_address: str = "", client_address: str = "", timeout: float | None = None) -> None:
+        """Record other addresses for a member. All groups follow the default one."""
+        await self._administration.reconfigure(Move(name, peer_address, client_address), self._deadline_ms(timeout))
 
     async def replace_member(self, name: str, *, storage: str = "", timeout: float | None = None) -> Member:
         """Bring a member whose disk was lost back, as a learner that is promoted. Its new storage id is asked from it."""

@@ -44,6 +44,8 @@ class Leader:
         self._round: asyncio.Future[None] | None = None
         self._asked: set[Connection] = set()
         self._redirect_count = 0
+        self._absences: dict[str, str] = {}
+        """Why each node that was asked does not host the group; empty for one that does."""
         network.on_open.append(self._on_open)
         network.on_lost.append(self._on_lost)
         network.on_silent.append(self._on_silent)
@@ -55,7 +57,8 @@ class Leader:
         if (refusal := self._network.refusal) is not None:
             return type(refusal)(refusal.message)
         what = "no leader" if self._network.answers else "no node can be reached"
-        return Unavailable(f"{what}: {self._network.describe()}")
+        why = f"; {min(self._absences.values())}" if self._absences and all(self._absences.values()) else ""
+        return Unavailable(f"{what}: {self._network.describe()}{why}")
 
     async def wait(self, deadline_ms: int) -> Connection:
         """The connection to the leader, now or once there is one. Unavailable at the deadline."""
@@ -193,6 +196,7 @@ class Leader:
         if endpoint.answers:
             self._node_waiters.resolve(None)
         group = status.groups.get(self._group)
+        self._absences[status.node] = status.ready_detail if group is None else ""
         if group is None or group.term < self.term:
             return
         if group.leader:

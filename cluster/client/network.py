@@ -157,13 +157,16 @@ class Network:
     def find(self, name: str | None, address: str | None) -> Endpoint | None:
         """The node of that name, else the one at that address, added if it is new and others may be discovered.
 
-        The name first: a given address is known to work from here, an advertised one may be for others (containers).
+        The name first: a given address is known to work from here, an advertised one may be for others (containers). But a node
+        that cannot be reached where it was may have moved.
         """
-        for endpoint in self.endpoints:
-            if name and endpoint.name == name:
-                return endpoint
-        if not address:
-            return None
+        named = [endpoint for endpoint in self.endpoints if name and endpoint.name == name]
+        known = min(named, key=lambda endpoint: (not endpoint.answers, endpoint.failures), default=None)
+        if not address or (known is not None and not known.failures):
+            return known
+        return self._find_at(address, name) or known
+
+    def _find_at(self, address: str, name: str | None) -> Endpoint | None:
         try:
             [(host, port)] = parse([address])
         except (BadRequest, ValueError):

@@ -99,6 +99,8 @@ class NodeIdentity:
     peer_address: str = ""
     client_address: str = ""
     cluster_id: str = ""
+    upgrade_finished: bool = False
+    """Whether the node can no longer go back to the release before its own."""
 
 
 T = TypeVar("T", NodeIdentity, MemberStatus, GroupStatus, NodeStatus, SnapshotInfo)

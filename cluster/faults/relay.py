@@ -29,7 +29,7 @@ DIAL_S_MAX = 2.0
 PEER_SILENT_S = 10
 """A side that acknowledges nothing for so long is gone."""
 HELLO_SOURCE, HELLO_DESTINATION, HELLO_INCARNATION, HELLO_STORAGE = 2, 3, 4, 5
-"""Places in the parameters of hello (runtime/handshake.py)."""
+"""Places in the parameters of hello (runtime/hello.py)."""
 PROBE = "proxy.probe"
 """The method of the first frame on a connection that probes a link."""
 _NO_LINGER = struct.pack("ii", 1, 0)

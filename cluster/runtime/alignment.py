@@ -14,7 +14,7 @@ from quorate.cluster.runtime.logs import logger
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.services import Service
 from quorate.cluster.wire.errors import QuorateError
-from quorate.protocols.core import AddLearner, Change, Configuration, Member, Promote, Remove
+from quorate.protocols.core import AddLearner, Change, Configuration, Promote, Remove
 
 COMPARE_S = 5.0
 BARRIER_S = 2.0
@@ -55,7 +55,7 @@ class MemberAlignment(Service):
 
 
 def next_change(members: Configuration, default: Configuration) -> Change | None:
-    """The first of the changes that make `members` those of the default group; None if they are."""
+    """The first of the changes that make `members` those of the default group; None if they are. For addresses see addresses.py."""
     assert default.members, "a barrier was passed, and nobody is a member"
     for wanted in default.members:
         known = members.get(wanted.name)
@@ -64,15 +64,11 @@ def next_change(members: Configuration, default: Configuration) -> Change | None
             if number is None:
                 continue
             return AddLearner(replace(wanted, number=number, voter=False, promote=wanted.voter or wanted.promote))
-        if _place(known) != _place(wanted) or (known.voter and not wanted.voter):
+        if known.storage != wanted.storage or (known.voter and not wanted.voter):
             return Remove(known.name)  # and then it is added as it is wanted
         if wanted.voter and not known.voter and not known.promote:
             return Promote(known.name)
     return next((Remove(member.name) for member in members.members if default.get(member.name) is None), None)
-
-
-def _place(member: Member) -> tuple[str, str, str]:
-    return member.storage, member.peer_address, member.client_address
 
 
 def _given_numbers(members: Configuration) -> set[int]:

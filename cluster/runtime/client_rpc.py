@@ -4,7 +4,7 @@ from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
 
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.runtime.config import checked_name
+from quorate.cluster.runtime.config import checked_dialable, checked_name
 from quorate.cluster.runtime.engines import ENVELOPED_BYTES_MAX
 from quorate.cluster.runtime.log_needs import LogNeeds
 from quorate.cluster.runtime.services import HostingNode, NoSettings, Service
@@ -12,7 +12,7 @@ from quorate.cluster.wire.errors import BadRequest, QuorateError, TooLarge, Unav
 from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.cluster.wire.tcp import split_address
-from quorate.protocols.core import NUMBER_MAX, AddLearner, Change, Member, Promote, PromoteByHand, Remove
+from quorate.protocols.core import NUMBER_MAX, AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
 
 CONSISTENCIES = tuple(Consistency)
 STORAGE_LENGTH_MAX = 128
@@ -106,10 +106,15 @@ def decode_change(row: list[object]) -> Change:
             return Promote(name)
         case ["remove", str(name)]:
             return Remove(name)
+        case ["move", str(name), str(peer), str(client)]:
+            try:
+                return Move(name, peer and checked_dialable(peer), client and checked_dialable(client))
+            except ValueError as error:
+                raise BadRequest(f"member {name:.64}: {error}") from None
         case ["promote_by_hand", str(name)]:
             return PromoteByHand(name)
         case _:
-            raise BadRequest(f"not a membership change: {row!r:.200}; known: add, promote, remove, promote_by_hand")
+            raise BadRequest(f"not a membership change: {row!r:.200}; known: add, promote, remove, move, promote_by_hand")
 
 
 def _check_member(member: Member) -> None:

@@ -61,6 +61,13 @@ def is_loopback(address: str) -> bool:
         return host == "localhost"
 
 
+def checked_dialable(address: str) -> str:
+    """ValueError if it is no address that others could be told."""
+    if _is_any(address) or not split_address(address)[1]:
+        raise ValueError(f"{address} is no address that others can dial: it needs a host and a port of its own")
+    return address
+
+
 def checked_name(name: str) -> str:
     """ValueError if it is no name of a node, a cluster or a machine."""
     if not name or len(name) > 64 or not all(letter.isalnum() or letter in "-_." for letter in name):
@@ -95,6 +102,40 @@ class MemberConfig(Section):
     number: int = Field(ge=1, le=NUMBER_MAX)
     peer: Address
     client: Address
+
+
+def _checked_numbers(members: dict[str, MemberConfig]) -> dict[str, MemberConfig]:
+    if len({member.number for member in members.values()}) != len(members):
+        raise ValueError("every member needs a number of its own")
+    return members
+
+
+Members = Annotated[dict[Name, MemberConfig], AfterValidator(_checked_numbers)]
+
+
+class DiscoverConfig(Section):
+    """Where the initial members are found, in place of `members`."""
+
+    dns: str | None = Field(default=None, min_length=1, description="a name with an SRV record for the peer port of each")
+    server: Address | None = Field(default=None, description="the name server to ask, if not that of the system")
+    file: Path | None = Field(default=None, description="a TOML file with the table `members`; it may appear later")
+    expect: int | None = Field(default=None, ge=1, le=NUMBER_MAX, description="how many there are")
+
+    @property
+    def is_on(self) -> bool:
+        return bool(self.dns or self.file)
+
+    @model_validator(mode="after")
+    def _check_source(self) -> "DiscoverConfig":
+        if (self.dns and self.file) or (self.expect and not self.is_on):
+            raise ValueError("give either dns or file")
+        if self.dns and self.expect is None:
+            raise ValueError("dns needs expect, the number of initial members: an answer may name only some of them")
+        if self.server is not None:
+            if not self.dns:
+                raise ValueError("server is for dns")
+            ip_address(split_address(self.server)[0])
+        return self
 
 
 class GroupConfig(Section):
@@ -233,7 +274,8 @@ class NodeConfig(BaseSettings):
     tls: TlsConfig = TlsConfig()
     access: AccessConfig = AccessConfig()
     insecure: bool = Field(default=False, description="listen beyond the loopback although TLS and access are not required")
-    members: dict[Name, MemberConfig] = Field(default_factory=dict, description="the initial members; the same on every node")
+    members: Members = Field(default_factory=dict, description="the initial members; the same on every node")
+    discover: DiscoverConfig = DiscoverConfig()
     join: bool = Field(default=False, description="wait to be added to a running cluster instead of taking part in its bootstrap")
     routes: dict[Name, Address] = Field(default_factory=dict, description="where this node dials a peer: a proxy in between, say")
     machine: Name = Field(default="keyvalue", description="the default group's state machine: the name of a service")
@@ -251,10 +293,9 @@ class NodeConfig(BaseSettings):
 
     @model_validator(mode="after")
     def _check_members(self) -> "NodeConfig":
-        numbers = [member.number for member in self.members.values()]
-        if len(set(numbers)) != len(numbers):
-            raise ValueError("members: every member needs a number of its own")
-        if not self.join and self.node not in self.members:
+        if self.members and self.discover.is_on:
+            raise ValueError("discover: it takes the place of members; leave out one of them")
+        if not self.join and not self.discover.is_on and self.node not in self.members:
             raise ValueError(
                 f"members: {self.node} is not among them ({', '.join(self.members) or 'none given'}); add it, or set join = true"
             )

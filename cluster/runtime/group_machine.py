@@ -1,9 +1,10 @@
 """The state machine of a group as a node runs it: the sessions of its clients, the version of its commands, the groups founded in it.
 
-The rule: all nodes agree from which entry on a command may be in the log. A leader whose log has a lower version than its release first
-proposes a VERSION envelope. A replica that does not know the version of the log, or a command after the mark, stops: whatever it did in
-place of the command would make its copy differ from the others. Before the first mark the log is one of a release without versions, where
-an unknown command is refused with a result, and must stay so.
+The rule: all nodes agree from which entry on a command may be in the log. A leader whose log has a lower version than it may use first
+proposes a VERSION envelope: that of its release, or of the one before while the upgrade is not finished (upgrade.py). A replica that does
+not know the version of the log, or a command after the mark, stops: whatever it did in place of the command would make its copy differ from
+the others. Before the first mark the log is one of a release without versions, where an unknown command is refused with a result, and must
+stay so.
 
 A FOUND envelope in the log of the default group names a group and the members that it begins with. The first one for a name is valid.
 
@@ -14,8 +15,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from itertools import chain
 from struct import Struct
 
-from quorate.cluster.replicated_log import COMMANDS_VERSION
-from quorate.cluster.runtime.handshake import UPGRADE
+from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION, OLDER_OWN_GROUPS
 from quorate.cluster.wire.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.core import Configuration, RenumberedMachine, StateMachine, VersionedMachine
 from quorate.protocols.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION, PLAIN, ChunkReader, Sessions, Status
@@ -32,6 +32,9 @@ MARKED = 0xFFFFFFFF
 
 HEAD_BYTES = 32
 """What the check of a proposal reads of its command: enough for the number of an operation, and no copy of a large value."""
+
+UPGRADE = "install the newer release on this node"
+UNFINISHED = "the upgrade of this cluster is not finished: once all members run this release, run `quorate upgrade finish`"
 
 _DONE = bytes((Status.DONE,))
 _VERSION = Struct("<BII")
@@ -61,6 +64,10 @@ class GroupMachine(Sessions):
         """Of the release's commands, as of the last applied entry; 0 before the first mark."""
         self.founded: Mapping[str, Configuration] = {}
         """The members that each founded group began with."""
+        self.is_upgraded: Callable[[], bool] = lambda: True
+        """Whether the log may have what the older release cannot read."""
+        self.on_upgraded: Callable[[], None] = lambda: None
+        """Called when the log says that it may."""
         self._versioned = inner if isinstance(inner, VersionedMachine) else None
         self._begin_version(0, 0)
         self._own_groups = own_groups
@@ -86,11 +93,13 @@ class GroupMachine(Sessions):
     def _refuse(self, versioned: VersionedMachine, brought: int | None) -> None:
         if brought is None or brought > versioned.newest_version:
             raise BadRequest(f"this node does not know that command. If the client is of a newer release: {UPGRADE}")
+        if self.version and not self.is_upgraded():
+            raise BadRequest(f"that command is new, and {UNFINISHED}")
         raise Unavailable("the log is not marked for the commands of this release yet; ask again")
 
     def opening(self, now_ms: int, term: int) -> Iterable[bytes]:
         """For the leader of an engine that begins no term with an entry: until one is applied, it does not know that it is up to date."""
-        return self._once(self._mark(), now_ms, term)
+        return self._once(self.mark(self._allowed_version), now_ms, term)
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
         for envelope in self._wanted():
@@ -106,19 +115,24 @@ class GroupMachine(Sessions):
         self._proposed[envelope] = now_ms
         return (envelope,)
 
-    def _mark(self) -> bytes:
-        return version_mark(COMMANDS_VERSION, self._newest_machine_version)
+    @property
+    def _allowed_version(self) -> int:
+        return COMMANDS_VERSION if self.is_upgraded() else OLDER_COMMANDS_VERSION
+
+    def mark(self, version: int) -> bytes:
+        """The envelope that takes the log to this version of the release. The older one keeps the machine's version that it has."""
+        is_held = self.version and version < COMMANDS_VERSION
+        return version_mark(version, self._machine_version if is_held else self._newest_machine_version)
 
     def _wanted(self) -> Iterator[bytes]:
         """What the log lacks."""
-        if self.version < COMMANDS_VERSION or self._machine_version < self._newest_machine_version:
-            yield self._mark()
+        allowed, is_newest = self._allowed_version, self.version == COMMANDS_VERSION
+        if self.version < allowed or (is_newest and self._machine_version < self._newest_machine_version):
+            yield self.mark(allowed)
             return
-        if len(self.founded) < len(self._own_groups) or not self.founded.keys() >= set(self._own_groups):
-            members = self._members()
-            for group in self._own_groups:
-                if group not in self.founded:
-                    yield found(group, members)
+        for group in self._own_groups:
+            if group not in self.founded and (is_newest or group in OLDER_OWN_GROUPS):
+                yield found(group, self._members())
 
     def _govern(self, kind: int, index: int, data: bytes) -> bytes:
         if kind == VERSION and len(data) == _VERSION.size:
@@ -152,6 +166,8 @@ class GroupMachine(Sessions):
         self.version, self._machine_version = version, machine_version
         if self._versioned is not None:
             self._versioned.version = machine_version
+        if version == COMMANDS_VERSION:
+            self.on_upgraded()
 
     @property
     def _newest_machine_version(self) -> int:

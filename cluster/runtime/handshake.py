@@ -1,56 +1,12 @@
 """What nodes say and demand when they connect: cluster, names, protocol version, and the disk that they vote with."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
 
+from quorate.cluster.runtime.hello import ANY_NODE, OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Hello, Welcome
 from quorate.cluster.tls.node import NodeTls
 from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.core import Configuration, NodeId
-
-PROTOCOL_VERSION = 5
-"""2: a hello names the engine. 3: it claims a configuration for each group, and heartbeats of many groups are one frame. 4: it says in
-which term that was proposed. 5: logs have versions of their commands. Each release that adds replicated commands raises this and
-COMMANDS_VERSION (cluster/replicated_log.py), so that its nodes and those of other releases refuse each other."""
-
-UPGRADE = "stop all nodes, install one release on all, start all"
-"""The remedy where two releases meet."""
-
-
-@dataclass(frozen=True, slots=True)
-class Hello:
-    """How a node introduces itself on a peer connection."""
-
-    protocol: int
-    cluster: str
-    source: NodeId
-    destination: NodeId
-    incarnation: int
-    storage: str
-    claim: list[int]
-    """Place (term, index) of the newest configuration, if that names the source with this storage; else empty."""
-    address: str
-    """Where the source listens for peers: answers go there, even from one who does not know the source yet."""
-    engine: str
-    """The consensus engine of its groups. Two engines in one group would not understand each other, and say nothing."""
-    group_claims: dict[str, list[int]]
-    """`claim` for each of its groups but the default one, where it is not empty."""
-
-    @property
-    def is_sound(self) -> bool:
-        """Whether its claims are places."""
-        claims = (self.claim, *self.group_claims.values())
-        return all(type(claim) is list and [type(part) for part in claim] in ([], [int, int]) for claim in claims)
-
-
-@dataclass(frozen=True, slots=True)
-class Welcome:
-    """The answer: who is there, and how the cluster began, where it has."""
-
-    storage: str
-    bootstrap: bytes
-    """Configuration.encode() of the initial configuration; empty while this node has none."""
-    member: bool
-    """Whether the answering node takes part in a cluster."""
 
 
 class PeerIdentity:
@@ -75,16 +31,38 @@ class PeerIdentity:
         self._groups = groups
         self.bootstrap = b""
         self.member = False
+        self.client_address = ""
+        """Empty where the addresses of this node are not to be recorded."""
+        self.is_upgraded = False
+        """Whether the cluster has finished its upgrade to this release."""
+        self.cluster_id = ""
+        self.record_cluster_id: Callable[[str], None] = lambda cluster_id: None
+        """Makes one durable that was learned from a peer. OSError."""
         self.tls: NodeTls | None = None
         """By which nodes prove their names to each other."""
         self._claims: dict[NodeId, tuple[str, tuple[int, ...]]] = {}
         """What members said of themselves when they were last let in: (storage, claim)."""
 
-    def hello_to(self, destination: NodeId) -> Hello:
-        known = self._claim(self.configuration())
-        claims = {group: claim for group, configuration in self._groups().items() if (claim := self._claim(configuration))}
+    @property
+    def protocols(self) -> range:
+        """The versions that this node speaks now."""
+        return range(PROTOCOL_VERSION if self.is_upgraded else OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION + 1)
+
+    def hello_to(self, destination: NodeId, protocol: int = PROTOCOL_VERSION) -> Hello:
         return Hello(
-            PROTOCOL_VERSION, self.cluster, self.node, destination, self.incarnation, self.storage, known, self.address, self.engine, claims
+            protocol=protocol,
+            cluster=self.cluster,
+            source=self.node,
+            destination=destination,
+            incarnation=self.incarnation,
+            storage=self.storage,
+            claim=self._claim(self.configuration()),
+            address=self.address,
+            engine=self.engine,
+            group_claims={group: claim for group, configuration in self._groups().items() if (claim := self._claim(configuration))},
+            oldest_protocol=self.protocols.start,
+            cluster_id=self.cluster_id,
+            client_address=self.client_address,
         )
 
     def _claim(self, configuration: Configuration) -> list[int]:
@@ -93,21 +71,72 @@ class PeerIdentity:
 
     def welcome(self, hello: Hello) -> Welcome:
         """Let in, or refuse with an error that names both sides."""
-        if hello.protocol != PROTOCOL_VERSION:
-            raise BadRequest(f"{hello.source} speaks peer protocol {hello.protocol}, {self.node} speaks {PROTOCOL_VERSION}: {UPGRADE}")
+        protocol = self.common_protocol(hello.source, hello.protocols)
         if hello.cluster != self.cluster:
             raise BadRequest(f"{hello.source} belongs to cluster {hello.cluster!r}, {self.node} to {self.cluster!r}; check the addresses")
-        if hello.destination != self.node:
+        if hello.destination not in (self.node, ANY_NODE):
             raise BadRequest(f"{hello.source} looks for {hello.destination} here, but this is {self.node}; check the addresses")
         if hello.engine != self.engine:
             raise BadRequest(
                 f"{hello.source} runs the engine {hello.engine}, {self.node} runs {self.engine}: all nodes of a cluster must run the same; "
                 "correct `engine` in the files, and start the corrected nodes with empty data directories"
             )
+        if hello.destination != ANY_NODE:
+            self.check_hello(hello)
+            if self.configuration().get(hello.source) is not None:
+                self._claims[hello.source] = hello.storage, tuple(hello.claim)
+        oldest = self.protocols.start
+        return Welcome(
+            self.storage, self.bootstrap, self.member, protocol, oldest, self.cluster_id, self.node, self.address, self.client_address
+        )
+
+    def common_protocol(self, peer: NodeId, theirs: range) -> int:
+        """The highest version that both speak; BadRequest if there is none."""
+        ours = self.protocols
+        highest = min(ours.stop, theirs.stop) - 1
+        if highest in ours and highest in theirs:
+            return highest
+        remedy = "only a release and the one before it work in one cluster, until `quorate upgrade finish`"
+        if highest == OLDER_PROTOCOL_VERSION:
+            remedy = f"the cluster of {self.node} has finished its upgrade, so install its release on {peer}. {_if_foreign(peer)}"
+        raise BadRequest(f"{peer} speaks peer protocol {_versions(theirs)}, {self.node} speaks {_versions(ours)}: {remedy}")
+
+    def check_hello(self, hello: Hello) -> None:
+        """What has to hold for as long as its connection lasts."""
+        self.common_protocol(hello.source, hello.protocols)
+        self._check_cluster_id(hello.source, hello.storage, hello.cluster_id)
         self.check_storage(hello.source, hello.storage, hello.claim)
-        if self.configuration().get(hello.source) is not None:
-            self._claims[hello.source] = hello.storage, tuple(hello.claim)
-        return Welcome(self.storage, self.bootstrap, self.member)
+        is_anonymous_member = hello.claim and not hello.cluster_id
+        if is_anonymous_member and self.is_upgraded and not self._is_member(hello.source, hello.storage):
+            # By the end of an upgrade all members know the id. This one joined some cluster under the older release.
+            raise BadRequest(f"{hello.source} is a member of a cluster whose id it does not know. {_if_foreign(hello.source)}")
+
+    def check_welcome(self, peer: NodeId, welcome: Welcome) -> None:
+        """Before anything is sent to the peer."""
+        self._check_cluster_id(peer, welcome.storage, welcome.cluster_id)
+        self.check_storage(peer, welcome.storage)
+        self.check_bootstrap(peer, welcome.bootstrap)
+
+    def _check_cluster_id(self, peer: NodeId, storage: str, cluster_id: str) -> None:
+        """A node that joined later learns the id here, from a peer whose disk its own log names."""
+        if cluster_id in ("", self.cluster_id):
+            return
+        if self.cluster_id:
+            raise BadRequest(
+                f"{peer} and {self.node} belong to two clusters named {self.cluster!r}, with the ids {cluster_id} and {self.cluster_id}: "
+                f"one was restored from a backup, or they began with different members. {_if_foreign(peer)}"
+            )
+        if self._is_member(peer, storage):
+            with suppress(OSError):  # the next hello brings it again
+                self.adopt_cluster_id(cluster_id)
+
+    def adopt_cluster_id(self, cluster_id: str) -> None:
+        self.record_cluster_id(cluster_id)
+        self.cluster_id = cluster_id
+
+    def _is_member(self, peer: NodeId, storage: str) -> bool:
+        known = self.configuration().get(peer)
+        return known is not None and known.storage == storage
 
     def check_bootstrap(self, peer: NodeId, bootstrap: bytes) -> None:
         """Two nodes whose files named different initial members stand in two clusters of one name, and must not become one."""
@@ -150,3 +179,11 @@ class PeerIdentity:
             f"Its votes and acks do not count; run `quorate member replace {peer}` to bring it back as a learner",
             replaced=peer,
         )
+
+
+def _versions(spoken: range) -> str:
+    return " to ".join(map(str, sorted({spoken.start, spoken.stop - 1})))
+
+
+def _if_foreign(peer: NodeId) -> str:
+    return f"If {peer} is left from a former cluster, start it with an empty data directory and run `quorate member replace {peer}`"

@@ -60,6 +60,8 @@ class Hosting:
         self._own = OwnGroups(config, directory, start, self._make_recovered, self._begin)
         self.on_hosted: Callable[[Replica], None] = lambda replica: None
         """Told of each replica once it runs."""
+        self.on_upgraded: Callable[[], None] = lambda: None
+        """Told when the log of a group has the version of this release."""
         self._network: PeerNetwork
         self._log = logger()
         self.unknown: dict[str, None] = {}
@@ -99,7 +101,9 @@ class Hosting:
         core = environment.make_core(
             config, initial, Random(environment.rng.getrandbits(64)), directory.incarnation, replace(recovered, storage=directory.storage)
         )
-        machine = make_machine(config.machine)
+        inner = make_machine(config.machine)
+        machine = self._own.default_machine(inner, self._present_members) if group == DEFAULT_GROUP else GroupMachine(inner)
+        machine.is_upgraded, machine.on_upgraded = lambda: directory.is_upgraded, self.on_upgraded
         work = ReplicaSnapshots(snapshots, transport, self._start, config.log.snapshot_mib << 20)
         replica = Replica(
             group,
@@ -110,7 +114,7 @@ class Hosting:
             log,
             transport,
             self._clock,
-            self._own.default_machine(machine, self._present_members) if group == DEFAULT_GROUP else GroupMachine(machine),
+            machine,
             work,
             self._scheduler,
             environment.work_s,

@@ -13,8 +13,9 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cluster.admin.samples import Sample
-from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDER_OWN_GROUPS
 from quorate.cluster.runtime import engines, logs, metrics
+from quorate.cluster.runtime.addresses import AddressRecorder, announces_addresses
 from quorate.cluster.runtime.alignment import MemberAlignment
 from quorate.cluster.runtime.backup_rpc import BackupService
 from quorate.cluster.runtime.client_rpc import ClientService, ServingNode, answering
@@ -24,9 +25,12 @@ from quorate.cluster.runtime.digest_rpc import DigestService
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.fault_rpc import FaultService
 from quorate.cluster.runtime.forming import Forming
-from quorate.cluster.runtime.handshake import PROTOCOL_VERSION, PeerIdentity
+from quorate.cluster.runtime.group_machine import UNFINISHED
+from quorate.cluster.runtime.handshake import PeerIdentity
+from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.runtime.hosting import Hosting
 from quorate.cluster.runtime.leader_tasks import LeaderTask
+from quorate.cluster.runtime.member_discovery import MemberDiscovery
 from quorate.cluster.runtime.open_files import ConnectionLimit
 from quorate.cluster.runtime.peers import PeerNetwork
 from quorate.cluster.runtime.replica import Replica
@@ -35,6 +39,7 @@ from quorate.cluster.runtime.security import NodeSecurity, exposure
 from quorate.cluster.runtime.services import Fact, NoSettings, Service, groups_of_services, installed
 from quorate.cluster.runtime.status import group_status
 from quorate.cluster.runtime.turns import TurnScheduler
+from quorate.cluster.runtime.upgrade import Upgrade
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.faulty import FaultyFiles
 from quorate.cluster.storage.files import RealFiles
@@ -132,8 +137,18 @@ class Node(ServingNode):
         if group in self._own_groups:
             if self.config.engine in UNSAFE:
                 raise BadRequest(f"group {group!r} of a service needs another engine: {UNSAFE[self.config.engine]}")
+            if self._awaits_upgrade(group):
+                raise Unavailable(self._why_absent(group))
             raise Unavailable(f"{self.config.node} does not host group {group!r} yet: the leader of the default group founds it")
         raise BadRequest(f"no group {group!r} here; there are: {', '.join(self.groups)}")
+
+    def _awaits_upgrade(self, group: str) -> bool:
+        return group in self._own_groups and group not in OLDER_OWN_GROUPS and not self._directory.is_upgraded
+
+    def _why_absent(self, group: str) -> str:
+        if not self.groups:
+            return self._waits_for
+        return f"group {group!r} is new, and {UNFINISHED}" if self._awaits_upgrade(group) else f"no group {group!r} here"
 
     def facts(self) -> Iterator[Fact]:
         for service in self._services:
@@ -171,6 +186,7 @@ class Node(ServingNode):
             "cluster_id": self.cluster_id,
             "storage": self._directory.storage,
             "protocol": PROTOCOL_VERSION,
+            "upgrade_finished": self._directory.is_upgraded,
             "engine": self.config.engine,
             "version": VERSION,
             "peer_address": self.config.peer_address,
@@ -197,7 +213,7 @@ class Node(ServingNode):
         """What clients of one group need; no group where it is not hosted. The whole status of a thousand would hold up the others."""
         replica = self.groups.get(group)
         if replica is None:
-            return self.identity() | {"ready": False, "ready_detail": self._waits_for if not self.groups else f"no group {group!r} here"}
+            return self.identity() | {"ready": False, "ready_detail": self._why_absent(group)}
         obstacle = self._obstacle(group, replica)
         return self.identity() | {
             "ready": not obstacle,
@@ -377,6 +393,10 @@ class Node(ServingNode):
             groups=hosting.further_configurations,
         )
         self._identity.tls = self._security.tls
+        self._identity.record_cluster_id = own.record_cluster_id
+        self._tell_cluster()
+        if environment.has_ports and announces_addresses(config, own):
+            self._identity.client_address = config.client_address
         self._network = PeerNetwork(
             self._identity,
             hosting.on_message,
@@ -388,7 +408,17 @@ class Node(ServingNode):
             coalesces=config.timing.coalesced,
             refusal=partial(self._limit.refusal, "peer"),
         )
+        self._network.set_listed({name: member.peer for name, member in config.members.items()})
         hosting.connect(self._network)
+        self._addresses = AddressRecorder(self, self._network)
+        self._upgrade = Upgrade(self, own, self._network)
+        hosting.on_upgraded = self._upgrade.on_finished
+
+    def _tell_cluster(self) -> None:
+        """Peers are told what the data directory knows of the cluster."""
+        identity, own = self._identity, self._directory
+        identity.bootstrap = own.bootstrap.encode() if own.bootstrap is not None else b""
+        identity.cluster_id, identity.is_upgraded = own.cluster_id, own.is_upgraded
 
     async def _host(self) -> None:
         """Recover or form, then host the groups."""
@@ -398,10 +428,13 @@ class Node(ServingNode):
             recovered = self._journal.group(DEFAULT_GROUP).load()
         await self._hosting.host(initial, recovered)
         self._forming_done()
+        if self.config.discover.is_on:
+            self.start(MemberDiscovery(self.config.discover, self._identity, self._environment.resolve).keep_finding(self._network))
         self._environment.on_hosting()
 
     def _on_hosted(self, replica: Replica) -> None:
         self._security.on_hosted(replica)
+        self._addresses.watch(replica)
         for service in self._services:
             if type(service).lead is not Service.lead:
                 LeaderTask(self, service, replica).begin()
@@ -411,16 +444,17 @@ class Node(ServingNode):
     async def _initial_configuration(self, recovered: Recovered) -> Configuration:
         bootstrap = self._directory.bootstrap
         if bootstrap is not None:
-            self._identity.bootstrap = bootstrap.encode()
             return bootstrap
         if recovered.snapshot is not None or recovered.entries or self.config.join:
             return Configuration()
         self._forming = Forming(self.config, self._identity, self._environment.resolve)
         initial = await self._forming.run()
         if initial.members:
+            if self._forming.is_upgraded:
+                self._directory.record_upgraded()
             self._directory.record_bootstrap(initial)
-            self._identity.bootstrap = initial.encode()
-            self._log.info("part of the cluster", members=list(initial.names))
+            self._tell_cluster()
+            self._log.info("part of the cluster", members=list(initial.names), cluster_id=self.cluster_id)
         return initial
 
     def _forming_done(self) -> None:
@@ -485,6 +519,7 @@ class Node(ServingNode):
         backups = BackupService(self, lambda group: self.config.of_group(group).machine)
         methods = ClientService(self).methods() | DigestService(self).methods() | backups.methods()
         methods |= self._security.methods()
+        methods |= self._upgrade.methods()
         if self.config.faults.admin:
             methods |= FaultService(self.clock, self.faulty_files).methods()
         for service in self._services:

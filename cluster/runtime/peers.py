@@ -1,21 +1,21 @@
 """Connections between nodes: one outgoing link to each peer, and one incoming connection from each.
 
 A node sends to a peer on the connection that it opened itself, and receives on the one that the peer opened. A link opens with `hello`
-(cluster, source, destination, incarnation, storage id, protocol version); afterwards it carries notifications
-["m", [group, crc32, payload]], and heartbeats of many groups together (heartbeats.py). Best effort: a full or closed link drops and
-counts, it never blocks.
+(hello.py); afterwards it carries notifications ["m", [group, crc32, payload]], and heartbeats of many groups together (heartbeats.py).
+Best effort: a full or closed link drops and counts, it never blocks.
+
+A link tries each address that its peer may have, in turn. Any is safe, because hello checks the cluster, the name and the disk.
 """
 
 import asyncio
-import dataclasses
 import zlib
 from collections.abc import Callable, Mapping
 from random import Random
-from typing import get_origin
 
 from quorate.cluster.runtime.dialling import HELLO_S_MAX, PEER_SILENT_S, PeerOutbound, say_hello
-from quorate.cluster.runtime.handshake import PROTOCOL_VERSION, UPGRADE, Hello, PeerIdentity
+from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.heartbeats import HeartbeatBatch, pack_message, unpack_heartbeats
+from quorate.cluster.runtime.hello import ANY_NODE, Hello, from_row, to_row
 from quorate.cluster.runtime.logs import logger
 from quorate.cluster.tls.listening import Port
 from quorate.cluster.tls.node import Listening, listen
@@ -33,7 +33,6 @@ REFUSED_PAUSE_S = 2.0
 """After a refusal, which mostly lasts until an operator has done something."""
 UNFINISHED_S_MAX = 4.0
 """For one frame; the largest are snapshot chunks and full batches."""
-HELLO_TYPES = tuple(get_origin(field.type) or field.type for field in dataclasses.fields(Hello))
 NONMEMBERS_MAX = 64
 """Links to nodes that connected to this one and are in no configuration known here yet."""
 
@@ -94,41 +93,55 @@ class PeerInbound(Stream):
             self._network.on_message(group, source, message)
 
     def _on_hello(self, frame: object) -> None:
-        identity = self._network.identity
         match frame:
-            case [0, int(request_id), "hello", list(fields)] if tuple(map(type, fields)) == HELLO_TYPES:
-                hello = Hello(*fields)
-                if not hello.is_sound:
-                    raise ProtocolError(f"a hello claims places of configurations, not {hello.claim!r:.50} and {hello.group_claims!r:.100}")
+            case [0, int(request_id), "hello", [int(version), *_] as row]:
                 try:
-                    if identity.tls is not None:
-                        identity.tls.check_peer(hello.source, self.transport)
-                    welcome = identity.welcome(hello)
-                except QuorateError as error:
-                    self.send(pack((RESPONSE, request_id, to_wire(error), None)))
-                    self._network.on_refused(hello.source, error)
-                    self.close(error.message)
-                    return
-                self.hello = hello
-                self.unrecognized_in = identity.unrecognized_in(hello)
-                self.send(pack((RESPONSE, request_id, None, [welcome.storage, welcome.bootstrap, welcome.member])))
-                self._network.on_hello(hello)
-            case [0, int(request_id), "hello", [int(version), *_]] if version != PROTOCOL_VERSION:
-                refusal = BadRequest(f"the caller speaks peer protocol {version}, {identity.node} speaks {PROTOCOL_VERSION}: {UPGRADE}")
-                self.send(pack((RESPONSE, request_id, to_wire(refusal), None)))
-                self.close(refusal.message)
+                    self._let_in(request_id, self._read_hello(version, list(row)))
+                except BadRequest as refusal:
+                    self.send(pack((RESPONSE, request_id, to_wire(refusal), None)))
+                    self.close(refusal.message)
             case _:
                 raise ProtocolError(f"a peer connection opens with hello, not {frame!r:.100}")
+
+    def _read_hello(self, version: int, row: list[object]) -> Hello:
+        try:
+            hello = from_row(Hello, row)
+        except ProtocolError:
+            self._network.identity.common_protocol("the caller", range(version, version + 1))  # the likelier reason, and it is told
+            raise
+        if not hello.is_sound:
+            raise ProtocolError(f"a hello claims places of configurations, not {hello.claim!r:.50} and {hello.group_claims!r:.100}")
+        return hello
+
+    def _let_in(self, request_id: int, hello: Hello) -> None:
+        identity = self._network.identity
+        try:
+            if identity.tls is not None:
+                identity.tls.check_peer(hello.source, self.transport)
+            welcome = identity.welcome(hello)
+        except BadRequest as refusal:
+            self._network.on_refused(hello.source, refusal.message)
+            raise
+        self.send(pack((RESPONSE, request_id, None, to_row(welcome))))
+        if hello.destination == ANY_NODE:
+            self.close("only asked")
+            return
+        self.hello = hello
+        self.unrecognized_in = identity.unrecognized_in(hello)
+        self._network.on_hello(hello)
 
 
 class PeerLink:
     """The outgoing link to one peer: connects, reconnects, drops what it cannot send."""
 
-    def __init__(self, network: "PeerNetwork", peer: NodeId, address: str) -> None:
+    def __init__(self, network: "PeerNetwork", peer: NodeId, addresses: list[str]) -> None:
         self._network = network
         self._queue_max = network.link_queue_max
         self.peer = peer
-        self.address = address
+        self.addresses = addresses
+        """Where the peer may be, the likeliest first."""
+        self.address = addresses[0]
+        """The one that is connected, being tried, or next."""
         self._stream: PeerOutbound | None = None
         self.heartbeats = HeartbeatBatch(network.outbox, self.send)
         self._dial_now = asyncio.Event()
@@ -161,16 +174,8 @@ class PeerLink:
     async def _keep_connected(self) -> None:
         pause = REDIAL_S_MIN
         while True:
-            try:
-                pause = await self._connect_once(pause)
-            except (OSError, TimeoutError):
-                pause = min(pause * 2, REDIAL_S_MAX)
-            except (QuorateError, ValueError) as error:
-                # ValueError: an address that no resolver takes. Not caught, it would end this task, and the link for ever.
-                if self.refusal != str(error):
-                    self.refusal = str(error)
-                    self._network.on_refused(self.peer, error)
-                pause = REFUSED_PAUSE_S
+            pause = await self._try_addresses(pause)
+            self.address = self.addresses[0]
             self._dial_now.clear()
             try:
                 async with asyncio.timeout(pause * self._network.rng.uniform(0.5, 1.0)):
@@ -178,11 +183,30 @@ class PeerLink:
             except TimeoutError:
                 pass
 
-    async def _connect_once(self, pause: float) -> float:
+    async def _try_addresses(self, pause: float) -> float:
+        """Until one gave a connection, and that has ended. The pause that follows `pause`."""
+        refusals: list[str] = []
+        for address in self.addresses:
+            self.address = address
+            try:
+                await self._connect_once()
+                return REDIAL_S_MIN
+            except (OSError, TimeoutError):
+                continue
+            except (QuorateError, ValueError) as error:
+                # ValueError: an address that no resolver takes. Not caught, it would end this task, and the link for ever.
+                refusals.append(str(error))
+        if not refusals:
+            return min(pause * 2, REDIAL_S_MAX)
+        if self.refusal != (refusal := "; ".join(dict.fromkeys(refusals))):
+            self.refusal = refusal
+            self._network.on_refused(self.peer, refusal)
+        return REFUSED_PAUSE_S
+
+    async def _connect_once(self) -> None:
         stream, welcome = await say_hello(self._network.identity, self.peer, self.address, self._network.outbox, self._network.resolve)
         try:
-            self._network.identity.check_storage(self.peer, welcome.storage)
-            self._network.identity.check_bootstrap(self.peer, welcome.bootstrap)
+            self._network.identity.check_welcome(self.peer, welcome)
             self.refusal = ""
             self._stream = stream
             self._network.on_link(self.peer, True)
@@ -192,7 +216,6 @@ class PeerLink:
             stream.abort("link given up")
             if was_up:
                 self._network.on_link(self.peer, False)
-        return REDIAL_S_MIN
 
 
 class PeerNetwork:
@@ -228,6 +251,12 @@ class PeerNetwork:
         self.inbound: dict[PeerInbound, None] = {}
         """Connections that peers opened, oldest first."""
         self._wanted: dict[NodeId, str] = {}
+        """The members, with their recorded addresses."""
+        self._listed: Mapping[NodeId, str] = {}
+        self._last_hellos: dict[NodeId, Hello] = {}
+        """Of the peers that have links."""
+        self.on_heard: Callable[[], None] = lambda: None
+        """Called after each hello."""
         self.corrupt_count = 0
         self.strange_count = 0
         """Messages not delivered, because their sender's disk is not a member of their group."""
@@ -266,25 +295,56 @@ class PeerNetwork:
 
     def connect(self, peers: Mapping[NodeId, str]) -> None:
         """Keep links to these peers (name -> address), and to nonmembers while they are connected."""
-        self._wanted = {name: self._routes.get(name, address) for name, address in peers.items() if name != self.identity.node}
-        nonmembers = {
-            connection.hello.source: self._address_of(connection.hello) for connection in self.inbound if connection.hello is not None
-        }
-        for name, link in list(self.links.items()):
-            if self._wanted.get(name, nonmembers.get(name)) != link.address:
-                link.task.cancel()
-                del self.links[name]
-        for name, address in self._wanted.items():
-            if name not in self.links:
-                self.links[name] = PeerLink(self, name, address)
+        self._wanted = {name: address for name, address in peers.items() if name != self.identity.node}
+        connected = self.hellos()
+        for name in [name for name in self.links if name not in self._wanted and name not in connected]:
+            self._forget(name)
+        for name in self._wanted:
+            self._update_link(name)
+
+    def set_listed(self, peers: Mapping[NodeId, str]) -> None:
+        """Where this node's settings say that peers are."""
+        self._listed = peers
+        self.connect(self._wanted)
+
+    def hellos(self) -> dict[NodeId, Hello]:
+        """The newest of each peer that is connected."""
+        return {connection.hello.source: connection.hello for connection in self.inbound if connection.hello is not None}
+
+    def _addresses_of(self, peer: NodeId) -> list[str]:
+        if peer in self._routes:
+            return [self._routes[peer]]  # and no other: a proxy that refuses connections must not be bypassed
+        addresses = [known[peer] for known in (self._wanted, self._listed) if peer in known]
+        if (hello := self._last_hellos.get(peer)) is not None:
+            is_first = hello.client_address or peer not in self._wanted
+            addresses.insert(0 if is_first else len(addresses), hello.address)
+        return list(dict.fromkeys(addresses))
+
+    def _update_link(self, peer: NodeId, *, is_heard: bool = False) -> None:
+        """A link begins anew where another address has become the likeliest: at the one before, it might wait for a timeout."""
+        addresses, link = self._addresses_of(peer), self.links.get(peer)
+        if link is not None:
+            has_news = addresses[0] != link.addresses[0] or (is_heard and not link.is_up)
+            link.addresses = addresses
+            if link.address == addresses[0] or not has_news:
+                return
+            link.task.cancel()
+        self.links[peer] = PeerLink(self, peer, addresses)
+
+    def _forget(self, peer: NodeId) -> None:
+        self.links.pop(peer).task.cancel()
+        self._last_hellos.pop(peer, None)
 
     def groups_known(self) -> None:
         """The further groups are loaded: find out whose messages they accept, and say hello again where that was done before."""
         for connection in self.inbound:
             if connection.hello is not None:
                 connection.unrecognized_in = self.identity.unrecognized_in(connection.hello)
+        self.say_hello_again()
+
+    def say_hello_again(self) -> None:
         for link in self.links.values():
-            link.drop("said hello before the groups were there")
+            link.drop("its hello is out of date")
 
     def group_changed(self, group: str, configuration: Configuration) -> None:
         """A further group has another configuration: find out whose messages it accepts."""
@@ -301,7 +361,7 @@ class PeerNetwork:
         for connection in list(self.inbound):
             if connection.hello is not None:
                 try:
-                    self.identity.check_storage(connection.hello.source, connection.hello.storage, connection.hello.claim)
+                    self.identity.check_hello(connection.hello)
                 except QuorateError as error:
                     connection.close(error.message)
         for link in self.links.values():
@@ -328,14 +388,11 @@ class PeerNetwork:
 
     def on_hello(self, hello: Hello) -> None:
         """A peer connected, so it is up: connect to it now. It may be no member known here, such as a leader that adds this node."""
-        link = self.links.get(hello.source)
-        if link is not None:
-            link.dial_now()
-        elif len(self.links) < len(self._wanted) + NONMEMBERS_MAX:
-            self.links[hello.source] = PeerLink(self, hello.source, self._address_of(hello))
-
-    def _address_of(self, hello: Hello) -> str:
-        return self._routes.get(hello.source, hello.address)
+        if hello.source in self.links or len(self.links) < len(self._wanted) + NONMEMBERS_MAX:
+            self._last_hellos[hello.source] = hello
+            self._update_link(hello.source, is_heard=True)
+            self.links[hello.source].dial_now()
+            self.on_heard()
 
     def on_inbound_closed(self, connection: PeerInbound) -> None:
         self.inbound.pop(connection, None)
@@ -347,15 +404,15 @@ class PeerNetwork:
             # Its last messages may have come after the link to it was lost, so that the groups count it as alive.
             self._on_lost(link.peer)
         if link is not None and link.peer not in self._wanted:
-            self.links.pop(link.peer).task.cancel()
+            self._forget(link.peer)
 
     def on_link(self, peer: NodeId, up: bool) -> None:
         self._log.info("peer connected" if up else "peer lost", peer=peer)
         if not up:
             self._on_lost(peer)
 
-    def on_refused(self, peer: NodeId, error: Exception) -> None:
-        self._log.warning("peer refused", peer=peer, reason=str(error))
+    def on_refused(self, peer: NodeId, reason: str) -> None:
+        self._log.warning("peer refused", peer=peer, reason=reason)
 
 
 class GroupTransport:

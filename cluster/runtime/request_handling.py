@@ -383,8 +383,12 @@ class RequestHandler:
             if status.last == status.commit == self.applier.index:
                 commands = self._group_machine.opening(now_ms, status.term)
         for command in commands:
-            self.core.propose(command, self._new_origin())
-            self.driver.wake()
+            self.propose_own(command)
+
+    def propose_own(self, envelope: bytes) -> None:
+        """Of the leader itself: it is not checked, and nobody is answered."""
+        self.core.propose(envelope, self._new_origin())
+        self.driver.wake()
 
     def _give_up_until(self, token: Token, why: str, *, spared: Collection[Token] = ()) -> None:
         self.applier.give_up_until(token, why)

@@ -11,7 +11,6 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 
 from msgpack import unpackb
 
-from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.cluster.runtime.group_machine import UnknownCommands
 from quorate.cluster.service import commands
 from quorate.cluster.service.answers import get_answer, range_answer, result_of
@@ -58,7 +57,7 @@ NO_COMMAND = "not a command: unknown operation, or the wrong number or types of 
 class KeyValueMachine:
     """The StateMachine of the operations in commands.py. `deadlines` is the serving leader's view of the leases."""
 
-    newest_version = COMMANDS_VERSION
+    newest_version = max(commands.VERSIONS.values())
 
     def __init__(self, rules: Rules | None = None) -> None:
         self._rules = rules

@@ -79,7 +79,7 @@ class Host:
             f"n{each}": MemberConfig(number=each, peer=f"n{each}:{PEER_PORT}", client=f"n{each}:{CLIENT_PORT}")
             for each in range(1, settings.nodes + 1)
         }
-        self._config = NodeConfig(
+        self.config = NodeConfig(
             cluster="simulated",
             node=self.name,
             data=Path("/data"),
@@ -131,7 +131,7 @@ class Host:
             make_core=self._make_core,
             on_hosting=lambda: None,
         )
-        self.node = Node(self._config, around)
+        self.node = Node(self.config, around)
         try:
             await self.node.run()
         except Crash:

@@ -8,7 +8,7 @@ cut, changed, moved or left out is found before any of it is used.
 """
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from struct import Struct
 from typing import TypeVar
 from zlib import crc32
@@ -17,6 +17,7 @@ from xxhash import xxh3_64_intdigest, xxh3_128
 
 from quorate.cluster.storage.errors import DamagedBackup, NewerFormat
 from quorate.cluster.wire.codec import pack_value, unpack_value
+from quorate.protocols.core.values import LATE
 
 FORMAT = 1
 MAGIC = b"QUORBACK"
@@ -43,6 +44,7 @@ class BackupHeader:
     taken_unix_ms: int
     is_of_disk: bool
     """From the disk of a stopped node: it may lack writes that were acknowledged, and have some that were not."""
+    cluster_id: str = field(default="", metadata=LATE)
 
 
 @dataclass(frozen=True, slots=True)

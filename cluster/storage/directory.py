@@ -1,7 +1,8 @@
 """The data directory: its identity, the count of starts, the first members, and whether the last run ended cleanly.
 
     lock              held by the one process that uses the directory
-    identity.json     format, cluster, engine, node, storage id: made once, durable before anyone is told of it
+    identity.json     format, cluster, engine, node, storage id: durable before anyone is told of it; the first addresses,
+                      and on a node that joined later the cluster id
     state.json        incarnation, counted up durably at each start; whether the log was made
     bootstrap.json    the configuration that the cluster began with; absent: not part of any cluster yet
     groups.json       the groups that the log of the default group founded, and the members that each began with
@@ -31,8 +32,10 @@ from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
 
-FORMAT = 2
-"""1: a log without versions of its commands, and no groups.json. It is opened as it is; from then on the directory is of format 2."""
+FORMAT = 3
+"""1: a log without versions of its commands, and no groups.json. It is opened as it is; from then on the directory is of format 2.
+3: the same files as 2, of a cluster that has finished its upgrade to this release, so that the older one refuses them at its start."""
+OLDER_FORMAT = 2
 
 OF_BACKUP = "@"
 """In a storage id: what follows names the backup that the disk began with."""
@@ -66,11 +69,17 @@ class DataDirectory:
         """The members that each founded group began with, as far as this node has learned of it."""
         self._release: Callable[[], None] | None = release
         self._has_journal = False
+        self._identity: Fields = {}
 
     @property
     def cluster_id(self) -> str:
         """What tells the cluster from every other of the same name; empty while it is not known here."""
-        return cluster_id_of(self.bootstrap) if self.bootstrap is not None else ""
+        return cluster_id_of(self.bootstrap) if self.bootstrap is not None else str(self._identity.get("cluster_id", ""))
+
+    @property
+    def is_upgraded(self) -> bool:
+        """Whether it may hold what the release before this one cannot read."""
+        return self._identity.get("format") == FORMAT
 
     @staticmethod
     def open(
@@ -103,7 +112,8 @@ class DataDirectory:
             assert identity is not None, where
             if state is None or not state.get("journal"):
                 raise WrongDirectory(f"{where} has no log: its node never took part in a cluster", path=where)
-            directory._has_journal = True
+            directory._has_journal, directory._identity = True, identity
+            directory._read_bootstrap()
             return directory, Identity(*(_text(identity, name, directory._path("identity.json")) for name in Identity._fields))
         except BaseException:
             directory.close()
@@ -148,6 +158,25 @@ class DataDirectory:
             raise WrongDirectory(f"{self.path}: bootstrapped before, as {self.bootstrap}")
         self._write("bootstrap.json", {"members": configuration.encode().decode(), "index": configuration.index})
         self.bootstrap = configuration
+
+    def record_cluster_id(self, cluster_id: str) -> None:
+        """Of a node that does not know how its cluster began."""
+        assert not self.cluster_id, self.cluster_id
+        self._amend_identity(cluster_id=cluster_id)
+
+    def record_upgraded(self) -> None:
+        self._amend_identity(format=FORMAT)
+
+    def record_addresses(self, addresses: str) -> bool:
+        """Those of this start. Whether the node has ever had others."""
+        has_moved = self._identity.get("addresses", addresses) != addresses
+        self._amend_identity(addresses="moved" if has_moved else addresses)
+        return has_moved
+
+    def _amend_identity(self, **fields: str | int) -> None:
+        if (amended := {**self._identity, **fields}) != self._identity:
+            self._write("identity.json", amended)
+            self._identity = amended
 
     @property
     def restored_path(self) -> str:
@@ -226,8 +255,7 @@ class DataDirectory:
                 )
             self._sync_own_name()
             self.storage = self._rng.randbytes(16).hex()
-            fields: Fields = {"format": FORMAT, "cluster": cluster, "engine": engine, "node": node, "storage": self.storage}
-            self._write("identity.json", fields)
+            self._amend_identity(format=OLDER_FORMAT, cluster=cluster, engine=engine, node=node, storage=self.storage)
             return
         for name, ours in (("cluster", cluster), ("engine", engine), ("node", node)):
             theirs = _text(identity, name, path)
@@ -238,8 +266,9 @@ class DataDirectory:
                     path=self.path,
                 )
         self.storage = _text(identity, "storage", path)
-        if identity.get("format") != FORMAT:
-            self._write("identity.json", {**identity, "format": FORMAT})
+        self._identity = identity
+        if not self.is_upgraded:
+            self._amend_identity(format=OLDER_FORMAT)
 
     def _sync_own_name(self) -> None:
         """An earlier start may have made this directory and failed to sync its name."""
@@ -258,15 +287,18 @@ class DataDirectory:
             self._has_journal = bool(_integer(state, "journal", path))
         elif self.files.exists(self._path("wal")):
             raise DamagedDirectory(path, "missing, though there is a log beside it")
-        bootstrap = self._read("bootstrap.json")
-        if bootstrap is not None:
-            where = self._path("bootstrap.json")
-            self.bootstrap = _configuration(bootstrap, "members", where, _integer(bootstrap, "index", where))
+        self._read_bootstrap()
         founded, where = self._read("groups.json") or {}, self._path("groups.json")
         self.founded = {group: _configuration(founded, group, where) for group in founded}
         self.next_incarnation()  # syncs this directory
         if self.files.exists(self._path("snapshots")):
             self.files.sync_directory(self._path("snapshots"))
+
+    def _read_bootstrap(self) -> None:
+        bootstrap = self._read("bootstrap.json")
+        if bootstrap is not None:
+            where = self._path("bootstrap.json")
+            self.bootstrap = _configuration(bootstrap, "members", where, _integer(bootstrap, "index", where))
 
     def _write_state(self, incarnation: int) -> None:
         self._write("state.json", {"incarnation": incarnation, "journal": int(self._has_journal)})

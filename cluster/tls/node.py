@@ -103,8 +103,9 @@ class NodeTls:
     async def connect(
         self, peer: str, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
-        """As `tcp.connect`; BadRequest if somebody else answers."""
-        connector = Connector(self.contexts().dialling, [*self._hosts_of(peer)] or [peer], peer, accepts_plain=not self.is_required)
+        """As `tcp.connect`; BadRequest if somebody else answers. Without a name any node will do."""
+        hosts = [*self._hosts_of(peer or None)] or [peer or self._node]
+        connector = Connector(self.contexts().dialling, hosts, peer or None, accepts_plain=not self.is_required)
         try:
             transport, protocol = await connector.connect(make_protocol, addresses)
         except Untrusted as error:

@@ -122,13 +122,14 @@ def contents(directory: Path) -> dict[Path, bytes]:
 @pytest.mark.every_engine
 @pytest.mark.failover
 def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engine: str) -> None:
-    """The nodes have the same names, and one of the old ones is led to the new cluster."""
+    """Clusters and nodes have the same names. An old node, whose configuration is of a later term, is led to the new cluster."""
     backup = tmp_path / "backup"
     with LocalCluster.create(tmp_path / "old", engine=engine) as old, LocalCluster.create(tmp_path / "new", engine=engine) as new:
         old.start()
         old.wait_ready()
         lease, revision = asyncio.run(write_old(old))
         assert 0 == shell(old, f"{QUORATE} backup {backup}").returncode
+        new.configure_all({"cluster": old.record.cluster})
         new.start()  # which writes the settings
         new.kill()
         for name in new.names:
@@ -141,9 +142,9 @@ def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engin
         asyncio.run(check_new(new, lease, revision))
         old.configure("n3", {"routes": {name: new.status(name).peer_address for name in ("n1", "n2")}})
         old.restart("n3")
-        asyncio.run(
-            until(lambda: f"belongs to cluster '{old.record.cluster}'" in old.log_path("n3").read_text(), "the old node is refused")
-        )
+        refused = "left from a former cluster, start it with an empty data directory and run `quorate member replace n3`"
+        logs = (old.log_path("n3"), new.log_path("n1"), new.log_path("n2"))
+        asyncio.run(until(lambda: all(refused in log.read_text() for log in logs), "the old node is refused"))
         new.restart()
         new.wait_ready()
         asyncio.run(check_again(new))
@@ -153,6 +154,7 @@ def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engin
 
 async def write_old(cluster: LocalCluster) -> tuple[int, int]:
     async with connect(cluster.endpoints, timeout=30) as client:
+        await client.move_member("n3", peer_address=cluster.status("n3").peer_address)  # for a later configuration
         lease = await client.lease(ttl=600)
         await client.put("leased", "here", lease=lease)
         return lease.id, (await client.put("plain", "old")).revision

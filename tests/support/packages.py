@@ -7,9 +7,14 @@ from pathlib import Path
 def install(folder: Path, name: str, text: str, entry_points: Mapping[str, Mapping[str, str]]) -> None:
     """A module and its package in `folder`, which has to be on the path."""
     (folder / f"{name}.py").write_text(text, "utf-8")
-    information = folder / f"{name}-1.dist-info"
+    describe(folder, name, "1", entry_points)
+
+
+def describe(folder: Path, name: str, version: str, entry_points: Mapping[str, Mapping[str, str]]) -> None:
+    """The metadata alone."""
+    information = folder / f"{name}-{version}.dist-info"
     information.mkdir()
-    (information / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n")
+    (information / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
     lines: list[str] = []
     for group, points in entry_points.items():
         lines += [f"[{group}]", *(f"{key} = {value}" for key, value in points.items())]

@@ -1,4 +1,4 @@
-"""Restoring: into an empty directory, all of it or nothing, under another name."""
+"""Restoring: into an empty directory, all of it or nothing."""
 
 import asyncio
 import os
@@ -38,10 +38,10 @@ def backup(machine: str = "keyvalue") -> bytes:
 PUT = commands.encode(commands.put(b"k", b"v"))
 
 
-def config(data: Path, cluster: str = "new") -> NodeConfig:
+def config(data: Path) -> NodeConfig:
     place = Listener(listen="127.0.0.1:0")
     members = {"n1": MemberConfig(number=1, peer="127.0.0.1:1", client="127.0.0.1:1")}
-    return NodeConfig(cluster=cluster, node="n1", data=data, peer=place, client=place, members=members)
+    return NodeConfig(cluster="new", node="n1", data=data, peer=place, client=place, members=members)
 
 
 def held(data: Path) -> list[str]:
@@ -72,9 +72,7 @@ def test_a_damaged_backup_leaves_the_directory_empty(tmp_path: Path) -> None:
     assert [] == held(tmp_path)
 
 
-def test_the_new_cluster_has_another_name_and_the_same_machines(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="a name of its own"):
-        restore(BytesIO(backup()).read, "b", config(tmp_path, "old"))
+def test_the_new_cluster_has_the_same_machines(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has the machine 'topics' in the backup, and 'keyvalue' in the configuration"):
         restore(BytesIO(backup("topics")).read, "b", config(tmp_path))
 

@@ -11,7 +11,8 @@ from quorate.cluster.faults.fault import Fault, no_fault
 from quorate.cluster.faults.listener import PortTaken
 from quorate.cluster.faults.network import CLIENT, ProxyNetwork, Upstream
 from quorate.cluster.faults.timing import LoopTiming
-from quorate.cluster.runtime.handshake import PROTOCOL_VERSION, PeerIdentity
+from quorate.cluster.runtime.handshake import PeerIdentity
+from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.runtime.peers import GroupTransport, PeerNetwork
 from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.core import Configuration, Message, NodeId

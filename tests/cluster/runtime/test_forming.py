@@ -166,3 +166,13 @@ async def test_members_that_do_not_hold_the_same_backup_form_no_cluster() -> Non
     assert ["n3 (does not hold the backup"] == [line.partition(" that")[0] for line in missing]
     assert ["n1", "n2"] == [line.split()[0] for line in missing_of_empty]
     assert whole is not None
+
+
+async def test_a_restored_node_that_meets_the_old_cluster_waits_for_its_own() -> None:
+    async with members("n1", "n2") as made:
+        made["n2"].knows(config("n2", made).configuration({name: f"disk-{name}" for name in made}))
+        made["n1"].identity.storage = "another@aa"
+        found, missing = await forming("n1", made)._ask_all()
+
+    assert found is None
+    assert "restore it on n2 too" in missing[0]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.cluster.replicated_log import COMMANDS_VERSION
+from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION
 from quorate.cluster.runtime.group_machine import RETRY_MS, GroupMachine, UnknownCommands, found, version_mark
 from quorate.cluster.service.commands import PREPARE, encode, put
 from quorate.cluster.service.keyvalue import KeyValueMachine
@@ -14,17 +14,18 @@ from tests.contracts.machine import entry, image, restore, run
 
 UNKNOWN = encode((99, b"key"))
 OTHERS = Configuration((Member("n4", 4, "disk-4"),))
-MARK = version_mark(COMMANDS_VERSION, COMMANDS_VERSION)
+KEYS_VERSION = KeyValueMachine.newest_version
+MARK = version_mark(COMMANDS_VERSION, KEYS_VERSION)
 
 
 class NextRelease(KeyValueMachine):
     """As a release has it that brings operation 99."""
 
-    newest_version = COMMANDS_VERSION + 1
+    newest_version = KEYS_VERSION + 1
 
     @staticmethod
     def version_of(command: bytes) -> int | None:
-        return COMMANDS_VERSION + 1 if command == UNKNOWN else KeyValueMachine.version_of(command)
+        return KEYS_VERSION + 1 if command == UNKNOWN else KeyValueMachine.version_of(command)
 
 
 def released() -> Sessions:
@@ -75,7 +76,7 @@ def test_a_version_that_is_not_known_stops_the_replica_naming_both_and_the_remed
 
 def test_a_snapshot_of_a_version_that_is_not_known_is_refused_before_it_changes_anything() -> None:
     newer, machine = GroupMachine(NextRelease()), GroupMachine(KeyValueMachine())
-    run(newer, [version_mark(COMMANDS_VERSION, COMMANDS_VERSION + 1), plain(encode(put("x", "1")))])
+    run(newer, [version_mark(COMMANDS_VERSION, KEYS_VERSION + 1), plain(encode(put("x", "1")))])
     before = image(machine)
 
     with pytest.raises(UnknownCommands, match="commands of version 2 for KeyValueMachine"):
@@ -125,8 +126,19 @@ def test_a_command_of_this_release_waits_for_its_mark() -> None:
     machine.apply(entry(2, mark))
 
     machine.check(plain(UNKNOWN))
-    assert COMMANDS_VERSION + 1 == machine.inner.version
+    assert KEYS_VERSION + 1 == machine.inner.version
     assert [] == list(machine.due(0, 1))
+
+
+def test_a_newer_version_of_the_machine_waits_for_the_end_of_the_upgrade() -> None:
+    machine = GroupMachine(NextRelease())
+    machine.is_upgraded = lambda: False
+    older = version_mark(OLDER_COMMANDS_VERSION, KEYS_VERSION)
+    machine.apply(entry(1, older))
+
+    assert ([], [older]) == (list(machine.due(0, 1)), list(machine.opening(0, 2)))
+    with pytest.raises(BadRequest, match="quorate upgrade finish"):
+        machine.check(plain(UNKNOWN))
 
 
 def test_the_leader_marks_the_log_then_founds_what_is_missing_with_the_members_of_that_moment() -> None:
@@ -155,7 +167,7 @@ def test_a_snapshot_carries_the_version_and_the_founded_groups_and_an_old_one_op
     whole = image(machine)
     new = restore(GroupMachine(KeyValueMachine()), [whole[:3], whole[3:21], whole[21:]])
 
-    assert (COMMANDS_VERSION, {"_own": MEMBERS}, COMMANDS_VERSION) == (new.version, new.founded, new.inner.version)
+    assert (COMMANDS_VERSION, {"_own": MEMBERS}, KEYS_VERSION) == (new.version, new.founded, new.inner.version)
     assert whole == image(new)
     assert image(old) == image(restore(new, [image(old)]))[16:]
     assert (0, {}, 0) == (new.version, new.founded, new.inner.version)

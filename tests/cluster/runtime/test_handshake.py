@@ -2,7 +2,8 @@
 
 import pytest
 
-from quorate.cluster.runtime.handshake import PROTOCOL_VERSION, Hello, PeerIdentity
+from quorate.cluster.runtime.handshake import PeerIdentity
+from quorate.cluster.runtime.hello import PROTOCOL_VERSION, Hello, from_row, to_row
 from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.core import Configuration, Member
 
@@ -36,7 +37,7 @@ def test_a_known_member_with_its_own_disk_is_let_in() -> None:
 @pytest.mark.parametrize(
     ("changes", "both_sides"),
     [
-        ({"protocol": 9}, ["protocol 9", f"speaks {PROTOCOL_VERSION}"]),
+        ({"protocol": 9}, ["protocol 9", f"speaks 5 to {PROTOCOL_VERSION}"]),
         ({"cluster": "other"}, ["'other'", "'demo'"]),
         ({"engine": "zab"}, ["n2 runs the engine zab", "n1 runs raft"]),
         ({"destination": "n3"}, ["n3", "this is n1"]),
@@ -135,3 +136,33 @@ def test_a_hello_claims_only_configurations_that_name_our_disk() -> None:
     node = PeerIdentity("demo", "n1", "disk-1", 7, "h:1", Configuration, engine="raft", groups=lambda: groups)
 
     assert {"orders": [0, 3]} == node.hello_to("n2").group_claims
+
+
+def test_the_highest_common_version_is_spoken_and_the_older_one_only_until_the_upgrade_is_finished() -> None:
+    node = identity()
+    later = from_row(Hello, [*to_row(hello(protocol=PROTOCOL_VERSION + 1, oldest_protocol=PROTOCOL_VERSION)), "a later field"])
+    assert PROTOCOL_VERSION == node.welcome(later).protocol
+    assert ["disk-1", b"", False] == to_row(node.welcome(hello(protocol=5)))
+    assert 10 == len(to_row(node.hello_to("n2", 5)))
+
+    node.is_upgraded = True
+    with pytest.raises(BadRequest, match="has finished its upgrade"):
+        node.welcome(hello(protocol=5))
+
+
+@pytest.mark.parametrize("source", ["n2", "n4"])
+@pytest.mark.parametrize("its", [{"cluster_id": "old"}, {"cluster_id": ""}, {"protocol": 5}])
+def test_no_later_configuration_lets_a_node_of_the_old_cluster_into_the_restored_one(source: str, its: dict[str, object]) -> None:
+    restored = identity()
+    restored.cluster_id, restored.is_upgraded = "new", True
+
+    with pytest.raises(BadRequest, match=f"quorate member replace {source}"):
+        restored.welcome(hello(source=source, storage="disk-9", claim=[7, 99], **its))
+
+
+def test_the_cluster_id_is_learned_from_a_member_alone() -> None:
+    joiner = identity()
+    joiner.welcome(hello(source="n4", cluster_id="a stranger's"))
+    joiner.welcome(hello(cluster_id="ours"))
+
+    assert "ours" == joiner.hello_to("n2").cluster_id

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgpack
 
-from quorate.cluster.runtime.handshake import PROTOCOL_VERSION
+from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.wire.codec import encode
 from quorate.protocols.raft.messages import Append
 from tests.cluster.runtime.test_node import alone, running

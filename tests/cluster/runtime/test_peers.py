@@ -9,7 +9,8 @@ import msgpack
 import pytest
 
 from quorate.cluster.runtime.dialling import PeerOutbound, say_hello
-from quorate.cluster.runtime.handshake import PROTOCOL_VERSION, PeerIdentity
+from quorate.cluster.runtime.handshake import PeerIdentity
+from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.runtime.peers import GroupTransport, PeerNetwork
 from quorate.cluster.wire.codec import encode
 from quorate.cluster.wire.errors import BadRequest
@@ -180,7 +181,7 @@ async def test_a_peer_of_another_version_is_told_both_whatever_else_its_hello_sa
     reader, _ = await dialled(node, [0, 0, "hello", [99, "and", {"more": "fields"}]])
     answer = str(msgpack.unpackb(await reader.read()))
 
-    assert "protocol 99" in answer and f"speaks {PROTOCOL_VERSION}" in answer, answer
+    assert "protocol 99" in answer and f"speaks 5 to {PROTOCOL_VERSION}" in answer, answer
 
 
 async def test_who_connects_and_says_nothing_is_sent_away(nodes: dict[NodeId, Node]) -> None:
@@ -365,3 +366,12 @@ async def test_a_strange_disk_is_not_heard_in_its_group_until_the_group_knows_it
     node.network.group_changed("orders", Configuration((Member("n2", 4, "disk-n2"),), index=6))
     orders.send("n1", TimeoutNow(3))
     await until(lambda: TimeoutNow(3) in node.got)
+
+
+async def test_the_listed_address_is_tried_where_another_node_has_the_recorded_one(nodes: dict[NodeId, Node]) -> None:
+    one, two = nodes["n1"], nodes["n2"]
+    one.network.set_listed({"n2": two.address})
+    one.network.connect({"n2": one.address})
+    await until(lambda: one.is_up("n2"))
+
+    assert two.address == one.network.links["n2"].address

@@ -1,0 +1,23 @@
+"""The release before this one, as an installer leaves it: its own code and its own entry points, out of the repository's history."""
+
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.support.packages import describe
+
+COMMIT = "512c06d"
+PARTS = ("pyproject.toml", "quorate", "cluster", "primitives", "protocols", "transactions")
+
+
+def install_older_release(folder: Path) -> dict[str, str]:
+    """The environment in which Python finds it before this one."""
+    archive = subprocess.run(["git", "archive", COMMIT, *PARTS], cwd=Path(__file__).parents[2], capture_output=True)
+    if archive.returncode:
+        pytest.skip(f"needs a clone with the commit {COMMIT}: {archive.stderr.decode()}")
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    project = tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))["project"]
+    describe(folder, project["name"], project["version"], project["entry-points"])
+    return {"PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": ""}
