@@ -86,7 +86,7 @@ def typed(line: str) -> Iterator[list[str]]:
     words.whitespace_split = True
     command: list[str] = []
     for word in [*words, ";"]:
-        if set(word) <= set("();<>|&"):
+        if word and set(word) <= set("();<>|&"):
             if command[:1] == ["quorate"]:
                 yield command[1:]
             command = []
