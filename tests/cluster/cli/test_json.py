@@ -29,7 +29,7 @@ def commands() -> Iterator[tuple[str, set[str]]]:
 def test_every_command_has_json_but_those_that_work_until_they_are_stopped_or_run_another() -> None:
     without = {name for name, options in commands() if "--json" not in options}
 
-    assert {"limit", "lock", "node", "transactions work"} == without
+    assert {"dns", "limit", "lock", "node", "service register", "transactions work"} == without
 
 
 def said(typed: Command, *words: str) -> object:
