@@ -54,6 +54,8 @@ def node(
 
     loaded = load(config, flags, settings_of_services())
     if print_unit:
+        if flags:
+            raise UsageError("the unit names the file alone: put what --data and --set say into it")
         output.line(_unit(config, loaded).rstrip())
         return
     from quorate.cluster.runtime.security import check_start
@@ -72,7 +74,7 @@ def _unit(file: Path | None, config: "NodeConfig") -> str:
 
     if file is None:
         raise UsageError("--print-unit needs --config FILE: the unit names it")
-    return unit(Path(sys.argv[0]).absolute(), file, node=config.node, cluster=config.cluster, user="quorate")
+    return unit(Path(sys.argv[0]).absolute(), file, data=config.data, node=config.node, cluster=config.cluster, user="quorate")
 
 
 def _check(config: "NodeConfig") -> None:

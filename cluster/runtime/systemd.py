@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shlex
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +14,7 @@ UNIT = """\
 Description=Quorate node {node} of the cluster {cluster}
 After=network-online.target
 Wants=network-online.target
+RequiresMountsFor={data}
 # A damaged disk or a taken port is not mended by starting again and again.
 StartLimitIntervalSec=300
 StartLimitBurst=3
@@ -28,14 +30,23 @@ RestartSec=2
 # Wrong settings.
 RestartPreventExitStatus=2
 LimitNOFILE=65536
+# Makes /var/lib/quorate for the user.
+StateDirectory=quorate
+StateDirectoryMode=0750
+NoNewPrivileges=yes
+ProtectSystem=full
 
 [Install]
 WantedBy=multi-user.target
 """
 
 
-def unit(program: Path, config: Path, *, node: str, cluster: str, user: str) -> str:
-    return UNIT.format(program=program, config=config.absolute(), node=node, cluster=cluster, user=user)
+def unit(program: Path, config: Path, *, data: Path, node: str, cluster: str, user: str) -> str:
+    return UNIT.format(program=_quoted(program), config=_quoted(config), data=_quoted(data), node=node, cluster=cluster, user=user)
+
+
+def _quoted(path: Path) -> str:
+    return shlex.quote(str(path.absolute())).replace("%", "%%")
 
 
 async def tell_when_ready(is_ready: Callable[[], bool]) -> None:

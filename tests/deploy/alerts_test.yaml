@@ -12,12 +12,19 @@ tests:
       - {series: 'quorate_applied_index{job="q", instance="n1", group="default"}', values: "0+500x400"}
       - {series: 'quorate_disk_free_bytes{job="q", instance="n1"}', values: "50x400"}
       - {series: 'quorate_disk_size_bytes{job="q", instance="n1"}', values: "100x400"}
-    alert_rule_test:
-      - {eval_time: 1h, alertname: QuorateNoLeader}
-      - {eval_time: 1h, alertname: QuorateNoneMayFail}
-      - {eval_time: 1h, alertname: QuorateManyLeaders}
-      - {eval_time: 1h, alertname: QuorateBehind}
-      - {eval_time: 1h, alertname: QuorateDiskFull}
+      - {series: 'quorate_applied_index{job="q", instance="scraped earlier", group="default"}', values: "-1500+500x400"}
+      - {series: 'up{job="quorate", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_disk_low{job="q", instance="n1"}', values: "0x400"}
+      - {series: 'quorate_disk_refusing_writes{job="q", instance="n1"}', values: "0x400"}
+      - {series: 'quorate_last_backup_timestamp_seconds{job="q", instance="n1"}', values: "-86400x400"}
+      - {series: 'quorate_certificate_expiry_timestamp_seconds{job="q", instance="n1"}', values: "1296000x400"}
+      - {series: 'quorate_tls_files_unusable{job="q", instance="n1"}', values: "0x400"}
+      - {series: 'quorate_tls_handshakes_failed_total{job="q", instance="n1"}', values: "0+0.1x400"}
+      - {series: 'quorate_access_refusals_total{job="q", instance="n1"}', values: "0+0.1x400"}
+      - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_transactions_awaited_branches{job="q", instance="n1"}', values: "5x400"}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 1h, exp_samples: []}
 
   - interval: 10s
     name: everything is wrong
@@ -34,15 +41,33 @@ tests:
       - {series: 'quorate_log_sync_duration_seconds_bucket{job="q", instance="n1", le="0.1"}', values: "0x400"}
       - {series: 'quorate_log_sync_duration_seconds_bucket{job="q", instance="n1", le="1"}', values: "0+10x400"}
       - {series: 'quorate_log_sync_duration_seconds_bucket{job="q", instance="n1", le="+Inf"}', values: "0+10x400"}
+      - {series: 'quorate_disk_low{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_disk_refusing_writes{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_last_backup_timestamp_seconds{job="q", instance="n1"}', values: "-93600x400"}
+      - {series: 'quorate_certificate_expiry_timestamp_seconds{job="q", instance="n1"}', values: "1123200x400"}
+      - {series: 'quorate_tls_files_unusable{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_tls_handshakes_failed_total{job="q", instance="n1"}', values: "0+5x400"}
+      - {series: 'quorate_access_refusals_total{job="q", instance="n1"}', values: "0+5x400"}
+      - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="n1"}', values: "0+10x400"}
+      - {series: 'quorate_transactions_awaited_branches{job="q", instance="n1"}', values: "1x400"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 1h
         exp_samples:
+          - {labels: '{alertname="QuorateAllNodesDown"}', value: 1}
           - {labels: '{alertname="QuorateBehind"}', value: 1}
+          - {labels: '{alertname="QuorateCertificateEnds"}', value: 1}
           - {labels: '{alertname="QuorateCorruptFrames"}', value: 1}
           - {labels: '{alertname="QuorateDiskFull"}', value: 1}
+          - {labels: '{alertname="QuorateHandshakesFail"}', value: 1}
+          - {labels: '{alertname="QuorateLowOnDisk"}', value: 1}
           - {labels: '{alertname="QuorateManyLeaders"}', value: 1}
+          - {labels: '{alertname="QuorateNoBackup"}', value: 1}
           - {labels: '{alertname="QuorateNoLeader"}', value: 1}
           - {labels: '{alertname="QuorateNodeDown"}', value: 1}
           - {labels: '{alertname="QuorateNoneMayFail"}', value: 1}
+          - {labels: '{alertname="QuorateRequestsRefused"}', value: 1}
           - {labels: '{alertname="QuorateSlowDisk"}', value: 1}
+          - {labels: '{alertname="QuorateTlsFilesUnusable"}', value: 1}
+          - {labels: '{alertname="QuorateTransactionsStuck"}', value: 1}
+          - {labels: '{alertname="QuorateWritesRefused"}', value: 1}

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.local import LocalCluster
+from tests.documentation.pages import page
 
 pytestmark = pytest.mark.process
 
@@ -26,13 +27,14 @@ members.n1 = { number = 1, peer = "127.0.0.1:7101", client = "127.0.0.1:7001" }
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed: apt-get install systemd")
 def test_systemd_has_nothing_to_say_against_the_unit(tmp_path: Path) -> None:
-    quorate, config, unit = Path(sys.executable).with_name("quorate"), tmp_path / "n1.toml", tmp_path / "quorate.service"
+    quorate, config, unit = Path(sys.executable).with_name("quorate"), tmp_path / "node 1.toml", tmp_path / "quorate.service"
     config.write_text(CONFIG)
     printed = subprocess.run([quorate, "node", "--config", config, "--print-unit"], capture_output=True, text=True, timeout=60)
     unit.write_text(printed.stdout)
     checked = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, timeout=60)
 
-    assert f"ExecStart={quorate} node --config {config}\n" in printed.stdout, printed.stderr
+    shipped = page("deploy/quorate.service").replace("/usr/local/bin/quorate", str(quorate))
+    assert shipped.replace("/etc/quorate/n1.toml", f"'{config}'") == printed.stdout, printed.stderr
     assert [] == [line for line in (checked.stdout + checked.stderr).splitlines() if "quorate" in line]
 
 
