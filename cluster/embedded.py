@@ -20,7 +20,7 @@ from quorate.cluster.client.client import TIMEOUT_S, Client, Connecting
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.runtime import engines, logs
-from quorate.cluster.runtime.config import HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig
+from quorate.cluster.runtime.config import DiskConfig, HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.tls.credentials import Credentials
@@ -169,6 +169,7 @@ def _configuration(data: Path) -> NodeConfig:
         http=HttpConfig(enabled=False),
         members={NAME: MemberConfig(number=1, peer=PLACE, client=PLACE)},
         log=LOG,
+        disk=DiskConfig(reserve_mib=0),
     )
 
 

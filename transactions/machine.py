@@ -134,6 +134,14 @@ class CoordinatorMachine(StateMachine):
         packed: bytes = packb(result)
         return packed
 
+    def adds_data(self, command: bytes) -> bool:
+        """Whether it begins a transaction. Those that have begun hold locks in databases, and must be able to end."""
+        try:
+            number, *arguments = unpackb(command[STAMP.size :])
+            return bool(number == Command.BEGIN or (number == Command.LOCK and arguments[2]))
+        except (*MALFORMED, LookupError):
+            return True
+
     def _identify(self, now_ms: int, id: str) -> tuple[object, ...]:
         self.id = self.id or id
         return Answer.OK, self.id, now_ms

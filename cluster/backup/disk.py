@@ -66,9 +66,8 @@ def take_from_disk(
                 continue
             name = machines.get(group) or (config.of_group(group).machine if config is not None else KEYVALUE.name)
             machine = GroupMachine(make_machine(name))
-            snapshots = SnapshotStore(directory.snapshots_path(group), files=files)
             recovered = journal.group(group).load()
-            reached = _rebuild(machine, snapshots, recovered)
+            reached = _rebuild(machine, directory, group, recovered)
             if group == DEFAULT_GROUP:
                 term, index = reached
             if left := sum(entry.index > reached[1] for entry in recovered.entries):
@@ -82,10 +81,11 @@ def take_from_disk(
     return TakenFromDisk(identity.node, term, index, left_out)
 
 
-def _rebuild(machine: GroupMachine, snapshots: SnapshotStore, recovered: Recovered) -> tuple[int, int]:
+def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:
     """Term and index of the last entry that is part of the state."""
     term = index = 0
     if recovered.snapshot is not None:
+        snapshots = SnapshotStore(directory.snapshots_path(group), files=directory.files)
         for _ in machine.restore(snapshots.read(recovered.snapshot)):
             pass
         term, index = recovered.snapshot.term, recovered.snapshot.index

@@ -4,10 +4,12 @@ The rule: each group is as it was at one moment after the backup began. A node t
 another, whose pieces need not be cut alike.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from quorate.cluster.client import Client
-from quorate.cluster.client.status import NodeStatus
+from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.runtime.config import UNSAFE
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
@@ -15,6 +17,8 @@ from quorate.cluster.wire.errors import ProtocolError, QuorateError, Unavailable
 
 LOOK_S = 1.0
 """For a follower to say that it is there; then the next is asked."""
+REPORT_S = 3.0
+"""A member that is down delays the end of the command by so much."""
 BEGIN_S = 15.0
 """For a group's state to be frozen: longer than a node waits for its leader."""
 
@@ -53,6 +57,17 @@ async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms:
             raise ProtocolError(f"{status.node}: group {group} came as {ended}, not as {piece!r:.200}; begin again")
     backup.finish()
     await flush()
+
+
+async def report_done(client: Client, node: str | None) -> None:
+    """Tell all members that answer that a backup is complete: they show its age. `node` is asked who they are, else the leader."""
+
+    async def tell(member: str) -> None:
+        with suppress(QuorateError):
+            await client.ask(member, "backup_done", timeout=REPORT_S)
+
+    status = await client.status(node)
+    await asyncio.gather(*(tell(member.name) for member in status.groups.get(DEFAULT_GROUP, GroupStatus()).members))
 
 
 async def _follower(client: Client) -> str:

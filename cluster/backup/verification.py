@@ -34,12 +34,18 @@ def verify(read: Callable[[int], bytes], name: str) -> VerifiedBackup:
 
 
 def _verify_group(backup: BackupReader, group: GroupHeader) -> VerifiedGroup:
-    rebuild(backup, group, GroupMachine(make_machine(group.machine)))
+    machine = GroupMachine(make_machine(group.machine))
+    rebuild(backup, group, machine)
+    rebuilt = xxh3_128()
+    for part in machine.freeze()():
+        rebuilt.update(part)
+    if rebuilt.hexdigest() != backup.ended.digest:
+        raise backup.damaged(f"the state of group {group.group} is another one when it is rebuilt")
     return VerifiedGroup(group, backup.ended.size, backup.ended.digest)
 
 
 def rebuild(backup: BackupReader, group: GroupHeader, machine: GroupMachine) -> None:
-    """Give the machine the state of the group; DamagedBackup if it is not the one that was backed up."""
+    """Give the machine the state of the group; DamagedBackup if its bytes are not those that were backed up."""
     state = backup.state()
     try:
         # Not `state` itself: a state machine that does not look for the end closes what it was given.
@@ -49,8 +55,3 @@ def rebuild(backup: BackupReader, group: GroupHeader, machine: GroupMachine) -> 
         raise backup.damaged(f"the state of group {group.group} cannot be read: {problem}") from None
     for _ in state:
         pass
-    rebuilt = xxh3_128()
-    for part in machine.freeze()():
-        rebuilt.update(part)
-    if rebuilt.hexdigest() != backup.ended.digest:
-        raise backup.damaged(f"the state of group {group.group} is another one when it is rebuilt")

@@ -1,5 +1,6 @@
 """`quorate backup` and `quorate restore`: the whole cluster as one file, and a new cluster from it."""
 
+import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO
@@ -9,7 +10,7 @@ from typer.core import TyperGroup
 
 from quorate.cluster.cli import output
 from quorate.cluster.cli.exits import Exit, ExitWith, UsageError, explain
-from quorate.cluster.cli.invocation import with_client
+from quorate.cluster.cli.invocation import HintedError, with_client
 from quorate.cluster.cli.options import EndpointsOption, JsonOption
 from quorate.cluster.cli.output import Column, Json
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 STDIO = "-"
 PIECE_S = 10.0
 """For the next piece of a state: a busy node takes milliseconds."""
+NICENESS = 10
+"""Verifying takes a core for seconds, often on the machine of a node."""
 COLUMNS = (Column("GROUP"), Column("MACHINE"), Column("INDEX", number=True), Column("TERM", number=True), Column("BYTES", number=True))
 
 
@@ -102,15 +105,27 @@ def create(
             output.discard_output()
             output.error_line("error: standard output was closed before the backup was whole\n  next: see why its reader ended")
             raise ExitWith(Exit.SYSTEM) from None
-        return
-    from quorate.cluster.backup.files import new_file
-    from quorate.cluster.backup.verification import verify
+    else:
+        from quorate.cluster.backup.files import new_file
+        from quorate.cluster.backup.verification import verify
 
-    with new_file(Path(file).absolute()) as new:
-        write_to(new)
-        new.seek(0)
-        made = verify(new.read, file)
-    _show(file, made, json=json)
+        with new_file(Path(file).absolute()) as new:
+            write_to(new)
+            new.seek(0)
+            os.nice(NICENESS)
+            made = verify(new.read, file)
+        _show(file, made, json=json)
+    if data is None:
+        _report_done(context, node, endpoints, timeout)
+
+
+def _report_done(context: typer.Context, node: str | None, endpoints: str | None, timeout: float) -> None:
+    from quorate.cluster.backup.taking import report_done
+
+    try:
+        with_client(context, endpoints, None, timeout, lambda client: report_done(client, node))
+    except HintedError:
+        output.error_line("warning: the backup is whole, but the cluster could not be told; it shows the age of the one before")
 
 
 def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_users: bool) -> None:

@@ -4,7 +4,7 @@ Everything shown was just reported by the node itself, or is known of its proces
 in the highest term."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -107,6 +107,15 @@ class View:
         """As the leader knows them; none without a leader."""
         leader = self.leader
         return {member.name: member for member in leader.group.members} if leader and leader.group else {}
+
+    @property
+    def refuses_writes(self) -> bool:
+        leader = self.leader
+        return bool(leader and leader.group and leader.group.refuses_writes)
+
+    @property
+    def last_backup_unix_ms(self) -> int:
+        return max((node.reported.last_backup_unix_ms for node in self.nodes if node.reported), default=0)
 
     def lag(self, node: NodeView) -> int:
         """Entries that are committed and not yet applied there."""
@@ -252,7 +261,7 @@ def sentence(view: View) -> str:
     if _ships_its_log(leader):
         text += f"; it needs none of them, and with it acknowledged writes may be lost ({LOG_SHIPPING})."
     else:
-        text += f"; {_spare_words(left)}." if left >= 0 else "; too few to commit anything."
+        text += f"; {left} more may fail." if left >= 0 else "; too few to commit anything."
     if lost:
         text += f" {lost[0]} came back with another disk: `quorate member replace {lost[0]}`."
     for name in stopped:
@@ -304,8 +313,13 @@ def _where(view: View, name: str) -> str:
     return "" if view.is_local else next(f" --client {node.client}" for node in view.nodes if node.name == name)
 
 
-def _spare_words(left: int) -> str:
-    return "none may fail" if left == 0 else f"{left} more may fail"
+def low_disks(view: View) -> Iterator[str]:
+    """A sentence for each node that is low on disk, and one if writes are refused for it."""
+    for node in view.nodes:
+        if node.reported and node.reported.is_low_on_disk:
+            yield f"{node.name} is low on disk: {node.reported.disk_free_bytes >> 20:,} MiB are free for {node.reported.data_directory}."
+    if view.refuses_writes:
+        yield "A majority is low on disk: new data is refused until there is room; reads and deletes go on."
 
 
 def _remedy(view: View) -> str:
@@ -341,16 +355,25 @@ def renderable(view: View, heading: str, footer: str) -> "RenderableType":
     from rich.console import Group
     from rich.text import Text
 
-    reported = "\n".join(filter(None, (sentence(view), other_groups(view))))
+    reported = "\n".join(_lines(view))
     return Group(Text(heading, style="bold"), output.rich_table(COLUMNS, *rows(view)), Text(reported), Text(footer, style="dim"))
 
 
 def show(view: View) -> None:
     cells, styles = rows(view)
     output.table(COLUMNS, cells, styles)
-    output.line(sentence(view))
+    for line in _lines(view):
+        output.line(line)
+
+
+def _lines(view: View) -> Iterator[str]:
+    """Below the table."""
+    yield sentence(view)
     if groups := other_groups(view):
-        output.line(groups)
+        yield groups
+    yield from low_disks(view)
+    if view.last_backup_unix_ms:
+        yield f"Last backup: {output.duration(max(0, int(time.time() * 1000) - view.last_backup_unix_ms))} ago."
 
 
 def status(

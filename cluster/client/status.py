@@ -46,6 +46,8 @@ class GroupStatus:
     members: tuple[MemberStatus, ...] = ()
     free_number: int | None = None
     """One that no member has or had; None once all were given."""
+    refuses_writes: bool = False
+    """A majority of its voters is low on disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,10 @@ class NodeStatus:
     groups: Mapping[str, GroupStatus] = field(default_factory=dict)
     unknown_groups: tuple[str, ...] = ()
     """Peers speak of these, but this node does not host them."""
+    data_directory: str = ""
+    is_low_on_disk: bool = False
+    last_backup_unix_ms: int = 0
+    """When a backup of the cluster was last completed; 0 if this node knows of none."""
     cluster_id: str = ""
     """What tells the cluster from every other of the same name; empty while the node does not know it."""
 

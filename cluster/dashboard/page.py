@@ -7,12 +7,14 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from quorate.cluster.cli.output import duration
-from quorate.cluster.cli.overview import NodeView, View, other_groups, sentence, spare
+from quorate.cluster.cli.overview import NodeView, View, low_disks, other_groups, sentence, spare
 from quorate.cluster.runtime.services import Fact
 from quorate.cluster.verify.report import templating
 
 PACKAGE = "quorate.cluster.dashboard"
 DISK_FREE_MIN = 1 << 30
+BACKUP_AGE_MS_MAX = 26 * 3_600_000
+"""A daily backup is overdue then."""
 SYNC_US_MAX = 100_000
 """A sync that takes so long delays every write; a little more, and leaders change."""
 
@@ -49,7 +51,7 @@ def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice
             cluster=next((each.reported.cluster for each in view.nodes if each.reported), ""),
             node=node,
             notice=notice,
-            can_write=left is not None and left >= 0,
+            can_write=left is not None and left >= 0 and not view.refuses_writes,
             spare=left,
             leader=leader.name if leader is not None else "",
             since=duration(since_ms),
@@ -57,10 +59,17 @@ def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice
             groups=other_groups(view),
             rows=[_row(view, each) for each in view.nodes],
             alarms=list(_alarms(view)),
-            facts=list(facts),
+            facts=[_last_backup(view, unix_ms), *facts],
             now=datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
         )
     )
+
+
+def _last_backup(view: View, unix_ms: int) -> Fact:
+    if not view.last_backup_unix_ms:
+        return Fact("Last backup", "none is known", is_alarming=True)
+    age_ms = max(0, unix_ms - view.last_backup_unix_ms)
+    return Fact("Last backup", f"{duration(age_ms)} ago", is_alarming=age_ms > BACKUP_AGE_MS_MAX)
 
 
 def _row(view: View, node: NodeView) -> Row:
@@ -75,13 +84,14 @@ def _row(view: View, node: NodeView) -> Row:
 
 def _alarms(view: View) -> Iterator[str]:
     """What one node says, and the sentence about the whole does not."""
+    yield from low_disks(view)
     for node in view.nodes:
         reported = node.reported
         if reported is None:
             continue
         if reported.ready_detail:
             yield f"{node.name} is not ready: {reported.ready_detail}"
-        if 0 < reported.disk_free_bytes < DISK_FREE_MIN:
+        if 0 < reported.disk_free_bytes < DISK_FREE_MIN and not reported.is_low_on_disk:
             yield f"{node.name} has {reported.disk_free_bytes >> 20:,} MiB left on its disk"
         if reported.sync_p99_us > SYNC_US_MAX:
             yield f"the disk of {node.name} is slow: one write in a hundred took over {SYNC_US_MAX // 1_000} ms in the last minute"

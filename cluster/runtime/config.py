@@ -217,6 +217,12 @@ class LogConfig(Section):
     keep_mib: int = Field(default=8, ge=0, le=1024, description="log kept below a snapshot for followers that lag")
 
 
+class DiskConfig(Section):
+    """See disk_reserve.py."""
+
+    reserve_mib: int = Field(default=256, ge=0, le=1_048_576, description="with less free space the node is low on disk; 0: it never is")
+
+
 class LogshipConfig(Section):
     """For engine = "logship" only: when a write is acknowledged. The same on all nodes."""
 
@@ -287,6 +293,7 @@ class NodeConfig(BaseSettings):
     timing: TimingConfig = TimingConfig()
     logship: LogshipConfig = LogshipConfig()
     log: LogConfig = LogConfig()
+    disk: DiskConfig = DiskConfig()
     logging: LoggingConfig = LoggingConfig()
     faults: FaultConfig = FaultConfig()
     services: ServicesConfig = ServicesConfig()

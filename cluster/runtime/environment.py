@@ -4,8 +4,10 @@ The rule: all of it is handed in from here, so that a simulation can hand in ano
 """
 
 import gc
+import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from random import Random, SystemRandom
 from time import perf_counter
 
@@ -27,6 +29,13 @@ def _freeze_memory() -> None:
     gc.freeze()
 
 
+def _free_bytes(directory: Path) -> int | None:
+    try:
+        return shutil.disk_usage(directory).free
+    except OSError:
+        return None
+
+
 @dataclass(frozen=True, slots=True)
 class Environment:
     """The defaults are the real ones."""
@@ -36,6 +45,8 @@ class Environment:
     work_s: Callable[[], float] = perf_counter
     """Seconds of work, so that long work can be cut into slices."""
     files: Files = field(default_factory=RealFiles)
+    free_bytes: Callable[[Path], int | None] = _free_bytes
+    """On the file system of a directory; None if that is gone."""
     rng: Random = field(default_factory=SystemRandom)
     resolve: Resolve = resolve
     """Looks up the names of other nodes."""

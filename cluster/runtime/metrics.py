@@ -30,6 +30,9 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "access_refusals": ("counter", "requests that were forbidden, or would have been"),
     "disk_free_bytes": ("gauge", "space left for the data directory"),
     "disk_size_bytes": ("gauge", "size of the file system that has the data directory"),
+    "disk_low": ("gauge", "1 while less than disk.reserve_mib is free"),
+    "disk_refusing_writes": ("gauge", "1 while a majority of the group's voters is low on disk"),
+    "last_backup_timestamp_seconds": ("gauge", "when a backup of the cluster was last completed; 0 if this node knows of none"),
     "peer_up": ("gauge", "1 where this node's link to the peer is open"),
     "peer_messages_sent": ("counter", "messages given to peer links"),
     "peer_messages_dropped": ("counter", "messages dropped, because the link was closed or full"),
@@ -110,11 +113,6 @@ def of_disk(data: Path) -> Iterator[Reading]:
         yield "disk_size_bytes", {}, found.f_blocks * found.f_frsize
 
 
-def free_bytes(data: Path) -> int:
-    """0 if the directory is gone."""
-    return next((int(value) for name, _, value in of_disk(data) if name == "disk_free_bytes" and not isinstance(value, Distribution)), 0)
-
-
 class RecentSyncs:
     """How long the writes of the last minute or two took, from counters that only grow."""
 
@@ -185,6 +183,7 @@ def of_group(replica: Replica) -> Iterator[Reading]:
     if status.leader == replica.node:
         yield "spare_voters", labels, spare_voters(status)
     yield "leader_changes", labels, replica.leadership_change_count
+    yield "disk_refusing_writes", labels, replica.is_restricted
     yield "term", labels, status.term
     yield "commit_index", labels, status.commit
     yield "applied_index", labels, replica.applier.index

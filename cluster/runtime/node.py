@@ -22,6 +22,7 @@ from quorate.cluster.runtime.client_rpc import ClientService, ServingNode, answe
 from quorate.cluster.runtime.clock import SkewedClock
 from quorate.cluster.runtime.config import UNSAFE, GroupConfig, NodeConfig
 from quorate.cluster.runtime.digest_rpc import DigestService
+from quorate.cluster.runtime.disk_reserve import DiskReserve
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.fault_rpc import FaultService
 from quorate.cluster.runtime.forming import Forming
@@ -93,6 +94,7 @@ class Node(ServingNode):
         self._started: set[asyncio.Task[None]] = set()
         """What services have started and has not ended."""
         self._limit = ConnectionLimit(group_count=1 + len(config.groups))
+        self._reserve = DiskReserve(self, config, partial(self._environment.free_bytes, config.data))
         self._tasks: asyncio.TaskGroup
         self._detail = "starting"
         self._forming: Forming | None = None
@@ -203,7 +205,10 @@ class Node(ServingNode):
             "ready": ready,
             "ready_detail": detail,
             "http_address": self._http_address,
-            "disk_free_bytes": metrics.free_bytes(self.config.data),
+            "disk_free_bytes": self._environment.free_bytes(self.config.data),
+            "data_directory": self._directory.path,
+            "is_low_on_disk": self._reserve.is_low,
+            "last_backup_unix_ms": self._directory.last_backup_unix_ms,
             "sync_p99_us": self._recent_syncs.p99_us(self._environment.clock.now_ms()),
             "groups": {name: self._group_status(replica) for name, replica in self.groups.items()},
             "unknown_groups": list(self._hosting.unknown),
@@ -277,6 +282,8 @@ class Node(ServingNode):
         yield "up", {"node": self.config.node, "version": VERSION}, 1
         yield "client_connections", {}, len(self._connections)
         yield "connections_refused", {}, self._limit.refused_count
+        yield "last_backup_timestamp_seconds", {}, self._directory.last_backup_unix_ms / 1000
+        yield "disk_low", {}, self._reserve.is_low
         yield from metrics.of_disk(self.config.data)
         yield from self._security.readings()
         yield from metrics.of_peers(self._network)
@@ -430,6 +437,9 @@ class Node(ServingNode):
         self._forming_done()
         if self.config.discover.is_on:
             self.start(MemberDiscovery(self.config.discover, self._identity, self._environment.resolve).keep_finding(self._network))
+        if self.config.disk.reserve_mib:
+            self._network.on_low_disk = self._reserve.on_peer_low
+            self.start(self._reserve.watch(self._network.tell_low_disk))
         self._environment.on_hosting()
 
     def _on_hosted(self, replica: Replica) -> None:
@@ -516,7 +526,7 @@ class Node(ServingNode):
         return AdminServer(self.health, self.ready, self.samples, routes=routes, refusal=partial(self._limit.refusal, "http"), guard=guard)
 
     def _methods(self) -> Mapping[str, Method]:
-        backups = BackupService(self, lambda group: self.config.of_group(group).machine)
+        backups = BackupService(self, lambda group: self.config.of_group(group).machine, self._directory.record_backup)
         methods = ClientService(self).methods() | DigestService(self).methods() | backups.methods()
         methods |= self._security.methods()
         methods |= self._upgrade.methods()

@@ -21,7 +21,7 @@ from quorate.cluster.tls.listening import Port
 from quorate.cluster.tls.node import Listening, listen
 from quorate.cluster.wire.codec import decode
 from quorate.cluster.wire.errors import BadRequest, ProtocolError, QuorateError, to_wire
-from quorate.cluster.wire.rpc import PEER_FRAME_MAX, RESPONSE, Outbox, Stream, pack
+from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, RESPONSE, Outbox, Stream, pack
 from quorate.cluster.wire.tcp import Resolve, descriptor, end_if_silent, hosts_to_listen_on, resolve, split_address
 from quorate.protocols.core import Configuration, Message, NodeId
 
@@ -83,6 +83,8 @@ class PeerInbound(Stream):
                     raise ProtocolError(f"messages of {len(payload)} bytes from {self.hello.source} have a wrong checksum")
                 for group, message in unpack_heartbeats(tag, payload):
                     self._receive(self.hello.source, group, message)
+            case [2, "low_disk", _]:
+                self._network.on_low_disk(self.hello.source)
             case _:
                 raise ProtocolError(f"not a peer message: {frame!r:.100}")
 
@@ -247,6 +249,7 @@ class PeerNetwork:
         self.link_queue_max = link_queue_max
         self.on_message = on_message
         self._on_lost = on_lost
+        self.on_low_disk: Callable[[NodeId], None] = lambda peer: None
         self.links: dict[NodeId, PeerLink] = {}
         self.inbound: dict[PeerInbound, None] = {}
         """Connections that peers opened, oldest first."""
@@ -385,6 +388,12 @@ class PeerNetwork:
             self._last_frame = pack_message(group, message)
             self._last_message, self._last_group = message, group
         link.send(self._last_frame)
+
+    def tell_low_disk(self) -> None:
+        """See disk_reserve.py."""
+        for link in self.links.values():
+            if link.is_up:
+                link.send(pack((NOTIFICATION, "low_disk", ())))
 
     def on_hello(self, hello: Hello) -> None:
         """A peer connected, so it is up: connect to it now. It may be no member known here, such as a leader that adds this node."""

@@ -69,6 +69,8 @@ class Snapshots(Protocol):
 
     async def take(self) -> Snapshot: ...
 
+    async def free_space(self, free_bytes: int) -> None: ...
+
 
 class RequestHandler:
     """One member of one group. Its driver calls it with the effects of the core (EffectHandler)."""
@@ -118,7 +120,8 @@ class RequestHandler:
         self._deadlines = Deadlines(clock.now_ms())
         self._waiting = self.applier.waiting
         self._group_machine = machine if isinstance(machine, GroupMachine) else None
-        self._check_command = self._group_machine.check if self._group_machine is not None else lambda command: None
+        self._check_known = self._group_machine.check if self._group_machine is not None else lambda command: None
+        self._check_command: Callable[[bytes], None] = self._check_known
         self._read_tokens = count(1)
         self._reads: list[Read] = []
         self._lease_reads: list[Read] = []
@@ -185,6 +188,14 @@ class RequestHandler:
         except Exception as error:
             self.fail(error)
         self.driver.wake()
+
+    def restrict(self, check: Callable[[bytes], None] | None) -> None:
+        """From now on `check` may refuse proposals too, by raising. None ends that, and with it all cost for a write."""
+        self._check_command = self._check_known if check is None else lambda command: self._check_known(command) or check(command)
+
+    @property
+    def is_restricted(self) -> bool:
+        return self._check_command is not self._check_known
 
     def read_for(self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency) -> None:
         """Answer `query` with the promise that `consistency` makes."""

@@ -105,6 +105,12 @@ class ReplicaSnapshots:
         finally:
             self._taking = False
 
+    async def free_space(self, free_bytes: int) -> None:
+        """Remove the snapshot before the last, which otherwise stays until the next one; and take one if there is room for it."""
+        await asyncio.to_thread(self._store.prune)
+        if self.newest is None or self.newest.size < free_bytes:
+            await self.take()
+
     async def _take(self) -> Snapshot:
         replica, applier, core = self._replica, self._replica.applier, self._replica.core
         async with applier.paused():

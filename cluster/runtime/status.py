@@ -29,6 +29,7 @@ def group_status(replica: Replica) -> dict[str, object]:
         "leader": status.leader,
         "leader_address": leader.client_address if leader else "",
         "leadership_ms": replica.leadership_ms,
+        "refuses_writes": replica.is_restricted,
         "commit": status.commit,
         "applied": replica.applier.index,
         "first": status.first,

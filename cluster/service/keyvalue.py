@@ -112,6 +112,17 @@ class KeyValueMachine:
         except Refusal as refusal:
             return refusal.result
 
+    def adds_data(self, command: bytes) -> bool:
+        try:
+            operation = unpackb(command)
+        except MALFORMED:
+            return True
+        match operation:
+            case [commands.TXN, _, list(then), list(otherwise)]:
+                return any(map(_adds_data, then + otherwise))
+            case _:
+                return _adds_data(operation)
+
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
         return self.deadlines.overdue(now_ms, term)
 
@@ -253,6 +264,16 @@ class KeyValueMachine:
             oldest = store.history.compacted
             raise Refusal(COMPACTED, f"revision {revision} is no longer kept; the oldest is {oldest}", oldest)
         return revision
+
+
+def _adds_data(operation: object) -> bool:
+    match operation:
+        case [commands.SWAP, _, _, value, _]:
+            return value is not None
+        case [number, *_]:
+            return number in (commands.PUT, commands.LEASE_GRANT, commands.PREPARE)
+        case _:
+            return True
 
 
 def _packed(*fields: object) -> bytes:

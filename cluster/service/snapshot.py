@@ -63,14 +63,11 @@ class View:
 
     def pairs(self) -> Iterator[tuple[bytes, bytes]]:
         """All keys in order with their records, once. They are read a list of the index at a time, in about 0.2 ms."""
-        kept, shards = self._kept, self._store.records.shards
+        kept, replaced, shards = self._kept, self._kept.records.shards, self._store.records.shards
         self._chunks.reverse()
         while self._chunks:
             keys = self._chunks.pop()
-            if kept.count:
-                records = [kept.take(key) or shards[hash(key) & SHARD_MASK][key] for key in keys]
-            else:
-                records = [shards[hash(key) & SHARD_MASK][key] for key in keys]
+            records = [replaced[at := hash(key) & SHARD_MASK].pop(key, None) or shards[at][key] for key in keys]
             kept.read = keys[-1]
             yield from zip(keys, records, strict=True)
 

@@ -59,26 +59,16 @@ def make_record(value: bytes, revision: int, old: bytes | None, lease: int) -> b
 class Kept:
     """For one frozen view: records that have been replaced or deleted since, as they were, of the keys it has yet to read."""
 
-    __slots__ = ("count", "read", "records")
+    __slots__ = ("read", "records")
 
     def __init__(self) -> None:
         self.read = b""
         """The last key that the view has read; no key is empty."""
         self.records = Records()
-        self.count = 0
-        """Of `records`."""
 
     def keep(self, key: bytes, record: bytes) -> None:
-        if key > self.read and key not in self.records:
-            self.records[key] = record
-            self.count += 1
-
-    def take(self, key: bytes) -> bytes | None:
-        """The record that a key had, once; None if it has not been replaced."""
-        record = self.records.pop(key)
-        if record is not None:
-            self.count -= 1
-        return record
+        if key > self.read:
+            self.records.shards[hash(key) & SHARD_MASK].setdefault(key, record)
 
 
 class Store:

@@ -8,7 +8,7 @@ from random import Random
 
 import structlog
 
-from quorate.cluster.runtime.config import TICK_MS, GroupConfig, HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig
+from quorate.cluster.runtime.config import TICK_MS, DiskConfig, GroupConfig, HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig
 from quorate.cluster.runtime.environment import Environment, MakeCore
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.simulation.disk import JournalSteps, SimulatedDisk
@@ -67,6 +67,7 @@ class Host:
         self.failure = ""
         """Why the node ended unexpectedly."""
         self.has_slow_disk = False
+        self.free_bytes = 1 << 40
         self.life = 0
         self._is_killed = False
         """True while a killed process interrupts a write: the machine keeps running."""
@@ -92,6 +93,7 @@ class Host:
             groups={group: GroupConfig() for group in settings.group_names},
             timing=settings.timing,
             log=LogConfig(segment_mib=1, snapshot_mib=1, keep_mib=0),
+            disk=DiskConfig(reserve_mib=settings.reserve_mib),
         )
 
     def __repr__(self) -> str:
@@ -124,6 +126,7 @@ class Host:
             unix_ms=lambda: EPOCH_MS + self._loop.now_ns // MILLISECOND,
             work_s=WorkClock(),
             files=self.disk,
+            free_bytes=lambda directory: self.free_bytes,
             rng=Random(self.rng.getrandbits(64)),
             resolve=resolve,
             in_background=lambda work: work(),

@@ -58,6 +58,8 @@ class RunSettings:
     fsync_ns: int = 300 * MICROSECOND
     slow_fsync_ppm: int = 0
     slow_fsync_ns: int = 200 * MILLISECOND
+    reserve_mib: int = 0
+    """`disk.reserve_mib` of the nodes, which they compare with Host.free_bytes."""
     clients: int = 3
     workers: int = 2
     """Operations of one client at once."""

@@ -7,6 +7,7 @@
     bootstrap.json    the configuration that the cluster began with; absent: not part of any cluster yet
     groups.json       the groups that the log of the default group founded, and the members that each began with
     restored.backup   what the node holds of a backup, until its first start with the others; its storage id names the backup
+    last-backup.json  when a backup of the cluster was last completed
     clean.json        where the log ended at a clean shutdown; removed before anything is added to the log
     wal/              the write-ahead log
     snapshots/GROUP/  snapshots
@@ -20,6 +21,7 @@ therefore syncs the directories before it relies on what they list; writing stat
 import json
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from errno import EACCES, EINVAL, EPERM
 from hashlib import blake2b
 from random import Random, SystemRandom
@@ -63,6 +65,7 @@ class DataDirectory:
         self._rng = rng
         self.storage = ""
         """The storage id: this disk's name in the configuration and in hellos."""
+        self.last_backup_unix_ms = 0
         self.incarnation = 0
         self.bootstrap: Configuration | None = None
         self.founded: dict[str, Configuration] = {}
@@ -195,6 +198,10 @@ class DataDirectory:
         self.files.remove(self.restored_path)
         self.files.sync_directory(self.path)
 
+    def record_backup(self, unix_ms: int) -> None:
+        self.last_backup_unix_ms = unix_ms
+        self._write("last-backup.json", {"unix_ms": unix_ms})
+
     def record_founded(self, group: str, members: Configuration) -> None:
         """Note durably that a group was founded, before this node takes part in it: after a restart it does so at once."""
         assert self.founded.get(group, members) == members, (group, self.founded)
@@ -290,6 +297,8 @@ class DataDirectory:
         self._read_bootstrap()
         founded, where = self._read("groups.json") or {}, self._path("groups.json")
         self.founded = {group: _configuration(founded, group, where) for group in founded}
+        with suppress(DamagedDirectory):  # absent or damaged: it is only shown
+            self.last_backup_unix_ms = _integer(self._read("last-backup.json") or {}, "unix_ms", self.path)
         self.next_incarnation()  # syncs this directory
         if self.files.exists(self._path("snapshots")):
             self.files.sync_directory(self._path("snapshots"))

@@ -53,3 +53,11 @@ class RenumberedMachine(StateMachine, Protocol):
     def begin_anew(self, index: int) -> None:
         """The state was restored from a backup, and the log of the new cluster begins after `index`: give no number again that the old one
         may have given since. None of them was above its log's index."""
+
+
+@runtime_checkable
+class ShrinkingMachine(StateMachine, Protocol):
+    """A state machine with commands that go on while the cluster is low on disk."""
+
+    def adds_data(self, command: bytes) -> bool:
+        """False for what deletes, or finishes what was begun. Asked before the command is proposed, so the bytes may be anything."""

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from quorate.cluster.backup.taking import take
 from quorate.cluster.backup.verification import verify
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.wire.errors import Compacted, Unavailable
+from tests.support.tmpfs import tmpfs
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -43,8 +45,9 @@ def shell(cluster: LocalCluster, line: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["bash", "-o", "pipefail", "-c", line], env=environment, capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.skipif(shutil.which("zstd") is None, reason="zstd is not installed: apt-get install zstd")
 def test_a_backup_goes_through_a_pipe_and_is_whole(cluster: LocalCluster) -> None:
-    ran = shell(cluster, f"{QUORATE} backup - | gzip | gzip -d | {QUORATE} backup verify -")
+    ran = shell(cluster, f"{QUORATE} backup - | zstd | zstd -d | {QUORATE} backup verify -")
 
     assert (0, "") == (ran.returncode, ran.stderr)
     assert ["default", "_topics", "_transactions"] == [line.split()[0] for line in ran.stdout.splitlines()[2:]]
@@ -55,6 +58,29 @@ def test_a_reader_that_ends_early_is_an_error(cluster: LocalCluster) -> None:
 
     assert 74 == ran.returncode
     assert "standard output was closed before the backup was whole" in ran.stderr
+
+
+def last_backups(cluster: LocalCluster) -> list[int]:
+    return [cluster.status(name, timeout_s=30).last_backup_unix_ms for name in cluster.names]
+
+
+def test_a_full_disk_leaves_no_file_and_counts_as_no_backup(cluster: LocalCluster, tmp_path: Path) -> None:
+    before = last_backups(cluster)
+    with tmpfs(tmp_path, 1):
+        ran = shell(cluster, f"{QUORATE} backup {tmp_path}/b")
+
+        assert (74, True, []) == (ran.returncode, "No space left" in ran.stderr, os.listdir(tmp_path))
+    assert before == last_backups(cluster)
+
+
+def test_all_nodes_know_when_the_last_backup_was_also_after_a_restart(cluster: LocalCluster) -> None:
+    before = last_backups(cluster)
+    shell(cluster, f"{QUORATE} backup - >/dev/null")
+    cluster.restart("n1")
+    cluster.wait_ready()
+
+    assert max(before) < min(last_backups(cluster))
+    assert "Last backup: " in shell(cluster, f"{QUORATE} status").stdout
 
 
 def test_a_file_is_for_its_owner_alone_and_never_replaced(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -176,7 +176,7 @@ def test_a_killed_node_is_shown_as_down_and_the_others_serve(shared: Terminal) -
     status = shared("status")
     assert 0 == status.code
     [down] = [line.split()[0] for line in status.out.splitlines() if line.split()[1:2] == ["down"]]
-    assert f"2 of 3 voters answer; none may fail. Start with `quorate start {down}`." in status.out
+    assert f"2 of 3 voters answer; 0 more may fail. Start with `quorate start {down}`." in status.out
     again = shared("start", down)
     assert (0, f"Started {down}.\n") == (again.code, again.out)
 

@@ -133,6 +133,12 @@ class TopicsMachine(StateMachine):
         packed: bytes = packb(results)
         return packed
 
+    def adds_data(self, command: bytes) -> bool:
+        try:
+            return any(each[0] in (Operation.SEND, Operation.HOLD, Operation.PUBLISH) for each in unpackb(command[STAMP.size :]))
+        except (*MALFORMED, LookupError):
+            return True
+
     def _carry_out(self, now_ms: int, operation: object) -> tuple[object, ...]:
         try:
             if type(operation) is not list or not operation or operation[0] not in self._operations:

@@ -6,6 +6,7 @@ async function refresh() {
   try {
     if (document.hidden) return;
     const answer = await fetch("/", {signal: AbortSignal.timeout(5 * PERIOD_MS)});
+    if (!answer.ok) throw new Error(answer.statusText);
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     document.title = page.title;
     document.querySelector("main").replaceWith(page.querySelector("main"));

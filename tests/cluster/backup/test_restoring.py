@@ -4,6 +4,7 @@ import asyncio
 import os
 from io import BytesIO
 from pathlib import Path
+from zlib import crc32
 
 import pytest
 
@@ -13,9 +14,9 @@ from quorate.cluster.runtime.group_machine import GroupMachine, found
 from quorate.cluster.runtime.restored import install_restored
 from quorate.cluster.service import commands
 from quorate.cluster.service.keyvalue import KeyValueMachine
-from quorate.cluster.storage.backups import BackupHeader, BackupReader, BackupWriter, GroupHeader
+from quorate.cluster.storage.backups import FORMAT, MAGIC, START, BackupHeader, BackupReader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.storage.errors import DamagedBackup, WrongDirectory
+from quorate.cluster.storage.errors import DamagedBackup, NewerFormat, WrongDirectory
 from quorate.protocols.core import Configuration, Entry, Kind
 from quorate.protocols.sessions import open_session, plain
 
@@ -70,6 +71,14 @@ def test_a_damaged_backup_leaves_the_directory_empty(tmp_path: Path) -> None:
         restore(BytesIO(backup()[:-1]).read, "b", config(tmp_path))
 
     assert [] == held(tmp_path)
+
+
+def test_a_backup_of_a_newer_format_touches_nothing(tmp_path: Path) -> None:
+    newer = START.pack(MAGIC, FORMAT + 1, crc32(MAGIC, FORMAT + 1)) + backup()[START.size :]
+    with pytest.raises(NewerFormat):
+        restore(BytesIO(newer).read, "b", config(tmp_path / "data"))
+
+    assert [] == os.listdir(tmp_path)
 
 
 def test_the_new_cluster_has_the_same_machines(tmp_path: Path) -> None:

@@ -41,7 +41,7 @@ def test_a_healthy_cluster_can_lose_one() -> None:
 def test_with_one_down_none_may_fail_and_the_command_that_starts_it_is_named() -> None:
     seen = view(node("n1", "leader"), node("n2"), silent("n3"))
 
-    assert "n1 leads; 2 of 3 voters answer; none may fail. Start with `quorate start n3`." == sentence(seen)
+    assert "n1 leads; 2 of 3 voters answer; 0 more may fail. Start with `quorate start n3`." == sentence(seen)
     assert ["n3", "down", "", "", "", "", "", "", "127.0.0.1:3"] == rows(seen)[0][2]
 
 
@@ -52,7 +52,7 @@ def test_only_members_in_step_count() -> None:
         assert each.reported is not None
         each.reported = replace(each.reported, groups={"default": replace(each.reported.groups["default"], commit=5_000)})
 
-    text = "n1 leads; 2 of 3 voters answer; none may fail. n3 answers, but no longer takes part: `quorate start n3` restarts it."
+    text = "n1 leads; 2 of 3 voters answer; 0 more may fail. n3 answers, but no longer takes part: `quorate start n3` restarts it."
     assert text == sentence(stopped)
     assert "n1 leads; 1 of 3 voters answer; too few to commit anything." in sentence(behind)
     assert "n3 answers, but is 2,000 entries behind, and does not count until it has caught up." in sentence(behind)
@@ -106,7 +106,7 @@ def test_a_node_with_another_disk_does_not_count_as_a_voter() -> None:
 
     seen = view(node("n1", "leader"), node("n2"), wiped)
 
-    assert "n1 leads; 2 of 3 voters answer; none may fail. n3 came back with another disk: `quorate member replace n3`." == sentence(seen)
+    assert "n1 leads; 2 of 3 voters answer; 0 more may fail. n3 came back with another disk: `quorate member replace n3`." == sentence(seen)
     assert "other disk" == rows(seen)[0][2][1]
 
 
@@ -124,7 +124,7 @@ def test_learners_are_named() -> None:
     members = (*MEMBERS[:2], MemberStatus(name="n3", number=3, voter=False, storage="disk-n3"))
     leader = NodeView("n1", "127.0.0.1:1", reported("n1", "leader", members=members))
 
-    assert "n1 leads; 2 of 2 voters answer, learners: n3; none may fail." == sentence(view(leader, node("n2"), node("n3", "learner")))
+    assert "n1 leads; 2 of 2 voters answer, learners: n3; 0 more may fail." == sentence(view(leader, node("n2"), node("n3", "learner")))
 
 
 def test_json_holds_what_every_node_said() -> None:
