@@ -1,0 +1,120 @@
+# Three nodes with TLS and access control, in the namespace `quorate`. docs/deployment.md says how to make the image and the Secret.
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: quorate, namespace: quorate}
+data:
+  node.toml: |
+    cluster = "quorate"
+    peer.listen = "0.0.0.0:7101"
+    client.listen = "0.0.0.0:7001"
+    http.listen = "0.0.0.0:7201"
+    tls = { mode = "required", authority = "/etc/quorate/tls/authority.pem" }
+    access = { mode = "required", administrators = ["admin"] }
+
+    [members]
+    quorate-0 = { number = 1, peer = "quorate-0.nodes.quorate.svc:7101", client = "quorate-0.nodes.quorate.svc:7001" }
+    quorate-1 = { number = 2, peer = "quorate-1.nodes.quorate.svc:7101", client = "quorate-1.nodes.quorate.svc:7001" }
+    quorate-2 = { number = 3, peer = "quorate-2.nodes.quorate.svc:7101", client = "quorate-2.nodes.quorate.svc:7001" }
+---
+apiVersion: v1
+kind: Service
+metadata: {name: nodes, namespace: quorate}
+spec:
+  clusterIP: None
+  # A node is ready only after it has reached the others, so their names must resolve before that.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: quorate}
+  ports:
+    - {name: client, port: 7001}
+    - {name: peer, port: 7101}
+    - {name: http, port: 7201}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: quorate, namespace: quorate}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: quorate}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: quorate, namespace: quorate}
+spec:
+  serviceName: nodes
+  replicas: 3
+  # The first start needs all members at once: OrderedReady would wait for the first one for ever.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels: {app.kubernetes.io/name: quorate}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: quorate}
+    spec:
+      automountServiceAccountToken: false
+      # A Service named quorate would add variables QUORATE_*, which nodes take for settings.
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: quorate}
+      containers:
+        - name: quorate
+          image: quorate:0.1.0
+          args: [node, --config, /etc/quorate/config/node.toml]
+          env:
+            - name: QUORATE_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: QUORATE_DATA, value: /data}
+            - {name: QUORATE_TLS__CERTIFICATE, value: /etc/quorate/tls/$(QUORATE_NODE).pem}
+            - {name: QUORATE_TLS__KEY, value: /etc/quorate/tls/$(QUORATE_NODE).key}
+          ports:
+            - {name: client, containerPort: 7001}
+            - {name: peer, containerPort: 7101}
+            - {name: http, containerPort: 7201}
+          # /health does not depend on the others: losing the quorum restarts no pod.
+          startupProbe:
+            httpGet: {path: /health, port: http}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {path: /health, port: http}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /ready, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          # No limit on the CPU: a throttled leader misses its heartbeats. All data is in memory.
+          resources:
+            requests: {cpu: "1", memory: 2Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: config, mountPath: /etc/quorate/config, readOnly: true}
+            # Without subPath, so that renewed certificates reach a running pod.
+            - {name: tls, mountPath: /etc/quorate/tls, readOnly: true}
+      volumes:
+        - name: config
+          configMap: {name: quorate}
+        - name: tls
+          secret: {secretName: quorate-tls, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
