@@ -35,10 +35,11 @@ BARRIER_S = 10.0
 class FrozenState:
     """The state of a group at one index, encoded piece by piece."""
 
-    def __init__(self, parts: Iterator[bytes], applied_count: Callable[[], int]) -> None:
+    def __init__(self, parts: Iterator[bytes], applied_count: Callable[[], int], cpu_s: Callable[[], float] = thread_time) -> None:
         """`applied_count`: entries that the node has applied, in all groups."""
         self._applied_count = applied_count
         self._last_count = applied_count()
+        self._cpu_s = cpu_s
         self._work_s = 0.0
         self._parts = parts
         self._ready = bytearray()
@@ -50,9 +51,9 @@ class FrozenState:
         """The next piece; after the last one {size, digest} of all."""
         await self._give_way()
         while len(self._ready) < PIECE_BYTES and not self._is_whole:
-            began = thread_time()
+            began = self._cpu_s()
             part = next(self._parts, None)
-            self._work_s += thread_time() - began
+            self._work_s += self._cpu_s() - began
             if part is None:
                 self._is_whole = True
                 break

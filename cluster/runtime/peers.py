@@ -33,6 +33,8 @@ REFUSED_PAUSE_S = 2.0
 """After a refusal, which mostly lasts until an operator has done something."""
 UNFINISHED_S_MAX = 4.0
 """For one frame; the largest are snapshot chunks and full batches."""
+LOW_DISK_PROTOCOL = 6
+"""The version that brought the notification "low_disk"."""
 NONMEMBERS_MAX = 64
 """Links to nodes that connected to this one and are in no configuration known here yet."""
 
@@ -147,6 +149,8 @@ class PeerLink:
         self._stream: PeerOutbound | None = None
         self.heartbeats = HeartbeatBatch(network.outbox, self.send)
         self._dial_now = asyncio.Event()
+        self.protocol = 0
+        """The version that is spoken while it is up."""
         self.dropped_count = 0
         self.refusal = ""
         """Why the peer refuses this node, or this node refuses the peer; empty if neither."""
@@ -210,7 +214,7 @@ class PeerLink:
         try:
             self._network.identity.check_welcome(self.peer, welcome)
             self.refusal = ""
-            self._stream = stream
+            self._stream, self.protocol = stream, welcome.protocol
             self._network.on_link(self.peer, True)
             await stream.ended
         finally:
@@ -390,9 +394,9 @@ class PeerNetwork:
         link.send(self._last_frame)
 
     def tell_low_disk(self) -> None:
-        """See disk_reserve.py."""
+        """See disk_reserve.py. A peer of the older protocol would close the connection."""
         for link in self.links.values():
-            if link.is_up:
+            if link.is_up and link.protocol >= LOW_DISK_PROTOCOL:
                 link.send(pack((NOTIFICATION, "low_disk", ())))
 
     def on_hello(self, hello: Hello) -> None:

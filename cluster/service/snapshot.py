@@ -67,7 +67,7 @@ class View:
         self._chunks.reverse()
         while self._chunks:
             keys = self._chunks.pop()
-            records = [replaced[at := hash(key) & SHARD_MASK].pop(key, None) or shards[at][key] for key in keys]
+            records = [replaced[at := hash(key) & SHARD_MASK].pop(key, b"") or shards[at][key] for key in keys]
             kept.read = keys[-1]
             yield from zip(keys, records, strict=True)
 

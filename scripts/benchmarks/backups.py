@@ -1,6 +1,6 @@
 """What a backup costs a cluster under full load, and how soon a restored cluster serves.
 
-    python -m scripts.benchmarks.backups [--keys 1000000] [--rounds 2]
+    python -m scripts.benchmarks.backups [--keys 1000000] [--rounds 1]
 
 Three nodes, the load and the commands run on this machine. A backup is the whole command `quorate backup FILE`, with its verification;
 the load runs alone before and after each. A restore is `quorate restore` for all nodes at once, their start, and the first write.
@@ -8,24 +8,39 @@ the load runs alone before and after each. A restore is `quorate restore` for al
 
 import argparse
 import asyncio
+import os
 import sys
 import tempfile
 import time
 from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 from random import Random
+from typing import NamedTuple
 
 import uvloop
 
 from quorate import Client, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.service import commands
+from scripts.benchmarks.processes import cpu_seconds
 
 VALUE = b"v" * 100
 IN_FLIGHT = 64
 BATCH = 500
 """Keys that one transaction writes at the start."""
 TIMEOUT_S = 120
+
+
+class Period(NamedTuple):
+    writes: int
+    seconds: float
+    cpu_s: float
+    """Of the nodes, the load and the command together: other work on the machine changes it less than the seconds."""
+
+
+def cpu_s(cluster: LocalCluster) -> float:
+    return sum(os.times()[:4]) + sum(cpu_seconds(cluster.pid(name)) for name in cluster.names)
 
 
 def key(number: int) -> bytes:
@@ -44,8 +59,8 @@ async def fill(client: Client, key_count: int) -> None:
         commands.decode_transaction(await client.propose(commands.encode(commands.transaction([], puts)), timeout=TIMEOUT_S))
 
 
-async def write_during(client: Client, key_count: int, work: Awaitable[None]) -> tuple[int, float]:
-    """How many keys were overwritten, and in how many seconds."""
+async def write_during(cluster: LocalCluster, client: Client, key_count: int, work: Awaitable[None]) -> Period:
+    began_cpu_s = cpu_s(cluster)
     rng, began, working = Random(), time.monotonic(), asyncio.ensure_future(work)
 
     async def write() -> int:
@@ -57,11 +72,11 @@ async def write_during(client: Client, key_count: int, work: Awaitable[None]) ->
 
     counts = await asyncio.gather(*(write() for _ in range(IN_FLIGHT)))
     await working
-    return sum(counts), time.monotonic() - began
+    return Period(sum(counts), time.monotonic() - began, cpu_s(cluster) - began_cpu_s)
 
 
-def rate(periods: list[tuple[int, float]]) -> float:
-    return sum(count for count, _ in periods) / sum(seconds for _, seconds in periods)
+def rate(periods: list[Period]) -> float:
+    return sum(each.writes for each in periods) / sum(each.seconds for each in periods)
 
 
 async def back_up(cluster: LocalCluster, file: Path, options: argparse.Namespace) -> None:
@@ -70,13 +85,16 @@ async def back_up(cluster: LocalCluster, file: Path, options: argparse.Namespace
         began = time.monotonic()
         await quorate("backup", file, "--endpoints", cluster.endpoints)
         print(f"backup of {options.keys:,} keys without load: {time.monotonic() - began:.1f} s")
-        alone = [await write_during(client, options.keys, asyncio.sleep(options.seconds))]
+        loaded = partial(write_during, cluster, client, options.keys)
+        alone = [await loaded(asyncio.sleep(options.seconds))]
         during = []
         for number in range(options.rounds):
-            during.append(await write_during(client, options.keys, quorate("backup", f"{file}.{number}", "--endpoints", cluster.endpoints)))
-            alone.append(await write_during(client, options.keys, asyncio.sleep(options.seconds)))
+            during.append(await loaded(quorate("backup", f"{file}.{number}", "--endpoints", cluster.endpoints)))
+            alone.append(await loaded(asyncio.sleep(options.seconds)))
     for name, periods in (("alone", alone), ("during a backup", during)):
-        each = ", ".join(f"{count / seconds:,.0f} for {seconds:.0f} s" for count, seconds in periods)
+        each = ", ".join(
+            f"{count / seconds:,.0f} for {seconds:.0f} s at {cpu / count * 1e6:.0f} µs of CPU" for count, seconds, cpu in periods
+        )
         print(f"writes a second {name}: {rate(periods):,.0f} ({each})")
     print(f"a backup costs {1 - rate(during) / rate(alone):.1%} of the throughput")
 

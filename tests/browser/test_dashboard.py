@@ -22,14 +22,17 @@ FACTS = (
 )
 
 
-def node(name: str, role: str, *, answers: bool = True) -> NodeView:
-    group = GroupStatus(role=role, term=2, leader="n1", leadership_ms=61_000, members=MEMBERS)
+def node(name: str, role: str, *, answers: bool = True, is_low: bool = False) -> NodeView:
+    group = GroupStatus(role=role, term=2, leader="n1", leadership_ms=61_000, members=MEMBERS, refuses_writes=is_low)
     status = NodeStatus(
         node=name,
         storage=f"disk-{name}",
         cluster="shop",
         version="0.1.0",
         disk_free_bytes=1 << 28,
+        is_low_on_disk=is_low,
+        data_directory="/volumes/" + "long" * 30,
+        last_backup_unix_ms=1_800_000_000_000 - 27 * 3_600_000,
         sync_p99_us=250_000,
         groups={"default": group},
     )
@@ -56,3 +59,14 @@ def test_the_page_says_what_matters_and_fits_its_window(tmp_path: Path, words: s
     assert words in found.text
     assert "<script>alert(1)</script>" in found.text
     assert not VIEWS[words] or "n1 has 256 MiB left on its disk" in found.text
+
+
+def test_low_disks_and_an_old_backup_are_alarms(tmp_path: Path) -> None:
+    nodes = [node("n1", "leader", is_low=True), node("n2", "follower", is_low=True), node("n3", "follower")]
+    page = render(View(nodes, is_local=False), (), node="n1", unix_ms=1_800_000_000_000)
+    found = opened(page, tmp_path, width=500)
+
+    assert 0 == found.too_wide
+    assert "shop cannot write" in found.text
+    assert "n2 is low on disk: 256 MiB are free for /volumes/" in found.text
+    assert '<div class="alarming"><dt>Last backup' in page

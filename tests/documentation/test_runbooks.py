@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate import Forbidden, connect
+from quorate import connect
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.tls.credentials import Credentials
 from tests.documentation.pages import blocks, page
 from tests.documentation.test_tours import Tour
 from tests.support.waiting import until
@@ -124,8 +123,9 @@ async def two_disks_are_lost(operator: Operator) -> None:
 def write_history(file: Path, *operations: tuple[str, str, str]) -> None:
     lines: list[dict[str, object]] = [{"quorate": "history", "version": 1, "model": "register"}]
     for process, (function, value, outcome) in enumerate(operations):
-        for kind in ("invoke", outcome):
-            lines.append({"type": kind, "process": process, "f": function, "key": "x", "value": value, "time": len(lines)})
+        argument, result = (value, None) if function == "write" else (None, value)
+        for kind, carried in (("invoke", argument), (outcome, result)):
+            lines.append({"type": kind, "process": process, "f": function, "key": "x", "value": carried, "time": len(lines)})
     file.write_text("".join(json.dumps(line) + "\n" for line in lines))
 
 
