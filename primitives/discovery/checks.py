@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from inspect import isawaitable
 
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import BadRequest
@@ -10,7 +11,7 @@ ANSWER_S_MAX = 3.0
 """An instance that takes longer to answer a check does not work."""
 
 
-def check_of(check: str | Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[bool]]:
+def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]:
     """Of a URL, or of a function that neither raises an exception nor returns False while all is well."""
     if isinstance(check, str):
         if not check.startswith(("http://", "https://")):
@@ -28,7 +29,8 @@ def check_of(check: str | Callable[[], Awaitable[object]]) -> Callable[[], Await
     async def succeeds() -> bool:
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
-                return await check() is not False
+                answer = check()
+                return (await answer if isawaitable(answer) else answer) is not False
         except Exception as error:
             program_logger().debug("health check failed", reason=repr(error))
             return False

@@ -40,7 +40,7 @@ class Registration:
     """While its block runs, the instance can be found.
 
     `address`: where callers reach it. `weight`: the share of calls that it gets, beside 1 of others. `zone`: where it runs.
-    `check`: a URL that answers with 2xx, or an `async def` that neither raises an exception nor returns False, while the instance works;
+    `check`: a URL that answers with 2xx, or a function that neither raises an exception nor returns False, while the instance works;
     it is asked every `check_every` seconds. `ttl`: so many seconds it is still found after its process was killed."""
 
     def __init__(
@@ -52,7 +52,7 @@ class Registration:
         tags: Sequence[str] = (),
         zone: str = "",
         weight: float = 1,
-        check: str | Callable[[], Awaitable[object]] | None = None,
+        check: str | Callable[[], object] | None = None,
         check_every: float = 5,
         ttl: float = 10,
     ) -> None:

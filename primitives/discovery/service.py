@@ -16,6 +16,7 @@ The rules:
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, ExitStack
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVar
 
@@ -71,7 +72,7 @@ class Service:
         attempts: int = 3,
         attempt_timeout: float | None = None,
         balancer: Balancer | None = None,
-        breaker: Callable[[str], Breaker] = Breaker,
+        breaker: Callable[[str], Breaker] | None = None,
         clock: Timing | None = None,
         rng: Random | None = None,
     ) -> None:
@@ -83,7 +84,7 @@ class Service:
         self._services: Services | None = None
         """As the balancer knows them."""
         self._tag = tag
-        self._make_breaker = breaker
+        self._make_breaker = breaker or partial(Breaker, clock=clock)
         self._breakers: dict[str, Breaker] = {}
         self._timing = clock or LoopTiming()
         self._attempt_timeout = attempt_timeout

@@ -60,7 +60,8 @@ class Domain:
                 return addresses([self._server])
             case ["node"] | ["_tcp"]:
                 return {}  # there are names below it
-            case [node, "node"]:
+            case [*parts, "node"]:
+                node = ".".join(parts)
                 return addresses([self._hosts[node]]) if node in self._hosts else None
             case [service, "_tcp"] if service.startswith("_"):
                 found = self._service(service[1:], "")

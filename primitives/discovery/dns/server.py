@@ -194,10 +194,10 @@ class DnsServer:
         return self._domain
 
     def _ttl_of(self, name: "Name") -> int:
-        labels = name.relativize(self._origin).labels
+        labels = name.relativize(self._origin).canonicalize().labels
         if labels[-1:] == (b"_tcp",):
             labels = tuple(label[1:] for label in labels[:-1])
-        return self._ttls.get(labels[-1].decode("ascii", "replace").lower(), self._ttl) if labels else self._ttl
+        return self._ttls.get(labels[-1].decode("ascii", "replace"), self._ttl) if labels else self._ttl
 
     async def _keep_confirming(self) -> None:
         is_confirmed = True

@@ -68,7 +68,9 @@ async def test_each_kind_of_name_has_its_records(here: Here) -> None:
                 ("ns.internal", "A"),
             )
         }
-        lives = {(await ask(server, name)).answer[0].ttl for name in ("billing.internal", "v2.billing.internal")}
+        lives = {
+            (await ask(server, name, "SRV")).answer[0].ttl for name in ("billing.internal", "v2.billing.internal", "_bIlling._tCp.internal")
+        }
         located = await ask(server, "billing.internal", "SRV")
 
     assert {
@@ -181,9 +183,9 @@ async def test_dig_finds_the_instances(here: Here, how: str) -> None:
 
 async def test_members_of_a_gossip_are_found_by_their_tags_without_a_cluster() -> None:
     tags = {"billing": "10.0.0.7:8080", "zone": "a", "version": "2"}
-    async with Gossip("Web-1", listen="127.0.0.1:0", tags=tags) as gossip:
+    async with Gossip("Web-1.eu", listen="127.0.0.1:0", tags=tags) as gossip:
         async with DnsServer("internal", listen="127.0.0.1:0", on=gossip) as server:
-            found = [answers(await ask(server, name)) for name in ("billing.internal", "web-1.node.internal", "zone.internal")]
+            found = [answers(await ask(server, name)) for name in ("billing.internal", "web-1.eu.node.internal", "zone.internal")]
         instances = await Service("billing", on=gossip).instances()
 
     assert [["10.0.0.7"], ["127.0.0.1"], []] == found

@@ -53,6 +53,12 @@ async def test_an_instance_is_found_only_while_its_checks_succeed() -> None:
     assert [[], there, there, [], there] == found
 
 
+async def test_a_plain_function_is_a_check_too() -> None:
+    here = Here()
+    async with Registration("billing", address="10.0.0.1:80", check=lambda: True, on=here):
+        assert ["10.0.0.1:80"] == await addresses(Service("billing", on=here))
+
+
 async def test_a_url_is_asked_whether_the_instance_works() -> None:
     here = Here()
     billing = Service("billing", on=here)
