@@ -7,7 +7,7 @@ import asyncio
 
 from quorate.cluster.client.scheduling import Timing, sleep
 from quorate.cluster.service import commands
-from quorate.cluster.wire.errors import QuorateError
+from quorate.cluster.wire.errors import Forbidden, QuorateError
 from quorate.primitives.limiting.algorithms import Gcra
 from quorate.primitives.limiting.limiter import Limiter
 from quorate.primitives.limiting.rate import Rate
@@ -48,17 +48,21 @@ class Members:
         self._prefix = prefix_of("limit", name) + b"member/"
         self._key = self._prefix + f"{place.store.rng.getrandbits(64):016x}".encode()
         self._following: asyncio.Task[None] | None = None
-        self._known = asyncio.Event()
+        self._answered = asyncio.Event()
+        self._refusal = ""
+        """Why the user may not take part: unlike an outage, that is the caller's error."""
 
     @property
     def are_known(self) -> bool:
-        return self._known.is_set()
+        return self._answered.is_set() and not self._refusal
 
     async def join(self) -> None:
         """Returns once it is known how many there are."""
         if self._following is None:
             self._following = self._place.store.background.start(self._follow())
-        await self._known.wait()
+        await self._answered.wait()
+        if self._refusal:
+            raise Forbidden(self._refusal)
 
     async def _follow(self) -> None:
         store = self._place.store
@@ -73,7 +77,8 @@ class Members:
                 members = {item.key for item in found_in(joined).items}
                 async with store.watch(start=start, end=end, from_revision=joined.revision + 1) as changes:
                     self._share.divide(len(members))
-                    self._known.set()
+                    self._refusal = ""
+                    self._answered.set()
                     async for event in changes:
                         members.discard(event.key)
                         if event.current is not None:
@@ -81,5 +86,8 @@ class Members:
                         if self._key not in members:
                             break  # it was cut off for longer than its lease lives
                         self._share.divide(len(members))
-            except QuorateError:
+            except QuorateError as error:
+                if isinstance(error, Forbidden):
+                    self._refusal = error.message
+                    self._answered.set()
                 await sleep(store.timing, AGAIN_MS)

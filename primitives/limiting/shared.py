@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import sleep, to_ms
 from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import BadRequest, QuorateError, TooLarge, Unavailable
+from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, TooLarge, Unavailable
 from quorate.primitives.events import Events
 from quorate.primitives.guarding.functions import Protection, name_of
 from quorate.primitives.hashing.rendezvous import Rendezvous
@@ -155,7 +155,7 @@ class SharedLimiter(Protection):
                 if self._fallback or self.mode in ("local", "quota"):  # else it does not matter how many there are
                     await self._members.join()
                 decision = await self._ask(key, cost)
-        except (BadRequest, TooLarge):
+        except (BadRequest, Forbidden, TooLarge):
             raise
         except QuorateError as error:
             if not self._fallback:
