@@ -20,7 +20,7 @@ from types import TracebackType
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError
 from quorate.primitives.errors import LeadershipLost, LockLost
 from quorate.primitives.events import Events
 from quorate.primitives.interruption import Interruption
@@ -101,7 +101,7 @@ class Election:
         while True:
             try:
                 return Term(self._wanted, await self._place.enter(self._wanted))
-            except BadRequest:
+            except (BadRequest, Forbidden):
                 raise
             except LockLost:
                 continue  # the place in the queue alone

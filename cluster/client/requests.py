@@ -9,7 +9,7 @@ from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.network import Network
 from quorate.cluster.client.scheduling import backoff_ms, sleep
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.errors import ChangeRefused, NotLeader, Overloaded, QuorateError, Superseded, Unavailable, Uncertain
+from quorate.cluster.wire.errors import ChangeRefused, Forbidden, NotLeader, Overloaded, QuorateError, Superseded, Unavailable, Uncertain
 
 IMMEDIATE_RETRIES = 2
 """Attempts without a pause: a redirect or a lost connection should cost nothing."""
@@ -56,13 +56,16 @@ class Requests:
 
     async def to_leader(self, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
         """Ask the leader, whoever that is by then, until the deadline. For requests that may be carried out twice."""
-        attempt = 0
+        attempt, is_uncertain = 0, False
         while True:
             connection: Connection | None = None
             try:
                 connection = await self.leader.wait(deadline_ms)
                 return await self.send(connection, method, params, deadline_ms)
             except QuorateError as error:
+                if is_uncertain and isinstance(error, Forbidden):  # connections are closed when their user loses a right
+                    raise Uncertain(f"{method} may have been carried out before this: {error.message}") from None
+                is_uncertain = is_uncertain or not error.definite
                 await self.prepare_retry(error, connection, attempt, deadline_ms)
             attempt += 1
 

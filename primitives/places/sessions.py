@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 
 from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.service.commands import Comparison, LimitReached, Operation, TxnResult, delete
-from quorate.cluster.wire.errors import QuorateError, TooLarge, Uncertain
+from quorate.cluster.wire.errors import Forbidden, QuorateError, TooLarge, Uncertain
 from quorate.primitives.places.store import Store, StoreLease
 
 WRITE_AGAIN_MS = 200
@@ -95,7 +95,7 @@ class Session:
     async def _write_all(self, reads: list[Operation], writes: list[Operation], waiting: list[Part]) -> None:
         try:
             result = await self._store.transaction([], reads + writes)
-        except (TooLarge, LimitReached) as error:
+        except (TooLarge, LimitReached, Forbidden) as error:
             if len(waiting) == 1:
                 _fail(waiting, error)
             else:  # that of one says nothing about the others

@@ -14,7 +14,7 @@ from msgpack import packb, unpackb
 
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.client.scheduling import wait_until_ended
-from quorate.cluster.wire.errors import BadRequest, Overloaded, QuorateError, Unavailable, Uncertain
+from quorate.cluster.wire.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.protocols.sessions import Status
 from quorate.transactions.records import Answer, State
 from quorate.transactions.topics.delivery import GONE
@@ -178,7 +178,7 @@ class Topics:
                 waiters.append(done)
                 size += len(operation)
         try:
-            answers = await self._send(packed) if packed else []
+            answers = await self._send_allowed(packed) if packed else []
         except BaseException as error:
             for done in waiters:
                 if not done.done():
@@ -187,8 +187,22 @@ class Topics:
                 raise
         else:
             for done, answer in zip(waiters, answers, strict=True):
-                if not done.done():
+                if done.done():
+                    continue
+                if isinstance(answer, BaseException):
+                    done.set_exception(answer)
+                else:
                     done.set_result(answer)
+
+    async def _send_allowed(self, operations: list[bytes]) -> list[Any]:
+        """An answer or an error for each: one that is forbidden says nothing about the others."""
+        try:
+            return await self._send(operations)
+        except Forbidden:
+            if len(operations) == 1:
+                raise
+        alone = await asyncio.gather(*(self._send([operation]) for operation in operations), return_exceptions=True)
+        return [each if isinstance(each, BaseException) else each[0] for each in alone]
 
     async def _send(self, operations: list[bytes]) -> list[Any]:
         command = _array(len(operations)) + b"".join(operations)
@@ -342,8 +356,8 @@ class Topics:
 
 
 def _may_be_repeated(result: object) -> bool:
-    """Not what the machine refuses: its group was removed meanwhile."""
-    return isinstance(result, QuorateError) and not isinstance(result, BadRequest)
+    """Not what the machine refuses: its group was removed meanwhile. Nor what this user may no longer do."""
+    return isinstance(result, QuorateError) and not isinstance(result, BadRequest | Forbidden)
 
 
 def _array(length: int) -> bytes:

@@ -21,6 +21,7 @@ from quorate.cluster.runtime.config import NodeConfig
 from quorate.cluster.runtime.config_loading import load
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
+from quorate.cluster.runtime.services import settings_of_services
 from quorate.cluster.service.commands import encode, put
 from quorate.cluster.storage.faulty import Faults
 from quorate.cluster.wire.tcp import split_address
@@ -33,7 +34,7 @@ def alone(path: Path, **settings: object) -> NodeConfig:
     member = {"number": 1, "peer": peer, "client": client}
     fixed = {"cluster": "one", "node": "n1", "data": str(path / "data"), "peer": {"listen": peer}, "client": {"listen": client}}
     small = {"log": {"segment_mib": 1}, "timing": {"election_timeout_ms": 100, "heartbeat_ms": 10, "lease_ms": 20}}
-    return load(None, {**fixed, "members": {"n1": member}, **small, **settings})
+    return load(None, {**fixed, "members": {"n1": member}, **small, **settings}, settings_of_services())
 
 
 class Running:

@@ -75,6 +75,14 @@ class TakesMethod(Service):
     def methods(self):
         return {"ping": None}
 
+class LacksNeeds(Service):
+    name = "tally"
+
+    def methods(self):
+        from quorate.services import Method
+
+        return {"tally": Method(print, ())}
+
 class TakesRoute(Service):
     name = "tally"
 
@@ -122,10 +130,13 @@ def test_an_entry_point_that_names_no_service_is_told_with_the_cure(install_tall
     ("value", "complaint"),
     [
         ("TakesMethod", "there is a method 'ping' already"),
+        ("LacksNeeds", "the method 'tally' does not say who may call it"),
         ("TakesRoute", "the route /health is that of the node already"),
     ],
 )
-async def test_what_is_there_already_cannot_be_taken(install_tally: Install, tmp_path: Path, value: str, complaint: str) -> None:
+async def test_a_node_does_not_start_with_a_method_or_route_that_is_taken_or_unguarded(
+    install_tally: Install, tmp_path: Path, value: str, complaint: str
+) -> None:
     install_tally({"quorate.services": {"tally": f"tally:{value}"}})
 
     with pytest.raises(ExceptionGroup) as failed:

@@ -1,0 +1,105 @@
+"""What TLS and roles cost: `python -P scripts/benchmarks/security.py [ROUNDS]`. Takes a minute.
+
+Two clusters of three run side by side, one open, one with TLS and a user whose role has 50 ranges; they take the load in turns. Then a crowd
+connects to the secured leader at once, while another process pings it: no heartbeat is later than the slowest answer of its event loop.
+"""
+
+import asyncio
+import sys
+import tempfile
+import time
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
+from multiprocessing import get_context
+from pathlib import Path
+from statistics import median
+
+import uvloop
+
+from quorate import Client, Credentials, connect
+from quorate.cluster.access.changes import Change
+from quorate.cluster.access.rights import Grant
+from quorate.cluster.client.access import AccessAdministration
+from quorate.cluster.local import LocalCluster
+from quorate.cluster.service.commands import prefix
+from quorate.cluster.tls import authority
+from quorate.services import Verb
+
+IN_FLIGHT = (1, 64, 256)
+TURN_S = 0.5
+RANGES = 50
+KEYS = [f"app{number % RANGES}/{number}".encode() for number in range(10_000)]
+VALUE = b"x" * 100
+CROWD, CROWD_ROUNDS = 400, 5
+PING_PAUSE_S = 0.002
+WAIT_S = 60
+
+
+async def add_user(cluster: LocalCluster) -> Credentials:
+    certificate, _ = authority.create(cluster.directory.certificates_path, nodes={}, users=["app"])
+    async with connect(cluster.endpoints, credentials=cluster.credentials) as client:
+        access = await AccessAdministration.begin(client, timeout=WAIT_S)
+        await access.change(Change.ALLOW, "app", [Grant(Verb.WRITE, "default", *prefix(b"app%d/" % number)) for number in range(RANGES)])
+        await access.change(Change.ADD_USER, "app", ["app"])
+    return replace(cluster.credentials, certificate=certificate)
+
+
+async def writes_per_s(client: Client, in_flight: int) -> float:
+    count, began = 0, time.perf_counter()
+
+    async def work() -> None:
+        nonlocal count
+        while time.perf_counter() - began < TURN_S:
+            count += 1
+            await client.put(KEYS[count % len(KEYS)], VALUE)
+
+    await asyncio.gather(*(work() for _ in range(in_flight)))
+    return count / (time.perf_counter() - began)
+
+
+def crowd(address: str, credentials: Credentials) -> float:
+    """Seconds until all are in."""
+
+    async def come() -> float:
+        began = time.perf_counter()
+        clients = await asyncio.gather(*(connect(address, credentials=credentials, only_given=True, timeout=WAIT_S) for _ in range(CROWD)))
+        took_s = time.perf_counter() - began
+        await asyncio.gather(*(client.close() for client in clients))
+        return took_s
+
+    return uvloop.run(come())
+
+
+async def measure(plain: LocalCluster, secured: LocalCluster, rounds: int) -> None:
+    user = await add_user(secured)
+    async with connect(plain.endpoints, credentials=plain.credentials) as without, connect(secured.endpoints, credentials=user) as client:
+        for in_flight in IN_FLIGHT:
+            pairs = [(await writes_per_s(without, in_flight), await writes_per_s(client, in_flight)) for _ in range(1 + rounds)][1:]
+            rates = [f"{median(side):,.0f}" for side in zip(*pairs)]
+            print(f"{in_flight} in flight: {rates[0]} writes a second open, {rates[1]} secured; {median(b / a for a, b in pairs):.2f}")
+        with ProcessPoolExecutor(1, get_context("spawn")) as other:
+            for _ in range(CROWD_ROUNDS):
+                coming, longest_s = other.submit(crowd, secured.client_address(secured.wait_leader()), user), 0.0
+                while not coming.done():
+                    asked = time.perf_counter()
+                    await asyncio.sleep(PING_PAUSE_S)
+                    await client.call("ping")
+                    longest_s = max(longest_s, time.perf_counter() - asked)
+                print(f"{CROWD} clients in {coming.result():.1f} s; at most {longest_s * 1000:.0f} ms between two answers of the leader")
+
+
+def main() -> None:
+    with (
+        tempfile.TemporaryDirectory(dir=".") as folder,
+        LocalCluster.create(Path(folder) / "plain") as plain,
+        LocalCluster.create(Path(folder) / "secured") as secured,
+    ):
+        secured.secure()
+        for cluster in (plain, secured):
+            cluster.start()
+            cluster.wait_ready()
+        uvloop.run(measure(plain, secured, int(sys.argv[1]) if sys.argv[1:] else 15))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,193 @@
+"""Users at one node: how they log in, what is theirs, and what happens when their rights change."""
+
+import asyncio
+import json
+
+import pytest
+
+from quorate import BadRequest, Credentials, Forbidden, LeaseNotFound, Overloaded, Unavailable, Uncertain
+from quorate.cluster.access.changes import Change
+from quorate.cluster.access.secrets import password_digest
+from quorate.cluster.service import commands
+from quorate.protocols import sessions
+from tests.support.secured import eventually, may, secured
+
+APP = may("read,write", "app/")
+
+
+def audit_lines(capsys):
+    return [json.loads(line) for line in capsys.readouterr().err.splitlines() if '"audit"' in line]
+
+
+async def test_who_cannot_log_in_is_told_why(tmp_path):
+    async with secured(tmp_path) as n1:
+        shop = await n1.add("shop", APP)
+        for credentials, why in [
+            (Credentials(), "n1 speaks TLS on this port: give --authority FILE"),
+            (n1.nobody, "serves only its users"),
+            (n1.credentials("eve"), "there is no user eve"),
+            (n1.credentials(token="wrong"), "not known here"),
+            (n1.credentials(user="shop", password=shop.token), "not known here"),
+            (n1.credentials("ada", token=shop.token), "cannot be that of shop too"),
+        ]:
+            with pytest.raises(Forbidden, match=why):
+                await n1.client(credentials)
+
+
+async def test_a_password_comes_from_a_file_as_editors_save_it_and_a_new_one_ends_its_connections(tmp_path):
+    (file := tmp_path / "password").write_bytes(b"\xef\xbb\xbf the first password\r\n")
+    async with secured(tmp_path) as n1:
+        await n1.add("shop", APP)
+        await n1.change(Change.SET_PASSWORD, "shop", password_digest(" the first password"))
+        shop = await n1.client(n1.credentials(user="shop", password_file=file))
+        await shop.put("app/x", "1")
+
+        await n1.change(Change.SET_PASSWORD, "shop", password_digest("the second password"))
+
+        with pytest.raises(Forbidden):
+            await shop.get("app/x")
+
+
+async def test_a_token_is_exchanged_under_a_watch_and_a_lease_and_nothing_is_lost(tmp_path):
+    async with secured(tmp_path) as n1:
+        old = await n1.add("shop", APP)
+        (file := tmp_path / "token").write_text(old.token + "\n")
+        shop = await n1.client(n1.credentials(token_file=file))
+        async with shop.watch(prefix="app/") as changes, shop.lease(ttl=30) as lease:
+            file.write_text(await n1.token("shop"))
+            with_old = await n1.line(old)
+            await n1.admin.put("app/1", "")
+            await n1.change(Change.RETIRE_TOKEN, "shop")
+            await n1.admin.put("app/2", "")
+
+            assert [b"app/1", b"app/2"] == [(await anext(changes)).key for _ in range(2)]
+            assert 30_000 == await lease.keep_alive()
+        with pytest.raises((Unavailable, Uncertain)):
+            await with_old("identity")
+        with pytest.raises(Forbidden):
+            await n1.line(old)
+
+
+async def test_a_watch_ends_with_the_right_to_it_and_the_others_go_on_until_the_user_is_removed(tmp_path):
+    async with secured(tmp_path) as n1:
+        shop = await n1.user("shop", APP + may("read", "prices/"))
+        async with shop.watch(prefix="app/") as kept, shop.watch(prefix="prices/") as lost:
+            await n1.change(Change.REVOKE, "shop", may("read", "prices/"))
+            await n1.admin.put("prices/1", "")
+            await n1.admin.put("app/1", "")
+
+            with pytest.raises(Forbidden, match="may not read the keys with prefix 'prices/'"):
+                await anext(lost)
+            assert b"app/1" == (await anext(kept)).key
+            await n1.change(Change.REMOVE_USER, "shop")
+            await n1.admin.put("app/2", "")
+            with pytest.raises(Forbidden):
+                await anext(kept)
+        with pytest.raises(BadRequest, match=r"access\.administrators"):
+            await n1.change(Change.REMOVE_USER, "ada")
+
+
+async def test_a_lease_is_its_users_also_after_a_snapshot_and_a_restart(tmp_path):
+    async with secured(tmp_path) as n1:
+        users = [await n1.add("shop", APP), await n1.add("other", may("read,write", "app/a"))]
+        shop = await n1.client(users[0])
+        id = (await shop.lease(ttl=60)).id
+        for group in ("default", "_access"):
+            await n1.admin.group(group).snapshot()
+    async with secured(tmp_path) as n1:
+        shop, other = [await n1.client(credentials) for credentials in users]
+        forged = commands.encode(commands.lease_grant_to(b"somebody", 1_000, id=0))
+        for attempt in (other.keep_alive(id), other.put("app/a", "", lease=id), other.revoke_lease(id), other.propose(forged, timeout=5)):
+            with pytest.raises(Forbidden):
+                await attempt
+        await shop.put("app/a", "", lease=id)
+        await shop.put("app/b", "", lease=id)
+        for attempt in (other.revoke_lease(id), other.lease_info(id, keys=True)):
+            with pytest.raises(Forbidden, match="app/b"):
+                await attempt
+        await shop.delete("app/b")
+
+        assert 60_000 == await shop.keep_alive(id)
+        assert 1 == (await other.revoke_lease(id)).deleted
+
+
+async def test_a_session_gives_its_results_to_no_other_user(tmp_path):
+    async with secured(tmp_path) as n1:
+        ada, shop = await n1.line(n1.credentials("ada")), await n1.line(await n1.add("shop", APP))
+        opening = sessions.open_session(bytes(16), 60_000)
+        hers, again, its = [sessions.opened(await call("propose", "default", opening))[0] for call in (ada, ada, shop)]
+
+        assert hers == again != its
+        for envelope in (
+            sessions.in_session(hers, 1, 0, commands.encode(commands.put("app/x", ""))),
+            sessions.close(hers),
+            sessions.expire(hers, hers + 1),
+        ):
+            with pytest.raises(Forbidden, match="session of another user"):
+                await shop("propose", "default", envelope)
+
+
+async def test_a_session_or_lease_that_is_being_made_is_not_reached_by_guessing_its_id(tmp_path):
+    async with secured(tmp_path) as n1:
+        call, replica = await n1.line(await n1.add("shop", APP)), n1.node.replica("default")
+
+        async def together(*envelopes):
+            return await asyncio.gather(*(call("propose", "default", each) for each in envelopes), return_exceptions=True)
+
+        next_id = replica.applier.index + 1
+        opened, touched = await together(sessions.open_session(bytes(16), 60_000), sessions.touch(next_id))
+        assert (next_id, sessions.Status.EXPIRED) == (sessions.opened(opened)[0], touched[0])
+        next_id = replica.applier.index + 1
+        granted, revoked = await together(
+            *(sessions.plain(commands.encode(each)) for each in (commands.lease_grant(60_000), commands.lease_revoke(next_id)))
+        )
+        assert (next_id, LeaseNotFound) == (commands.decode_lease_grant(granted[1:]).id, type(revoked))
+
+
+async def test_a_user_at_its_limits_is_told_so_and_others_are_served(tmp_path):
+    async with secured(tmp_path) as n1:
+        shop, other = await n1.add("shop", APP), await n1.user("other", APP)
+        await n1.change(Change.LIMIT, "shop", 1, 2)
+        await (await n1.client(shop)).close()
+        await eventually(lambda: 2 == next(sample.value for sample in n1.node.samples() if sample.name == "quorate_client_connections"))
+        call = await n1.line(shop)
+
+        with pytest.raises(Overloaded, match="user shop is at its limit of 1 connections"):
+            await n1.line(shop)
+        with pytest.raises(Overloaded, match="user shop is over its limit of 2 requests"):
+            for _ in range(1_000):
+                await call("query", "default", 0, commands.encode(commands.get("app/x")))
+        assert None is await other.get("app/x")
+
+
+async def test_observing_refuses_only_changes_of_users_and_lists_the_rest(tmp_path):
+    async with secured(tmp_path, "observe") as n1:
+        plain, wrong, shop = await n1.client(Credentials()), await n1.client(n1.credentials(token="wrong")), await n1.user("shop", APP)
+        for client in (plain, wrong, shop):
+            await client.put("app/x", "")
+            await client.get("secret")
+            with pytest.raises(Forbidden):
+                await client.group("_access").query(b"", timeout=5)
+
+        listed = {(user, method, reason) for user, _, method, reason, *_ in await n1.admin.call("access_refused")}
+        assert {"user shop may not read 'secret' in group default", "user shop may not administer"} == {row[2] for row in listed if row[0]}
+        assert {"login", "propose", "query"} <= {method for user, method, _ in listed if not user}
+
+
+@pytest.mark.parametrize("audit", ["changes", "writes"])
+async def test_the_audit_log_has_changes_and_refusals_and_no_value_or_secret(tmp_path, capsys, audit):
+    async with secured(tmp_path, audit=audit) as n1:
+        shop = await n1.user("shop", may("write", "app/"))
+        await shop.put("app/x", "a value")
+        with pytest.raises(Forbidden):
+            await shop.put("other", "a value")
+        await n1.admin.call("backup", "default")
+
+    assert [
+        ("ada", "allowed", "role allow shop write the keys with prefix 'app/' in group default"),
+        ("ada", "allowed", "user add shop ['shop']"),
+        ("ada", "allowed", "user token shop"),
+        *([("shop", "allowed", "write 'app/x' in group default")] if audit == "writes" else []),
+        ("shop", "refused", "user shop may not write 'other' in group default"),
+        ("ada", "allowed", "backup of group default"),
+    ] == [(line["user"], line["outcome"], line["what"]) for line in audit_lines(capsys)]

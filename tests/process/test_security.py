@@ -1,0 +1,258 @@
+"""TLS and users on real nodes, with `openssl` and `curl` as peers."""
+
+import asyncio
+import shutil
+import subprocess
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from datetime import timedelta
+from itertools import count
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from quorate import Credentials, connect
+from quorate.cluster.local import LocalCluster
+from quorate.cluster.tls import authority
+from quorate.cluster.wire.rpc import pack
+from tests.support.terminal import Terminal
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.process
+PASSWORD = "a password of some length"
+
+
+def done(terminal, line, typed=b""):
+    ran = terminal(*line.split(), typed=typed)
+    assert 0 == ran.code, ran
+    return ran.out
+
+
+def add_shop(terminal, name="shop"):
+    """The file of its token."""
+    done(terminal, "role allow app read,write --prefix app/")
+    done(terminal, f"user add {name} --role app")
+    (file := terminal.directory.with_name(f"{name}.token")).write_text(done(terminal, f"user token {name}"))
+    return file
+
+
+@pytest.fixture(scope="module")
+def terminal(tmp_path_factory, engine):
+    made = Terminal(tmp_path_factory.mktemp("secured") / "cluster", engine)
+    try:
+        assert 0 == made.up("--tls", "--set", "timing.election_timeout_ms=2000").code
+        yield made
+    finally:
+        made.clean_up()
+
+
+@pytest.fixture
+def cluster(terminal):
+    opened = LocalCluster.open(terminal.directory, attached=False)
+    opened.bring_back()
+    opened.wait_ready()
+    return opened
+
+
+@pytest.fixture
+def strangers(cluster, tmp_path):
+    """Certificates, without the ending of their files."""
+    authority.create(tmp_path / "foreign", nodes={}, users=["admin"])
+    authority.create(tmp_path / "ended", nodes={}, users=["admin"], life=-timedelta(minutes=1), signed_by=cluster.record.certificates)
+    return {
+        "no": None,
+        "foreign": tmp_path / "foreign/admin",
+        "ended": tmp_path / "ended/admin",
+        "a user's": cluster.record.certificates / "admin",
+    }
+
+
+def tool(name):
+    return shutil.which(name) or pytest.skip(f"needs {name}")
+
+
+@asynccontextmanager
+async def load(cluster, credentials):
+    """Writes and reads on a lease; the first that fails ends the test. Gives a function that waits for more of them."""
+    progress, is_ending = asyncio.Event(), False
+
+    async def work(key):
+        for number in count(1):
+            await client.put(key, str(number), lease=lease)
+            assert number == (await client.get(key)).version
+            progress.set()
+            if is_ending:
+                return
+
+    async def more():
+        progress.clear()
+        await progress.wait()
+
+    async with (
+        connect(cluster.endpoints, credentials=credentials, timeout=30, spread_reads=True) as client,
+        client.lease(ttl=60) as lease,
+        asyncio.TaskGroup() as tasks,
+    ):
+        for number in range(2):
+            tasks.create_task(work(f"app/{lease.id}/{number}"))
+        yield more
+        await more()
+        is_ending = True
+
+
+@pytest.mark.failover
+def test_openssl_is_served_at_each_port_as_its_certificate_deserves(cluster, strangers):
+    node = cluster.record.nodes["n1"]
+    hello = [5, cluster.record.cluster, "n2", "n1", 1, "disk", [], node.peer, "raft", {}]
+    ports = {  # what is no request makes the node close the connection
+        node.client: (pack((0, 1, "status", [])) + b"\xc1", b"Forbidden", b"uptime_ms"),
+        node.http: (b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n", b"401 Unauthorized", b"200 OK"),
+        node.peer: (pack((0, 0, "hello", hello)), b"", b"shows a certificate of user admin"),
+    }
+    for address, (request, to_nobody, to_user) in ports.items():
+        for kind, name in strangers.items():
+            words = [tool("openssl"), "s_client", "-connect", address, "-quiet", "-verify_return_error", "-x509_strict"]
+            words += ["-CAfile", cluster.credentials.authority, *(["-cert", f"{name}.pem", "-key", f"{name}.key"] if name else [])]
+            answer = subprocess.run(words, input=request, capture_output=True, timeout=60).stdout
+            expected = {"no": to_nobody, "a user's": to_user}.get(kind)
+
+            assert expected in answer if expected else not answer, (address, kind, answer)
+    assert "certificate has expired" in cluster.log_path("n1").read_text()
+
+
+@pytest.mark.failover
+def test_curl_trusts_the_nodes_and_the_page_shows_all_of_them(cluster):
+    def curl(path, *words):
+        fixed = [tool("curl"), "--silent", "--noproxy", "*", "--write-out", "%{http_code}", "--cacert", cluster.credentials.authority]
+        return subprocess.run([*fixed, *words, f"https://{cluster.http_address('n2')}{path}"], capture_output=True, text=True).stdout
+
+    admin = ["--cert", cluster.credentials.certificate, "--key", cluster.record.certificates / "admin.key"]
+    answers = [curl("/metrics"), curl("/"), curl("/", *admin, "-H", "Host: evil"), curl("/transactions", *admin, "-d", "a=b")]
+
+    assert ["200", "401", "403", "415"] == [answer[-3:] for answer in answers]
+    assert "follower" in curl("/", *admin)
+
+
+@pytest.mark.failover
+def test_commands_say_what_is_wrong_with_a_certificate(terminal, strangers):
+    for command in (["status"], ["get", "x", "--timeout", "2"]):
+        ended = terminal("--certificate", f"{strangers['ended']}.pem", *command)
+        assert (3, True) == (ended.code, "certificate may have ended" in ended.out + ended.err), ended
+    assert "is not trusted" in terminal("--authority", str(strangers["foreign"].with_name("authority.pem")), "status").out
+    assert [0, 1] == [terminal("certificates", "show", *files).code for files in ([], [str(strangers["ended"].parent)])]
+
+
+@pytest.mark.failover
+@pytest.mark.every_engine
+def test_users_are_managed_by_commands_and_no_secret_is_kept_anywhere(terminal, cluster, tmp_path):
+    token = add_shop(terminal)
+    (password := tmp_path / "password").write_text(PASSWORD)
+    done(terminal, "user password shop", PASSWORD.encode() + b"\n")
+    done(terminal, "user limit shop --connections 100 --rate 5000")
+    done(terminal, f"--token-file {token} put app/x 1")
+    done(terminal, f"--user shop --password-file {password} get app/x")
+    done(terminal, "--group _access snapshot")
+    backups = [done(terminal, f"backup {terminal.directory}/{name}") for name in ("plain", "whole --with-users")]
+
+    assert [False, True] == ["_access" in told for told in backups]
+    assert [5, 5] == [terminal("--token-file", str(token), *words).code for words in (["status"], ["user", "list"])]
+    assert [0, 1] == [terminal("access", "check", "shop", "write", key).code for key in ("app/x", "x")]
+    assert "user shop may not operate" in done(terminal, "access refused")
+    assert "shop app yes 1 100 5000" in " ".join(done(terminal, "user list").split())
+    processes = [Path(f"/proc/{cluster.pid(name)}/{file}") for name in cluster.names for file in ("cmdline", "environ")]
+    for file in [*filter(Path.is_file, terminal.directory.rglob("*")), *processes]:
+        content = file.read_bytes()
+        assert PASSWORD.encode() not in content and token.read_bytes().strip() not in content, file
+
+
+@pytest.mark.failover
+@pytest.mark.campaign
+def test_rights_hold_without_a_quorum_and_a_node_that_missed_a_removal_is_named_and_lets_nobody_in(terminal, cluster):
+    stays, goes = add_shop(terminal, "stays"), add_shop(terminal, "goes")
+    done(terminal, "put app/x 1")
+    done(terminal, "--group _access snapshot n3")
+
+    def reads(token, node):
+        who = f"--authority {cluster.credentials.authority} --token-file {token}"
+        return terminal(*f"{who} get app/x -c local -t 3 -e {cluster.client_address(node)}".split()).code
+
+    cluster.stop("n3")
+    removed = terminal("user", "remove", "goes")
+    cluster.kill("n2")
+    assert (4, True) == (removed.code, "not confirmed by n3\n" in removed.err), removed
+    assert [0, 5] == [reads(stays, "n1"), reads(goes, "n1")]
+    cluster.kill("n1")
+    cluster.start("n3")
+    asyncio.run(until(lambda: (status := cluster.statuses()["n3"]) and "_access" in status.groups, "n3 hosts its groups"))
+    assert 3 == reads(goes, "n3")
+
+
+@pytest.mark.failover
+@pytest.mark.campaign
+async def test_certificates_are_renewed_again_and_again_and_a_crowd_comes_without_a_failure_or_an_election(cluster, tmp_path):
+    directory, credentials, endpoints = cluster.record.certificates, cluster.credentials, cluster.endpoints
+    async with load(cluster, credentials) as more, AsyncExitStack() as crowd:
+        await more()
+        term = cluster.status(cluster.wait_leader()).groups["default"].term
+        for days in range(400, 405):
+            for file in authority.create(
+                tmp_path, nodes={name: ["127.0.0.1"] for name in cluster.names}, life=timedelta(days), signed_by=directory
+            ):
+                file.replace(directory / file.name)
+                async with connect(endpoints, credentials=credentials, timeout=30) as client:
+                    await client.get("x")
+        leader = cluster.client_address(cluster.wait_leader())
+        await asyncio.gather(*(crowd.enter_async_context(connect(leader, credentials=credentials, timeout=60)) for _ in range(400)))
+
+        [(_, ends)] = authority.read(directory / "n1.pem")
+        assert ends.timestamp() == cluster.call("n1", "security", timeout_s=10)["ends_unix_s"]["certificate"]
+        assert term == cluster.status(cluster.wait_leader(), timeout_s=10).groups["default"].term
+
+
+@pytest.mark.campaign
+async def test_security_is_turned_on_under_load_and_no_request_fails(tmp_path):
+    async def restart_each(tls, access, more):
+        cluster.configure_all({"tls": {"mode": tls}, "access": {"mode": access}})
+        for name in cluster.names:
+            await asyncio.to_thread(cluster.restart, name)
+            await asyncio.to_thread(cluster.wait_ready, name)
+            await more()
+
+    terminal = Terminal(tmp_path / "cluster")
+    with LocalCluster.create(terminal.directory) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        cluster.secure()
+        async with load(cluster, Credentials()) as more:
+            await restart_each("both", "observe", more)
+            token = await asyncio.to_thread(add_shop, terminal)
+        assert {""} == {each["user"] for each in terminal.json("access", "refused")}
+        async with load(cluster, replace(cluster.credentials, certificate=None, token_file=token, accepts_plain=False)) as more:
+            await restart_each("required", "required", more)
+
+        assert [] == terminal.json("access", "refused")
+        assert 5 == terminal("get", "app/x", "--endpoints", cluster.endpoints).code
+
+
+@pytest.mark.campaign
+async def test_the_fault_proxy_sees_the_frames_of_tls_peers_and_cuts_off_their_leader(tmp_path):
+    with LocalCluster.create(tmp_path / "cluster", proxied=True) as cluster:
+        cluster.secure()
+        cluster.start()
+        leader, proxy = cluster.wait_leader(), cluster.record.proxy
+        cluster.wait_ready()
+        done(Terminal(cluster.directory.path), "chaos isolate leader")
+        successor = cluster.wait_leader(other_than=leader)
+        done(Terminal(cluster.directory.path), "chaos heal")
+
+        async with connect(
+            [address for link, address in proxy.ports.items() if "client" in link],
+            credentials=cluster.credentials,
+            only_given=True,
+            timeout=30,
+        ) as client:
+            assert 1 == (await client.put("x", successor)).revision
+        async with aiohttp.request("GET", f"http://{proxy.control}/links") as answer:
+            links = await answer.text()
+        assert "Append" in links and "encrypted" in links
