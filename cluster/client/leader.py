@@ -34,7 +34,9 @@ class Leader:
         self._leading_term = 0
         """The term in which the leader was found to lead, or at least one that it leads after."""
         self.cluster = ""
-        """The cluster's id, as the first node reported it; nodes of other clusters are rejected."""
+        """The cluster's name, as the first node reported it; nodes of other clusters are rejected."""
+        self._cluster_id = ""
+        """Of the cluster whose terms these are."""
         self._network = network
         self._group = group
         self._timing = network.timing
@@ -192,6 +194,11 @@ class Leader:
         if status.cluster != self.cluster:
             self._network.reject(endpoint, f"belongs to the cluster {status.cluster}, not to {self.cluster}")
             return
+        if not self._network.admits(endpoint, status.cluster_id):
+            return
+        if self._cluster_id not in ("", self._network.cluster_id):
+            self.term = self._leading_term = 0
+        self._cluster_id = self._network.cluster_id
         self._network.identify(endpoint, status.node)
         if endpoint.answers:
             self._node_waiters.resolve(None)

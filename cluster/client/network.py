@@ -84,6 +84,8 @@ class Network:
         self.tasks = BackgroundTasks()
         self.discovers = discovers
         """Whether it may ask other nodes than the given ones."""
+        self.cluster_id = ""
+        """Of the nodes that answer."""
         self.keeps_all = False
         """Several groups share these connections: what one of them has no member at, another may."""
         self.watch_ids = count(1)
@@ -197,6 +199,15 @@ class Network:
             self.endpoints.remove(endpoint)
             if endpoint.connection is not None:
                 endpoint.connection.close("no longer a member")
+
+    def admits(self, endpoint: Endpoint, cluster_id: str) -> bool:
+        """A cluster and one that was restored from it may have one name. The client uses one at a time, and goes over to the other only
+        when none of its nodes answers any more."""
+        if cluster_id and self.cluster_id not in ("", cluster_id) and any(each.answers for each in self.endpoints if each is not endpoint):
+            self.reject(endpoint, f"belongs to another cluster of this name: its id is {cluster_id}, not {self.cluster_id}")
+            return False
+        self.cluster_id = cluster_id or self.cluster_id
+        return True
 
     def reject(self, endpoint: Endpoint, problem: str) -> None:
         """This node belongs to another cluster: close the connection, and pause before the next."""

@@ -121,8 +121,11 @@ class GroupMachine(Sessions):
 
     def mark(self, version: int) -> bytes:
         """The envelope that takes the log to this version of the release. The older one keeps the machine's version that it has."""
-        is_held = self.version and version < COMMANDS_VERSION
-        return version_mark(version, self._machine_version if is_held else self._newest_machine_version)
+        if version == COMMANDS_VERSION:
+            return version_mark(version, self._newest_machine_version)
+        # A log without a mark gets that of the older release, where the machine says which that is.
+        older: int = getattr(self.inner, "older_version", self._newest_machine_version)
+        return version_mark(version, self._machine_version if self.version else older)
 
     def _wanted(self) -> Iterator[bytes]:
         """What the log lacks."""

@@ -38,6 +38,7 @@ LEASE_EXPIRE = 8
 COMPACT = 9
 PREPARE = 10
 FINISH = 11
+LEASE_GRANT_TO = 12
 
 GET = 16
 RANGE = 17
@@ -47,7 +48,7 @@ STATS = 20
 PREPARED = 21
 
 VERSIONS = {PUT: 0, DELETE: 0, DELETE_RANGE: 0, SWAP: 0, TXN: 0, LEASE_GRANT: 0, LEASE_REVOKE: 0, LEASE_EXPIRE: 0, COMPACT: 0}
-VERSIONS |= {PREPARE: 1, FINISH: 1}
+VERSIONS |= {PREPARE: 1, FINISH: 1, LEASE_GRANT_TO: 2}
 """The version (COMMANDS_VERSION) that brought each command; 0: they were there before versions. The state machine carries out none that
 its log is not marked for."""
 
@@ -446,6 +447,11 @@ def lease_grant(ttl_ms: int, *, id: int = 0) -> Operation:
     """Make a lease. With id 0 the log chooses one that was never used; an id of your own is at least
     limits.CHOSEN_LEASE_ID_MIN. Gives a LeaseGranted."""
     return LEASE_GRANT, ttl_ms, id
+
+
+def lease_grant_to(owner: bytes, ttl_ms: int, *, id: int) -> Operation:
+    """What a node proposes for the `lease_grant` of the user with this tag."""
+    return LEASE_GRANT_TO, ttl_ms, id, owner
 
 
 def lease_revoke(id: int) -> Operation:

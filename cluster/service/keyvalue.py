@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 
 from msgpack import unpackb
 
+from quorate.cluster.replicated_log import OLDER_COMMANDS_VERSION
 from quorate.cluster.runtime.group_machine import UnknownCommands
 from quorate.cluster.service import commands
 from quorate.cluster.service.answers import get_answer, range_answer, result_of
@@ -58,6 +59,7 @@ class KeyValueMachine:
     """The StateMachine of the operations in commands.py. `deadlines` is the serving leader's view of the leases."""
 
     newest_version = max(commands.VERSIONS.values())
+    older_version = OLDER_COMMANDS_VERSION
 
     def __init__(self, rules: Rules | None = None) -> None:
         self._rules = rules
@@ -178,6 +180,9 @@ class KeyValueMachine:
                 return swap(self.store, checked_key(key), expected, value, checked_number(lease, "a lease id"))
             case [commands.LEASE_GRANT, ttl_ms, id]:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"))
+            # Else written in a longer form, whose version is not seen: the older release refuses that with a result.
+            case [commands.LEASE_GRANT_TO, ttl_ms, id, bytes(owner)] if brought:
+                return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"), owner)
             case [commands.LEASE_REVOKE, id]:
                 return self._end(self._lease(id))
             case [commands.LEASE_EXPIRE, id, granted, term]:
@@ -219,7 +224,7 @@ class KeyValueMachine:
             case _:
                 raise bad("not a query: unknown operation, or the wrong number or types of arguments")
 
-    def _grant(self, index: int, ttl_ms: int, id: int) -> bytes:
+    def _grant(self, index: int, ttl_ms: int, id: int, owner: bytes = b"") -> bytes:
         leases = self.store.leases
         if not LEASE_TTL_MS_MIN <= ttl_ms <= LEASE_TTL_MS_MAX:
             raise bad(f"a TTL is {LEASE_TTL_MS_MIN} to {LEASE_TTL_MS_MAX} ms")
@@ -230,7 +235,7 @@ class KeyValueMachine:
         if len(leases) >= LEASES_MAX:
             raise Refusal(LIMIT_REACHED, f"there are {LEASES_MAX} leases, the most there may be", LEASES_MAX)
         assert id or index < CHOSEN_LEASE_ID_MIN, index
-        lease = Lease(id or index, ttl_ms, index)
+        lease = Lease(id or index, ttl_ms, index, owner)
         leases.add(lease)
         return _packed(OK, lease.id, ttl_ms)
 

@@ -18,8 +18,8 @@ from quorate.cluster.runtime.services import HostingNode, Service
 from quorate.cluster.service.commands import FutureRevision, error_of
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.service.leases import Renewal
-from quorate.cluster.service.limits import LEASES_MAX, WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
-from quorate.cluster.service.needs import needs, of_using_lease
+from quorate.cluster.service.limits import WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
+from quorate.cluster.service.needs import claim, needs, of_using_lease
 from quorate.cluster.service.watches import Watcher, WatchHub
 from quorate.cluster.wire.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb
@@ -33,7 +33,7 @@ PENDING_MAX = 10_000
 """Keep-alives that wait for the outcome of an expiry; each lease has a client or two."""
 BLOCKED_POLL_S = 0.02
 """How often it is checked whether the clients of blocked watches have taken what was sent."""
-WATCHES_OF_USER_MAX, LEASES_OF_USER_MAX = WATCHERS_MAX // 2, LEASES_MAX // 2
+WATCHES_OF_USER_MAX = WATCHERS_MAX // 2
 """So that one user cannot take the places of all others."""
 ID_MAX = (1 << 63) - 1
 GAUGES = {
@@ -71,6 +71,9 @@ class KeyValueService(Service):
 
     def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
         return needs(replica, query)
+
+    def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
+        return claim(replica, command, owner)
 
     def samples(self) -> Iterator[Sample]:
         for replica in self.node.replicas:

@@ -10,6 +10,7 @@ successor has expired. Once an expiry is proposed nothing can take it back in th
 entry is applied, and NOT_FOUND from then on.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from heapq import heapify, heappop, heappush
@@ -51,6 +52,8 @@ class Leases:
 
     def __init__(self) -> None:
         self._leases: dict[int, Lease] = {}
+        self.counts: Counter[bytes] = Counter()
+        """By owner."""
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -67,10 +70,12 @@ class Leases:
     def add(self, lease: Lease) -> None:
         assert lease.id not in self._leases, lease
         self._leases[lease.id] = lease
+        self.counts[lease.owner] += 1
 
     def remove(self, id: int) -> None:
         lease = self._leases.pop(id)
         assert not lease.keys, lease
+        self.counts[lease.owner] -= 1
 
     def attach(self, key: bytes, id: int) -> None:
         self._leases[id].keys.add(key)

@@ -5,6 +5,7 @@ will run. A range counts whole, whatever its limit. What is not recognised needs
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from msgpack import unpackb
@@ -12,8 +13,8 @@ from msgpack import unpackb
 from quorate.cluster.service import commands
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.service.leases import Lease
-from quorate.cluster.service.limits import CHOSEN_LEASE_ID_MIN, MALFORMED, TXN_OPERATIONS_MAX
-from quorate.cluster.wire.errors import LeaseNotFound, TooLarge
+from quorate.cluster.service.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX, MALFORMED, TXN_OPERATIONS_MAX
+from quorate.cluster.wire.errors import LeaseNotFound, Overloaded, TooLarge
 from quorate.cluster.wire.needs import Need, Verb, audited
 
 if TYPE_CHECKING:  # see quorate.cluster.runtime.services
@@ -22,6 +23,11 @@ if TYPE_CHECKING:  # see quorate.cluster.runtime.services
 READ, WRITE = Verb.READ, Verb.WRITE
 TAKES_PART = Need(WRITE, "_transactions")
 """In distributed transactions. Who may write the coordinator's log decides about every branch anyway."""
+LEASES_OF_USER_MAX = LEASES_MAX // 2
+"""So that one user cannot take the places of all others."""
+
+_PLAIN_PUT = commands.encode(commands.put("", ""))[:2]
+"""So begins nearly every write."""
 
 
 def needs(replica: "Replica", encoded: bytes) -> Iterable[Need]:
@@ -29,11 +35,24 @@ def needs(replica: "Replica", encoded: bytes) -> Iterable[Need]:
     group = replica.group
     try:
         operation = unpackb(encoded)
-        if type(operation) is list and len(operation) == 3 and operation[0] == commands.PUT:  # nearly every write
+        if encoded.startswith(_PLAIN_PUT):
             return (Need(WRITE, group, operation[1], operation[1] + b"\0"),)
         return list(_of_operation(replica, operation))
     except MALFORMED:
         return Need(READ, group), Need(WRITE, group)
+
+
+def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
+    """In place of the grant of a lease, one to this owner; until an upgrade is finished, leases have none."""
+    if encoded.startswith(_PLAIN_PUT) or not isinstance(machine := replica.machine, KeyValueMachine):
+        return None
+    with suppress(*MALFORMED):
+        match unpackb(encoded):
+            case [commands.LEASE_GRANT, ttl_ms, id] if (machine.version or 0) >= commands.VERSIONS[commands.LEASE_GRANT_TO]:
+                if machine.leases.counts[owner] >= LEASES_OF_USER_MAX:
+                    raise Overloaded(f"this user is at its limit of {LEASES_OF_USER_MAX} leases in one group")
+                return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
+    return None
 
 
 def of_using_lease(replica: "Replica", id: int) -> Iterator[Need]:
@@ -62,6 +81,8 @@ def _of_operation(replica: "Replica", operation: object) -> Iterator[Need]:
             yield from of_using_lease(replica, lease)
         case [commands.LEASE_GRANT, *_]:
             yield Need(WRITE, group, None)
+        case [commands.LEASE_GRANT_TO, *_]:
+            yield Need(Verb.ADMINISTER)
         case [commands.LEASE_REVOKE | commands.LEASE_EXPIRE | commands.LEASE as number, int(id), *_]:
             yield from _of_keys_on(_lease(replica, id), READ if number == commands.LEASE else WRITE, group)
         case [commands.PREPARE, _, _, list(reads), list(ranges), list(writes)]:

@@ -34,6 +34,8 @@ KEYS = 4
 END = 5
 PREPARED = 6
 OUTCOMES = 7
+OWNED_LEASES = 8
+"""Only once a lease has an owner, which none has before an upgrade is finished."""
 
 SLICE_BYTES = 262_144
 """One slice of encoding or restoring, with SLICE_ITEMS: well below 2 ms."""
@@ -88,7 +90,10 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
             leases = view.leases
             for start in range(0, len(leases), SLICE_ITEMS):
                 some = leases[start : start + SLICE_ITEMS]
-                yield pack((LEASES, [field for lease in some for field in (lease.id, lease.ttl_ms, lease.granted)]))
+                if any(lease.owner for lease in some):
+                    yield pack((OWNED_LEASES, [(lease.id, lease.ttl_ms, lease.granted, lease.owner) for lease in some]))
+                else:
+                    yield pack((LEASES, [field for lease in some for field in (lease.id, lease.ttl_ms, lease.granted)]))
             for segment in view.segments:
                 yield from _segment(segment, last=segment is view.segments[-1])
             yield from _keys(view)
@@ -117,6 +122,9 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
             case [int(kind), list(items)] if kind == LEASES:
                 for at in range(0, len(items), 3):
                     store.leases.add(Lease(*items[at : at + 3]))
+            case [int(kind), list(items)] if kind == OWNED_LEASES:
+                for row in items:
+                    store.leases.add(Lease(*row))
             case [int(kind), list(items)] if kind == HISTORY:
                 segment += zip(*[iter(items)] * 4, strict=True)
             case [int(kind), bool(last)] if kind == HISTORY_END:

@@ -4,7 +4,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import NamedTuple, cast
 
 from quorate.cluster.tls.contexts import reason_of
@@ -44,9 +44,7 @@ class Connector(NamedTuple):
         checking = _Checking(self._check, make_protocol)
         try:
             with _explained():
-                transport, _ = await asyncio.get_running_loop().create_connection(
-                    lambda: checking, sock=connected, ssl=self.context, server_hostname=self.hosts[0]
-                )
+                transport = await self._shake_hands(connected, checking)
         except NoHandshake:
             if not self.accepts_plain:
                 raise
@@ -54,6 +52,23 @@ class Connector(NamedTuple):
         if isinstance(checking.outcome, OSError):
             raise checking.outcome
         return transport, cast(AnyProtocol, checking.outcome)
+
+    async def _shake_hands(self, connected: socket.socket, protocol: asyncio.Protocol) -> asyncio.Transport:
+        """Cancelled, it shuts the socket down and lets the handshake fail: uvloop logs tracebacks for one that is cancelled itself."""
+        loop = asyncio.get_running_loop()
+        with connected:
+            shaking = loop.create_task(
+                loop.create_connection(lambda: protocol, sock=connected.dup(), ssl=self.context, server_hostname=self.hosts[0])
+            )
+            try:
+                await asyncio.wait([shaking])
+            except asyncio.CancelledError:
+                with suppress(OSError):
+                    connected.shutdown(socket.SHUT_RDWR)
+                with suppress(OSError):
+                    (await shaking)[0].abort()
+                raise
+        return shaking.result()[0]
 
     def connect_blocking(self, host: str, port: int, timeout_s: float) -> socket.socket:
         """As `tcp.connect_blocking`."""

@@ -5,6 +5,7 @@ would hold up heartbeats for longer than an election timeout. Each port counts f
 """
 
 import asyncio
+import select
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Sequence
@@ -121,6 +122,8 @@ class TlsListener:
         place.add_done_callback(lambda _: self._places.release())
         timer = self._loop.call_later(PLACE_S_MAX, place.cancel)
         try:
+            if _has_left(accepted):
+                return  # in a long queue, handshakes for those who gave up would make the others give up too
             transport, _ = await self._loop.connect_accepted_socket(
                 self._port.make_protocol,
                 _detached(accepted),
@@ -154,6 +157,12 @@ class _Answering(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._transport.write(self._answer)
         self._transport.close()
+
+
+def _has_left(accepted: socket.socket) -> bool:
+    polling = select.poll()
+    polling.register(accepted, select.POLLRDHUP)
+    return bool(polling.poll(0))
 
 
 def _detached(accepted: socket.socket) -> socket.socket:

@@ -1,6 +1,6 @@
 """What TLS and roles cost: `python -P scripts/benchmarks/security.py [ROUNDS]`. Takes a minute.
 
-Two clusters of three run side by side, one open, one with TLS and a user whose role has 50 ranges; they take the load in turns. Then a crowd
+Two clusters of three run side by side, one open, one with TLS and a user whose role has 50 ranges; they are loaded in turns. Then a crowd
 connects to the secured leader at once, while another process pings it: no heartbeat is later than the slowest answer of its event loop.
 """
 

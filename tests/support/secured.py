@@ -99,5 +99,6 @@ async def secured(path, mode="required", audit="changes", **settings):
         made.admin = await made.client(made.credentials("ada"))
         made.access = await AccessAdministration.begin(made.admin, timeout=WAIT_S)
         await eventually(lambda: len(one.node.groups) > len(one.node.config.groups) and all(each.serving for each in one.node.replicas))
+        await eventually(lambda: one.node.replica("default").machine.version)
         await made.admin.call("access_catch_up")
         yield made

@@ -52,7 +52,7 @@ TABLE = [
     (USERS, ("unwatch", "default", 1)),
     (USERS, ("watch_progress", "default", 1)),
     (USERS, ("topics_leave", 1)),
-    *((OPERATOR, (method,)) for method in ("status", "security", "access_refused", "backup_piece", "fault_status")),
+    *((OPERATOR, (method,)) for method in ("status", "security", "access_refused", "backup_piece", "fault_status", "finish_upgrade")),
     *((OPERATOR, (method, "none")) for method in ("snapshot", "digest", "backup")),
     (OPERATOR, ("reconfigure", "default", ["remove", "n9"])),
     (OPERATOR, ("transfer", "default", "n9")),

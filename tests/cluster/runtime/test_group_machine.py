@@ -64,7 +64,7 @@ def test_after_the_mark_an_unknown_command_stops_the_replica() -> None:
     ("mark", "complaint"),
     [
         (version_mark(COMMANDS_VERSION + 1, 0), f"commands of version {COMMANDS_VERSION + 1}, this release knows them up to"),
-        (version_mark(COMMANDS_VERSION, 7), "commands of version 7 for KeyValueMachine, which knows them up to 1 here: stop all nodes"),
+        (version_mark(COMMANDS_VERSION, 7), "commands of version 7 for KeyValueMachine, which knows them up to 2 here: stop all nodes"),
     ],
 )
 def test_a_version_that_is_not_known_stops_the_replica_naming_both_and_the_remedy(mark: bytes, complaint: str) -> None:
@@ -79,7 +79,7 @@ def test_a_snapshot_of_a_version_that_is_not_known_is_refused_before_it_changes_
     run(newer, [version_mark(COMMANDS_VERSION, KEYS_VERSION + 1), plain(encode(put("x", "1")))])
     before = image(machine)
 
-    with pytest.raises(UnknownCommands, match="commands of version 2 for KeyValueMachine"):
+    with pytest.raises(UnknownCommands, match="commands of version 3 for KeyValueMachine"):
         restore(machine, [image(newer)])
     assert before == image(machine)
 

@@ -34,7 +34,7 @@ def alone(path: Path, **settings: object) -> NodeConfig:
     member = {"number": 1, "peer": peer, "client": client}
     fixed = {"cluster": "one", "node": "n1", "data": str(path / "data"), "peer": {"listen": peer}, "client": {"listen": client}}
     small = {"log": {"segment_mib": 1}, "timing": {"election_timeout_ms": 100, "heartbeat_ms": 10, "lease_ms": 20}}
-    return load(None, {**fixed, "members": {"n1": member}, **small, **settings}, settings_of_services())
+    return load(None, {**fixed, "members": {"n1": member}, **small, **settings}, settings_of_services() if "services" in settings else None)
 
 
 class Running:
@@ -219,3 +219,23 @@ async def test_more_connections_than_open_files_are_refused_and_the_log_goes_on(
 
             async with connect(address) as later:
                 assert b"1" == (await later.get("x")).value
+
+
+async def test_a_client_uses_one_of_two_clusters_with_one_name_until_it_is_gone(tmp_path: Path) -> None:
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    old, new = alone(tmp_path / "old"), alone(tmp_path / "new")
+    async with running(old):
+        pass  # so that its term is the higher one
+    async with running(old) as first, connect([old.client_address, new.client_address], spread_reads=True, exactly_once=False) as client:
+        await client.put("key", "old")
+        async with running(new):
+            with pytest.raises(Unavailable):
+                while True:
+                    await client.identity(new.client_address, timeout=1)
+            assert all([await client.get("key") for _ in range(4)])
+            first.node.stop()
+            while await client.get("key"):
+                pass
+
+            assert 1 == (await client.put("key", "new")).revision

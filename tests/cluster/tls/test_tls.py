@@ -1,12 +1,14 @@
 """Certificates, their files and their ends, between two ends of a real connection."""
 
 import asyncio
+import gc
 import shutil
 import socket
 import time
 from datetime import timedelta
 
 import pytest
+import uvloop
 
 from quorate import BadRequest, Credentials, Unavailable
 from quorate.cluster.local import probe
@@ -222,3 +224,29 @@ async def test_a_new_node_beyond_the_loopback_needs_security_or_consent_and_one_
         check_start(alone(tmp_path, **beyond))
 
     assert "insecure = true" in exposure(alone(tmp_path, **beyond))
+
+
+def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_connection_and_no_traceback(tmp_path):
+    async def cancel_at_each_turn():
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
+        server = Server(tmp_path)
+        connector, addresses = (
+            Connector(TlsFiles.in_directory(tmp_path, "ada").context(is_server=False), ["n1"]),
+            await resolve(*server.address),
+        )
+        for turns in range(1, 30):
+            connecting = asyncio.create_task(connector.connect(Echo, addresses))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            if not connecting.cancel():
+                connecting.result()[0].abort()
+            await asyncio.wait([connecting])
+            await eventually(lambda: not server.listener.pending_count)
+        del connecting
+        gc.collect()
+        server.listener.close()
+
+    logged = []
+    uvloop.run(cancel_at_each_turn())
+
+    assert [] == logged
