@@ -10,6 +10,7 @@ The rules:
 """
 
 import asyncio
+import weakref
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
@@ -213,7 +214,8 @@ class ConnectedCaller:
 
     def __init__(self, control: AccessControl, connection: ServerConnection) -> None:
         self._control = control
-        self._connection = connection
+        self._connection: ServerConnection = weakref.proxy(connection)
+        """It refers to this, and a node hardly ever collects cycles."""
         self._address = connection.peer_name
         self.login = control.login_by_certificate(certificate_of(connection.transport))
         self.principal: Principal | None = None
@@ -296,9 +298,6 @@ class ConnectedCaller:
     def _on_closed(self) -> None:
         self._timer.cancel()
         self._leave()
-        # The two refer to each other, and a node hardly ever collects such garbage.
-        self._connection.caller = None
-        del self._timer
 
 
 def _reason(user: str, principal: Principal | None, need: Need) -> str:

@@ -313,6 +313,7 @@ class ServerConnection(Stream):
             self._ended(self)
         for told in self.at_end:
             told()
+        self.at_end.clear()  # they refer to this connection, and a node hardly ever collects cycles
 
     def _on_frame(self, frame: object) -> None:
         if type(frame) is not list or len(frame) != 4 or frame[0] != REQUEST:

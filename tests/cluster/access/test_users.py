@@ -1,6 +1,7 @@
 """Users at one node: how they log in, what is theirs, and what happens when their rights change."""
 
 import asyncio
+import gc
 import json
 
 import pytest
@@ -9,6 +10,7 @@ from quorate import BadRequest, Credentials, Forbidden, LeaseNotFound, Overloade
 from quorate.cluster.access.changes import Change
 from quorate.cluster.access.secrets import password_digest
 from quorate.cluster.service import commands
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols import sessions
 from tests.support.secured import eventually, may, secured
 
@@ -191,3 +193,19 @@ async def test_the_audit_log_has_changes_and_refusals_and_no_value_or_secret(tmp
         ("shop", "refused", "user shop may not write 'other' in group default"),
         ("ada", "allowed", "backup of group default"),
     ] == [(line["user"], line["outcome"], line["what"]) for line in audit_lines(capsys)]
+
+
+async def test_a_connection_that_has_ended_is_freed_without_the_garbage_collector(tmp_path):
+    def connection_count():
+        return sum(type(each) is ServerConnection for each in gc.get_objects())
+
+    async with secured(tmp_path) as n1:
+        shop = await n1.add("shop", APP)
+        gc.disable()
+        try:
+            before = connection_count()
+            await (await n1.client(shop)).close()
+
+            await eventually(lambda: connection_count() <= before)
+        finally:
+            gc.enable()
