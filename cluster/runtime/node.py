@@ -156,6 +156,7 @@ class Node(ServingNode):
         for service in self._services:
             yield from service.facts()
         yield from self._security.facts()
+        yield from self._upgrade.facts()
 
     def start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         task = self._tasks.create_task(self._guarded(work))

@@ -7,6 +7,7 @@ founded after it (group_machine.py). A cluster whose first members all run this 
 """
 
 import asyncio
+from collections.abc import Iterator
 
 from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP
 from quorate.cluster.runtime.group_machine import GroupMachine
@@ -14,7 +15,7 @@ from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.runtime.logs import logger
 from quorate.cluster.runtime.peers import PeerNetwork
 from quorate.cluster.runtime.replica import Replica
-from quorate.cluster.runtime.services import HostingNode
+from quorate.cluster.runtime.services import Fact, HostingNode
 from quorate.cluster.storage.directory import DataDirectory, cluster_id_of
 from quorate.cluster.wire.errors import ChangeRefused, Uncertain
 from quorate.cluster.wire.needs import audited
@@ -36,6 +37,10 @@ class Upgrade:
     def methods(self) -> dict[str, Method]:
         needs = audited("finish the upgrade")
         return {"finish_upgrade": Method(lambda connection, id: self._node.answer(connection, id, self._finish()), (), needs)}
+
+    def facts(self) -> Iterator[Fact]:
+        if self._network.identity.member and not self._directory.is_upgraded:
+            yield Fact("upgrade", "not finished: see `quorate upgrade status`")
 
     def on_finished(self) -> None:
         """The log has the mark. OSError if that cannot be noted."""

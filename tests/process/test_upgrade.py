@@ -45,6 +45,7 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
         cluster.start(name, environment=release)
         await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), f"{name} takes part")
         await until(lambda: cluster.leader() == name or not quorate("leader", "transfer", name).code, f"{name} leads")
+        await client.put("leader", name)  # so that this client knows it
         await load.progress(50)
 
     with LocalCluster.create(tmp_path, engine=engine, settings={"log": {"segment_mib": 1}}) as cluster:

@@ -14,6 +14,7 @@ from quorate import connect
 from quorate.cluster.runtime.config import ConfigError, NodeConfig
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
+from quorate.cluster.tls import authority
 from quorate.cluster.wire.tcp import split_address
 from tests.cluster.runtime.test_node import alone
 from tests.cluster.runtime.test_peers import until
@@ -47,8 +48,10 @@ async def names() -> AsyncIterator[NameServer]:
 
 
 def settings(path: Path, name: str, **discover: object) -> NodeConfig:
-    """With other ports each time."""
-    return alone(path, node=name, data=str(path / name), members={}, discover=discover, timing=TIMING)
+    """With other ports each time, and with TLS if there are certificates."""
+    files = {"certificate": path / f"{name}.pem", "key": path / f"{name}.key", "authority": path / "authority.pem"}
+    tls = {"mode": "required", **files} if files["key"].exists() else {}
+    return alone(path, tls=tls, node=name, data=str(path / name), members={}, discover=discover, timing=TIMING)
 
 
 @asynccontextmanager
@@ -86,12 +89,15 @@ async def test_only_the_expected_number_of_nodes_forms_a_cluster(tmp_path: Path,
 
 
 @pytest.mark.campaign
-async def test_members_that_all_moved_find_each_other_by_dns(tmp_path: Path, names: NameServer) -> None:
-    for revision in (1, 2):
+async def test_members_that_all_moved_find_each_other_by_dns_over_tls(tmp_path: Path, names: NameServer) -> None:
+    authority.create(tmp_path, nodes={"n1": [], "n2": []})
+    cluster_ids: set[str] = set()
+    for _ in range(2):
         async with started(tmp_path, 2, **names.settings, expect=2) as names.nodes:
             await until(lambda: all(node.is_serving for node in names.nodes))
-            async with connect([node.config.client_address for node in names.nodes], timeout=30) as client:
-                assert revision == (await client.put("x", "1")).revision
+            cluster_ids |= {node.cluster_id for node in names.nodes}
+
+    assert 1 == len(cluster_ids)
 
 
 async def test_a_file_is_waited_for_until_it_is_whole(tmp_path: Path) -> None:

@@ -1,8 +1,10 @@
-"""What release 799a95c stored (fixtures/released/make.py) opens, goes on, and means on each node what it meant there."""
+"""What the releases 799a95c (fixtures/released) and 512c06d (fixtures/format2) stored opens, goes on, and means what it meant there."""
 
 import json
 import shutil
 from pathlib import Path
+
+import pytest
 
 from quorate import connect
 from quorate.cluster.runtime.group_machine import GroupMachine
@@ -34,13 +36,17 @@ def test_its_log_gives_the_same_state_though_it_holds_an_unknown_command(tmp_pat
     assert (RELEASED / "image").read_bytes() == image(machine)[16:]
 
 
-async def test_a_node_goes_on_with_it_in_the_present_format(tmp_path: Path) -> None:
-    shutil.copytree(RELEASED / "data", tmp_path / "data")
+@pytest.mark.parametrize("fixture", ["released", "format2"])
+async def test_a_node_goes_on_with_it_and_raises_its_format_when_the_upgrade_is_finished(tmp_path: Path, fixture: str) -> None:
+    shutil.copytree(RELEASED.with_name(fixture) / "data", tmp_path / "data")
     config = alone(tmp_path, cluster="released", groups=["orders"])
-    for _ in range(2):
-        async with running(config), connect(config.client.listen) as client:
+    for stored_format in (2, 3):
+        async with running(config) as n1, connect(config.client.listen) as client:
             values = [await client.get("before"), await client.get("after"), await client.group("orders").get("order")]
             await client.put("new", "1")
+            assert await client.group("_transactions").members(timeout=15)
+            assert stored_format == json.loads((tmp_path / "data" / "identity.json").read_text())["format"]
+            assert (stored_format == 2) == any(fact.what == "upgrade" for fact in n1.node.facts())
+            await client.call("finish_upgrade")
 
         assert ["the snapshot", "the snapshot", "1"] == [value and value.text for value in values]
-    assert 2 == json.loads((tmp_path / "data" / "identity.json").read_text())["format"]
