@@ -15,12 +15,12 @@ def call(url: str, body: object = None) -> str:
     return text
 
 
-def samples(page: str, names: Iterable[str]) -> float:
-    """The sum of all samples with one of these names, whatever their labels."""
+def samples(page: str, names: Iterable[str], label: str = "") -> float:
+    """The sum of all samples with one of these names; with `label`, such as `group="default"`, only those that have it."""
     wanted = set(names)
     total = 0.0
     for line in page.splitlines():
         name, _, rest = line.partition("{") if "{" in line else line.partition(" ")
-        if name in wanted:
+        if name in wanted and label in rest:
             total += float(rest.rsplit("}", 1)[-1].split()[0])
     return total

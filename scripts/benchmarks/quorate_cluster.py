@@ -12,6 +12,7 @@ from benchmarks.http import call, samples
 from benchmarks.processes import Children
 from quorate.cluster.compare.engines import REFERENCE
 from quorate.cluster.local.ports import free_ports
+from quorate.cluster.replicated_log import DEFAULT_GROUP
 
 ROOT = Path(__file__).resolve().parents[2]
 NODE = (sys.executable, "-m", "quorate.cluster.cli.main", "node", "--config")
@@ -70,9 +71,10 @@ class Quorate(Cluster):
         return call(f"http://127.0.0.1:{self._http[number]}/metrics")
 
     def leader(self) -> int | None:
+        """Of the group that is measured: those of services have leaders of their own."""
         for number in range(MEMBERS):
             try:
-                if samples(self.metrics(number), ("quorate_is_leader",)) > 0:
+                if samples(self.metrics(number), ("quorate_is_leader",), f'group="{DEFAULT_GROUP}"') > 0:
                     return number
             except OSError:
                 continue
