@@ -33,11 +33,8 @@ class Responder(Protocol):
     def fail(self, request_id: int, error: QuorateError) -> None: ...
 
 
-class Waiter(NamedTuple):
-    """One request that waits for its answer."""
-
-    responder: Responder
-    request_id: int
+Waiter = tuple[Responder, int]
+"""One request that waits for its answer, and its id. A named tuple would take many times as long to make, for every write."""
 
 
 class Read(NamedTuple):
@@ -133,10 +130,9 @@ class Applier:
                 entry = queue.popleft()
                 if entry.kind == 0:  # Kind.COMMAND, spelled out: this line runs for every write
                     result = apply(entry)
-                    if waiting:
-                        waiter = waiting.pop(entry.origin, None)
-                        if waiter is not None:
-                            waiter.responder.reply(waiter.request_id, result)
+                    if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:
+                        responder, request_id = waiter
+                        responder.reply(request_id, result)
                 else:
                     self._apply_own(entry)
                 self.index = entry.index
@@ -149,7 +145,8 @@ class Applier:
         if entry.kind == Kind.CONFIGURATION:
             self.configuration = Configuration.decode(entry.data, entry.index)
         if entry.origin != NO_ORIGIN and (waiter := self.waiting.pop(entry.origin, None)) is not None:
-            waiter.responder.reply(waiter.request_id, None)
+            responder, request_id = waiter
+            responder.reply(request_id, None)
 
     def _answer_reads(self) -> None:
         later: deque[tuple[int, list[Read]]] = deque()
@@ -245,7 +242,8 @@ class Applier:
     def give_up(self, token: Token, error: QuorateError) -> None:
         waiter = self.waiting.pop(token, None)
         if waiter is not None:
-            waiter.responder.fail(waiter.request_id, error)
+            responder, request_id = waiter
+            responder.fail(request_id, error)
 
     def give_up_until(self, token: Token, why: str) -> None:
         """Proposals up to this origin have waited too long: they may still commit, and their callers should know."""

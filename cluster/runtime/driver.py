@@ -3,6 +3,9 @@
 A turn begins when something arrived: sockets are drained first, then the clock is read, then the core is asked for the turn's reads, and
 the effects of all that are taken and carried out at once. Messages that must follow a sync wait in `_held`.
 
+A turn that begins a write which a peer waits for leaves applying to the next turn. Applying holds the interpreter lock, so the log's thread
+could not begin, and the leader would wait for the follower's state machine as well as for its disk.
+
 A core that says for how long nothing is due gets no ticks so long, and then all of them at once. They come before any other event, so that
 the core's state is the same as if it had been given each.
 """
@@ -63,6 +66,8 @@ class Driver:
         """Serial of the last batch given to the log."""
         self._durable = 0
         """Serial of the last batch that the log made durable."""
+        self._applies_later = False
+        """This turn leaves applying to the next one: after the sync, or at the next tick. Never two turns running."""
         self._stopped = False
         self.turn_count = 0
 
@@ -133,7 +138,7 @@ class Driver:
             self._handler.fail(error)
 
     def apply(self) -> None:
-        if self._stopped:
+        if self._stopped or self._applies_later:
             return
         try:
             self._handler.apply()
@@ -147,7 +152,9 @@ class Driver:
         effects = self.core.take()
         if effects is not None:
             self._carry_out(effects)
-        due = self._idling.due_ticks if self._idling is not None else 1
+        is_awaited = effects is not None and bool(effects.committed and effects.sends_after_sync and effects.writes)
+        self._applies_later = is_awaited and not self._applies_later
+        due = self._idling.due_ticks if self._idling is not None and not self._applies_later else 1
         self._is_idle = due > 1
         self.due = self._ticked + due
 

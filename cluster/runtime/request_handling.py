@@ -166,8 +166,8 @@ class RequestHandler:
         self.applier.fail_all(error)
         for read in [*self._reads, *self._lease_reads, *(read for batch in self._reading.values() for read in batch)]:
             read.responder.fail(read.request_id, error)
-        for waiter in self._changing.values():
-            waiter.responder.fail(waiter.request_id, error)
+        for responder, request_id in self._changing.values():
+            responder.fail(request_id, error)
         self._reads, self._lease_reads = [], []
         self._reading.clear()
         self._changing.clear()
@@ -182,7 +182,7 @@ class RequestHandler:
         self._check_working()
         self._check_command(command)
         token = self._new_origin()
-        waiting[token] = Waiter(responder, request_id)
+        waiting[token] = responder, request_id
         try:
             self.core.propose(command, token)
         except Exception as error:
@@ -224,7 +224,7 @@ class RequestHandler:
 
     def _changing_token(self, responder: Responder, request_id: int) -> Token:
         token = self._new_origin()
-        self._changing[token] = Waiter(responder, request_id)
+        self._changing[token] = responder, request_id
         return token
 
     def _check_working(self) -> None:
@@ -265,9 +265,9 @@ class RequestHandler:
             self._read_count -= len(reads)
             self.applier.read(ready.index, reads)
         for token in effects.done:
-            waiter = self._changing.pop(token, None)
-            if waiter is not None:
-                waiter.responder.reply(waiter.request_id, None)
+            if token in self._changing:
+                responder, request_id = self._changing.pop(token)
+                responder.reply(request_id, None)
         for refused in effects.refused:
             self._on_refused(refused)
         for transfer in effects.transfers:
@@ -290,8 +290,8 @@ class RequestHandler:
             for read in reads:
                 read.responder.fail(read.request_id, error)
         elif refused.token in self._changing:
-            waiter = self._changing.pop(refused.token)
-            waiter.responder.fail(waiter.request_id, error)
+            responder, request_id = self._changing.pop(refused.token)
+            responder.fail(request_id, error)
         else:
             self.applier.give_up(refused.token, error)
 
@@ -404,5 +404,5 @@ class RequestHandler:
     def _give_up_until(self, token: Token, why: str, *, spared: Collection[Token] = ()) -> None:
         self.applier.give_up_until(token, why)
         for old in [old for old in self._changing if old <= token and old not in spared]:
-            waiter = self._changing.pop(old)
-            waiter.responder.fail(waiter.request_id, Uncertain(why))
+            responder, request_id = self._changing.pop(old)
+            responder.fail(request_id, Uncertain(why))

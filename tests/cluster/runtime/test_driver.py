@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
@@ -93,6 +93,7 @@ class World:
     clock: ManualClock = field(default_factory=ManualClock)
     sent: list[Message] = field(default_factory=list)
     carried: list[Effects] = field(default_factory=list)
+    apply_count: int = 0
 
     def __post_init__(self) -> None:
         self.scheduler = TurnScheduler(self.clock, lambda: None)
@@ -104,7 +105,8 @@ class World:
     def start_reads(self) -> None:
         self.core.fed.append(("feed",))
 
-    def apply(self) -> None: ...
+    def apply(self) -> None:
+        self.apply_count += 1
 
     def check_deadlines(self) -> None: ...
 
@@ -142,6 +144,25 @@ async def test_sends_leave_at_once_and_answers_only_after_the_sync() -> None:
 
     assert [EARLY, LATE] == world.sent
     assert ("synced", 1) in world.core.fed
+
+
+async def test_a_follower_acknowledges_before_it_applies() -> None:
+    world = World()
+    await world.turn(replace(batch(1, write=True, after=LATE), committed=[ENTRY]))
+    world.storage.sync()
+
+    assert ([LATE], 0) == (world.sent, world.apply_count)
+
+    await asyncio.sleep(0)
+
+    assert 1 == world.apply_count
+
+
+async def test_a_follower_whose_disk_stands_still_applies_in_every_other_turn() -> None:
+    world = World()
+    await world.turn(*(replace(batch(serial, write=True, after=LATE), committed=[ENTRY]) for serial in range(1, 7)))
+
+    assert 3 == world.apply_count
 
 
 async def test_an_answer_of_an_empty_batch_does_not_overtake_the_sync_of_the_batch_before() -> None:
