@@ -4,6 +4,7 @@ A transaction's id begins with the time at which it began. So, of one that is no
 committed: nothing that began after the latest one forgotten was ever forgotten.
 """
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
@@ -17,6 +18,8 @@ REMEMBERED_MS = 3_600_000
 """An hour: a repeated request comes within seconds; who is in doubt asks within minutes."""
 REMEMBERED_MAX = 200_000
 """Outcomes, some 40 MB."""
+OLDEST_COUNT = 1_000
+"""Outcomes that are next to be forgotten and are looked up at once."""
 
 
 def began_ms(gid: str) -> int:
@@ -36,6 +39,8 @@ class Outcomes:
         """The latest time in the gid of one that was forgotten."""
         self._ended: dict[str, int] = {}
         """When it ended, and its state in the last bit."""
+        self._oldest: deque[str] = deque()
+        """The first keys of `_ended`, looked up together: to find its first key a dictionary passes all that were deleted before it."""
 
     def __len__(self) -> int:
         return len(self._ended)
@@ -51,9 +56,12 @@ class Outcomes:
     def add(self, gid: str, state: State, now_ms: int) -> None:
         self._ended[gid] = now_ms << 1 | (state == State.COMMITTED)
         # Two for one: after a busy hour their number falls again, without a step that takes long.
-        for old, ended in list(islice(self._ended.items(), 2)):
-            if len(self._ended) <= REMEMBERED_MAX and ended >> 1 > now_ms - REMEMBERED_MS:
+        for _ in range(2):
+            if not self._oldest:
+                self._oldest.extend(islice(self._ended, OLDEST_COUNT))
+            if len(self._ended) <= REMEMBERED_MAX and self._ended[self._oldest[0]] >> 1 > now_ms - REMEMBERED_MS:
                 return
+            old = self._oldest.popleft()
             del self._ended[old]
             self.forgotten_ms = max(self.forgotten_ms, began_ms(old))
 

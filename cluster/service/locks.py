@@ -8,6 +8,7 @@ Rules kept here, each with a test of what goes wrong without it:
 Nobody waits for a lock: who meets one is refused. Plain reads do not look at locks, and see the state before the transaction.
 """
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple, TypeVar
@@ -22,6 +23,8 @@ ROLLBACKS_MAX = 100_000
 """Rollbacks of branches that were never prepared here, some 20 MB. They are rare: a caller died, or gave up in the middle of a request.
 When there are more, the oldest are forgotten, and branches of transactions that began no later can no longer be prepared: so a PREPARE that
 comes after its rollback is refused, however late it comes."""
+OLDEST_COUNT = 1_000
+"""Outcomes that are next to be forgotten and are looked up at once."""
 
 ITEM_BYTES = 400
 """About what one locked key or range takes beyond its bytes."""
@@ -110,7 +113,8 @@ class Locks:
         self._range_readers.pop(id, None)
         for key, _, lease in branch.writes:
             self._writers.pop(key, None)
-            _release(self._leases, lease, id)
+            if lease:
+                _release(self._leases, lease, id)
         return branch
 
     def check_write(self, key: bytes) -> None:
@@ -166,12 +170,16 @@ class Outcomes:
         """The latest beginning of one that is no longer in `ended`."""
         self.forgotten_rolled_back = 0
         """... in `rolled_back`."""
+        self._oldest: deque[str] = deque()
+        """The first keys of `ended`, looked up together: to find its first key a dictionary passes all that were deleted before it."""
 
     def add(self, id: str, began: int, revision: int) -> None:
         """Of a branch that was prepared."""
         self.ended[id] = began, revision
         if len(self.ended) > ENDED_MAX:
-            oldest = next(iter(self.ended))
+            if not self._oldest:
+                self._oldest.extend(islice(self.ended, OLDEST_COUNT))
+            oldest = self._oldest.popleft()
             self.forgotten_ended = max(self.forgotten_ended, self.ended.pop(oldest)[0])
 
     def add_rollback(self, id: str, began: int) -> None:
