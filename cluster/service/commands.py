@@ -214,7 +214,7 @@ def _pair(pair: Pair | None) -> KeyValue | None:
 
 
 def _pairs(pairs: tuple[Pair, ...]) -> tuple[KeyValue, ...]:
-    return tuple(KeyValue(pair[0], *pair[1][:5]) for pair in pairs)
+    return tuple([KeyValue(pair[0], *pair[1][:5]) for pair in pairs]) if pairs else ()
 
 
 # put
@@ -428,7 +428,7 @@ class TxnResult(NamedTuple):
 
 def decode_transaction(data: bytes) -> TxnResult:
     _, succeeded, revision, nested, *_ = _array(data)
-    return TxnResult(succeeded, revision, tuple(_NESTED[operation](*body) for operation, body, *_ in nested))
+    return TxnResult(succeeded, revision, tuple([_NESTED[each[0]](*each[1]) for each in nested]))
 
 
 _NESTED: dict[int, Callable[..., PutResult | DeleteResult | GetResult | RangeResult]] = {

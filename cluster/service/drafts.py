@@ -24,6 +24,9 @@ from quorate.cluster.service.limits import (
 )
 from quorate.cluster.service.store import Past, Store, fields, make_record, pack
 
+_DELETED: list[Answer] = [(5, pack(count) + pack(False) + pack(())) for count in (0, 1)]
+"""The answer to a plain delete, by how many keys there were."""
+
 
 class Draft:
     """The changes of one write, with the revision that they will have."""
@@ -91,6 +94,8 @@ class Draft:
     def _delete_key(self, key: object, flags: object = 0) -> Answer:
         if not isinstance(flags, int):
             raise _no_operation()
+        if not flags:
+            return self._answer(_DELETED[self.delete(checked_key(key))])
         return self._delete([checked_key(key)], flags)
 
     def _delete_range(self, start: object, end: object, limit: object, flags: object) -> Answer:

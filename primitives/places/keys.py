@@ -5,8 +5,8 @@ token: the oldest key holds the lock, or the oldest `permits` keys. So to releas
 write; and a dead process loses its locks and its places when its lease ends.
 
 Who has to wait watches the `permits` keys before its own: one of these has to go before its turn comes. So a release wakes one waiter, or
-as many as there are permits. Older keys never come back: so the leader's own word about them, without asking the others, is enough to go
-in.
+as many as there are permits. Older contenders never come back: so the leader's own word about them, without asking the others, is enough to
+go in.
 
 Where one is in at a time and some wait, even that need not be asked. A holder that had to wait itself empties its key instead of deleting
 it. Only a holder does that, so whoever sees the key before its own emptied is the oldest that is left, and is in. Its own release deletes
@@ -15,6 +15,8 @@ that key; the last one of a queue is deleted a little later.
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from functools import cached_property
+from operator import attrgetter
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import sleep, to_ms
@@ -36,6 +38,8 @@ MARK = b"mark"
 """Instead of an ID: stands while somebody holds a lock with a delay, and is left behind by a dead holder."""
 SETTLED_MS = 1_000
 """Whoever holds a lock for so long notes when it got in, and watches whether an operator breaks it. Shorter holds cost nothing more."""
+LISTED_MAX = 20
+"""Keys of a queue that the entry which joins it lists, on every node. A longer queue is read from the leader alone, while others go on."""
 TAKEN_AWAY = "was taken away by an operator"
 
 
@@ -123,14 +127,14 @@ class KeyWaiter(Waiter):
             self._older = in_order(await store.range(prefix=self.prefix))
             if self._blocking():
                 raise self.why_not()
-        first = await self._write()
-        if len(first.items) == 1 and not wanted.delay:  # as nearly always: nobody else is there
-            assert self._session is not None, self
-            return KeyHold(self, self._session, first.items[0].create_revision)
-        found: RangeResult | None = first
+        before = await self._write()
+        assert self._session is not None, self
+        if not before.total and not wanted.delay:  # as nearly always: nobody else is there
+            return KeyHold(self, self._session, before.revision)
+        found: RangeResult | None = await self._queue_after(before)
         while found is not None:
             queue = in_order(found)
-            place = next((place for place, item in enumerate(queue) if item.key == self.key), None)
+            place = next((place for place in reversed(range(len(queue))) if queue[place].key == self.key), None)
             if place is None:
                 raise LockLost(f"{wanted}: somebody has removed this process from the queue")
             token, self._older = queue[place].create_revision, queue[:place]
@@ -146,7 +150,6 @@ class KeyWaiter(Waiter):
             await self._wait_after_death(found)
         if self.has_waited:
             self.entered_ms = unix_ms()
-        assert self._session is not None, self
         return KeyHold(self, self._session, token)
 
     def _blocking(self) -> set[bytes]:
@@ -157,18 +160,18 @@ class KeyWaiter(Waiter):
         return {item.key for item in self._older[-permits:]} if len(self._older) >= permits else set()
 
     async def _write(self) -> RangeResult:
-        """Into the queue, and all that are in it then. The same key if it has to be repeated: it is one place."""
+        """Into the queue; who was in it, with the revision of this write. The same key if it has to be repeated: it is one place."""
         while True:
             session = await self.place.sessions.get(self.wanted.ttl)
             if self._session is not None:
                 self._session.dependents.pop(self, None)
             self._session = session
             session.dependents[self] = None
-            description = self.description()
-            put = commands.put(self.key, description, lease=session.lease.id)
+            put = commands.put(self.key, self.description(), lease=session.lease.id)
+            others = commands.range(prefix=self.prefix, limit=LISTED_MAX if self.is_alone else 0)
             try:
                 # Others are looked for first: nearly always there are none, and to find that costs each node little.
-                answer, self._writing = session.join(self.prefix, (put,), (commands.range(prefix=self.prefix),))
+                answer, self._writing = session.join(self.prefix, (put,), (others,))
                 result = await answer
             except LeaseNotFound:
                 session.dependents.pop(self)
@@ -178,13 +181,22 @@ class KeyWaiter(Waiter):
             else:
                 found = result.results[0]
                 assert isinstance(found, RangeResult), found
-                if found.more:
-                    raise Overloaded(f"{self.wanted}: {found.total} wait for it already, more than there may be")
-                if found.items and any(item.key == self.key for item in found.items):
-                    return found  # the first try succeeded
-                revision = result.revision
-                own = KeyValue(self.key, description.encode(), revision, revision, 1, session.lease.id)
-                return found._replace(items=(*found.items, own))
+                return found
+
+    async def _queue_after(self, before: RangeResult) -> RangeResult:
+        """All that are in it since `_write`."""
+        assert self._session is not None and self._writing is not None, self
+        revision = before.revision
+        if before.more:
+            found = await self._read_queue(revision)
+            if found.more:
+                raise Overloaded(f"{self.wanted}: {before.total} wait for it already, more than there may be")
+            return found
+        # A release is joined under the name of its key: these have left in the same entry, after its reads.
+        items = {item.key: item for item in before.items if item.key not in self._writing.names}
+        if self.key not in items:  # else the first try succeeded
+            items[self.key] = KeyValue(self.key, self.description().encode(), revision, revision, 1, self._session.lease.id)
+        return RangeResult(revision, len(items), False, tuple(items.values()))
 
     @property
     def is_alone(self) -> bool:
@@ -208,6 +220,11 @@ class KeyWaiter(Waiter):
                     break
         except Compacted:
             return await store.range(prefix=self.prefix)
+        return await self._read_queue(revision)
+
+    async def _read_queue(self, revision: int) -> RangeResult:
+        """As of `revision` or later."""
+        store = self.place.store
         found = await store.range(prefix=self.prefix, consistency=Consistency.LEADER)
         return found if found.revision >= revision else await store.range(prefix=self.prefix)
 
@@ -242,8 +259,11 @@ class KeyHold(Hold):
         self._is_released = False
         self._settling = None if waiter.wanted.is_idle else self._place.store.timing.call_later(self._place.settled_ms, self._settle)
         self._looking: asyncio.Task[None] | None = None
-        self._noting = asyncio.Lock()
+
+    @cached_property
+    def _noting(self) -> asyncio.Lock:
         """A note replaces the one before it: they are written one after the other."""
+        return asyncio.Lock()
 
     @property
     def left_ms(self) -> int:
@@ -285,7 +305,7 @@ class KeyHold(Hold):
             elif self._waiter.wanted.delay:
                 await self._place.store.transaction([], self.removal)
             else:
-                answer, _ = self._session.join(self._waiter.prefix, (commands.delete(self._waiter.key),))
+                answer, _ = self._session.join(self._waiter.key, (commands.delete(self._waiter.key),))
                 await answer
         except GeneratorExit:
             raise  # as above
@@ -295,13 +315,14 @@ class KeyHold(Hold):
                 raise
 
     async def _pass_on(self) -> None:
-        """Others wait, most likely: the next one is in as soon as it sees this."""
+        """Others wait, most likely: the next one is in as soon as it sees this.
+
+        A key that an operator has deleted comes back empty, which lets nobody in: whoever watched it has seen the deletion first."""
         key = self._waiter.key
         self._session.delete_later(key)
-        emptied = commands.put(key, b"", keep_lease=True)
-        await self._place.store.transaction(
-            [create_revision(key).equals(self.token)], [emptied, *map(commands.delete, self._waiter.left_before)]
-        )
+        emptied = commands.put(key, b"", lease=self._session.lease.id)
+        answer, _ = self._session.join(key, (emptied, *map(commands.delete, self._waiter.left_before)))
+        await answer
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note
@@ -345,8 +366,8 @@ def queue_of(found: RangeResult) -> list[tuple[bytes, Contender]]:
 
 
 def in_order(found: RangeResult) -> list[KeyValue]:
-    """The keys of contenders, as they came."""
-    return sorted((item for item in found.items if item.lease and not has_left(item)), key=lambda item: item.create_revision)
+    """The keys of contenders that have not left, as they came."""
+    return sorted([item for item in found.items if item.lease and item.value], key=attrgetter("create_revision"))
 
 
 def has_left(item: KeyValue | None) -> bool:

@@ -110,7 +110,7 @@ class Session:
             read, written = result.results[: len(reads)], result.results[len(reads) :]
             for part in waiting:
                 if not part.result.done():
-                    part.result.set_result(result._replace(results=read[part.reads] + written[part.writes]))
+                    part.result.set_result(TxnResult(result.succeeded, result.revision, read[part.reads] + written[part.writes]))
 
     async def write(
         self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None

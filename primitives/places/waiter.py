@@ -19,6 +19,8 @@ from quorate.primitives.places.place import Contender, Hold, Wanted
 LONG_WAIT_MS = 30_000
 """A wait that takes so long is logged, once."""
 
+quoted = json.JSONEncoder().encode
+
 
 class Observer(Protocol):
     """See metrics.py."""
@@ -106,17 +108,11 @@ class Waiter(ABC):
         program_logger().warning("still waiting", reason=str(self.why_not()))
 
     def description(self) -> str:
-        """What others are told of it: see contender_of."""
-        return json.dumps(
-            {
-                "who": this_process(),
-                "task": self._task,
-                "shared": self.wanted.is_shared,
-                "asked_ms": self._asked_ms,
-                "entered_ms": self.entered_ms,
-                "permits": self.wanted.permits,
-                "note": self.note,
-            }
+        """What others are told of it, as JSON: see contender_of."""
+        wanted = self.wanted
+        return (  # json.dumps of a dictionary takes several times as long, for every lock
+            f'{{"who": {quoted(this_process())}, "task": {quoted(self._task)}, "shared": {"true" if wanted.is_shared else "false"}, '
+            f'"asked_ms": {self._asked_ms}, "entered_ms": {self.entered_ms}, "permits": {wanted.permits}, "note": {quoted(self.note)}}}'
         )
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from quorate import Lock, TooLarge, TxnResult
 from quorate.cluster.service.commands import Comparison, Operation
+from quorate.primitives.places.keys import LISTED_MAX, in_order, prefix_of
 from tests.primitives.log_entries import CountingPlace
 
 
@@ -27,6 +28,50 @@ async def test_two_who_want_the_same_lock_at_one_moment_have_tokens_of_their_own
     tokens = await asyncio.gather(*(take(place, "one") for _ in range(5)))
 
     assert sorted(set(tokens)) == tokens
+
+
+async def settle() -> None:
+    """Everything that needs no time has happened."""
+    for _ in range(50):
+        await asyncio.sleep(0)
+
+
+async def test_a_release_and_the_next_grant_of_one_moment_are_one_entry_without_a_wait() -> None:
+    place = CountingPlace()
+    first = await Lock("one", on=place).acquire()
+    await place.entries()
+    second, _ = await asyncio.gather(Lock("one", on=place).acquire(), first.release())
+
+    assert 1 == await place.entries()
+    assert first.token < second.token
+    assert not second.hold._waiter.has_waited
+
+
+async def test_nobody_overtakes_in_a_queue_that_is_longer_than_an_entry_lists() -> None:
+    place = CountingPlace()
+    grant = await Lock("one", on=place).acquire()
+    waiting = [asyncio.create_task(Lock("one", on=place).acquire()) for _ in range(3 * LISTED_MAX)]
+    await settle()
+    while waiting:
+        assert not any(task.done() for task in waiting)
+        await grant.release()
+        await settle()
+        grant = waiting.pop(0).result()
+
+
+async def test_the_release_of_a_lock_that_was_taken_away_lets_nobody_in() -> None:
+    place = CountingPlace()
+    first, second, third, fourth = (asyncio.create_task(Lock("one", on=place).acquire()) for _ in range(4))
+    await settle()
+    await first.result().release()
+    await settle()
+    await place.store.delete(in_order(await place.store.range(prefix=prefix_of("lock", "one")))[0].key)
+    await second.result().release()
+    await settle()
+
+    assert (True, False) == (third.done(), fourth.done())
+    assert 2 == len(await place.contenders("lock", "one"))
+    fourth.cancel()
 
 
 async def test_who_gives_up_before_its_entry_is_written_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
