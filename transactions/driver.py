@@ -192,11 +192,10 @@ class Driver:
 
     def _carry_out(self, transaction: Transaction, now_ms: int, due: Due, *, spared: str) -> None:
         """An order for each branch whose time has come, but for those that the process `spared` is at."""
-        of_branches = self._attempts.setdefault(transaction.gid, {})
         for branch in transaction.due_branches:
             if spared and branch.worker == spared:
                 continue
-            attempts = of_branches.setdefault(branch.id, Attempts())
+            attempts = self._attempts.setdefault(transaction.gid, {}).setdefault(branch.id, Attempts())
             if attempts.next_ms > now_ms:
                 continue
             worker = self._worker_for(branch, attempts.count)

@@ -15,6 +15,8 @@ A command is the time at which the leader took it in, and a msgpack array: see r
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import nsmallest
+from itertools import groupby
+from operator import itemgetter
 from struct import Struct
 from typing import Any
 
@@ -23,7 +25,7 @@ from msgpack.exceptions import UnpackException
 
 from quorate.protocols.core import Entry, StateMachine
 from quorate.transactions.outcomes import GID_LENGTH, Outcomes, is_gid
-from quorate.transactions.records import AS_DECIDED, Answer, Branch, BranchState, Command, Mode, Query, State, Transaction
+from quorate.transactions.records import AS_DECIDED, Answer, Branch, BranchState, Command, Mode, Query, State, Transaction, pack
 from quorate.transactions.row_locks import HELD_MAX, KEY_LENGTH_MAX, KEYS_MAX, RowLocks
 
 STAMP = Struct("<Q")
@@ -131,8 +133,7 @@ class CoordinatorMachine(StateMachine):
             result = (Answer.REFUSED, str(refusal))
         except (*MALFORMED, LookupError) as problem:
             result = (Answer.REFUSED, f"not a command of the coordinator: {problem!r:.200}")
-        packed: bytes = packb(result)
-        return packed
+        return pack(result)
 
     def adds_data(self, command: bytes) -> bool:
         """Whether it begins a transaction. Those that have begun hold locks in databases, and must be able to end."""
@@ -217,7 +218,7 @@ class CoordinatorMachine(StateMachine):
             return Answer.OK, transaction.state, transaction.reason
         for id in refused:
             transaction = transaction.with_branch(str(id), BranchState.REFUSED)
-        missing = [branch.id for branch in transaction.open_branches if branch.id not in ready]
+        missing = [branch.id for branch in transaction.branches if branch.id not in ready and branch.state == BranchState.OPEN]
         if commit and missing and self._rules.counts_votes():
             commit, reason = False, f"no vote of {', '.join(missing)}"
         decided = self._decide(now_ms, transaction, commit=commit, reason=reason)
@@ -238,7 +239,7 @@ class CoordinatorMachine(StateMachine):
     def _decide(self, now_ms: int, transaction: Transaction, *, commit: bool, reason: str) -> Transaction:
         """The only place where a transaction is decided."""
         state = State.COMMITTED if commit else State.ROLLED_BACK
-        decided = transaction._replace(state=state, decided_ms=now_ms, reason="" if commit else reason[:NOTE_LENGTH_MAX])
+        decided = transaction.decided(state, now_ms, "" if commit else reason[:NOTE_LENGTH_MAX])
         self.counts[state] += 1
         self._keep(now_ms, decided)
         if self.on_settled is not None and any(branch.mode == Mode.AT for branch in decided.branches):
@@ -262,16 +263,19 @@ class CoordinatorMachine(StateMachine):
         return (Answer.OK,)
 
     def _finish(self, now_ms: int, rows: list[object]) -> tuple[object, ...]:
-        for gid, id, value, note in [_checked(row, (str, str, int, str)) for row in rows]:
+        for gid, of_transaction in groupby([_checked(row, (str, str, int, str)) for row in rows], itemgetter(0)):
             transaction = self.unfinished.get(gid)
             if transaction is None or transaction.state == State.ACTIVE:
                 continue
-            state = AS_DECIDED[transaction.state]
-            if value != state:
-                state = BranchState.HEURISTIC
-                if value in (BranchState.COMMITTED, BranchState.ROLLED_BACK):
+            reports, done = list(of_transaction), AS_DECIDED[transaction.state]
+            if transaction.is_ended_by([id for _, id, value, _ in reports if value == done]) and len(reports) == len(transaction.branches):
+                self._end(now_ms, transaction)  # as nearly always: no record is made of the steps in between
+                continue
+            for _, id, value, note in reports:
+                if value != done and value in (BranchState.COMMITTED, BranchState.ROLLED_BACK):
                     note = note or f"{BranchState(value).name.lower().replace('_', ' ')}, against the decision"
-            self._keep(now_ms, transaction.with_branch(id, state, note[:NOTE_LENGTH_MAX]))
+                transaction = transaction.with_branch(id, done if value == done else BranchState.HEURISTIC, note[:NOTE_LENGTH_MAX])
+            self._keep(now_ms, transaction)
         return (Answer.OK,)
 
     def _resolve(self, now_ms: int, gid: str, id: str, note: str) -> tuple[object, ...]:
@@ -295,12 +299,18 @@ class CoordinatorMachine(StateMachine):
 
     def _keep(self, now_ms: int, transaction: Transaction) -> None:
         """Until it has ended; then only the outcome is remembered."""
+        if transaction.has_ended:
+            self._end(now_ms, transaction)
+            return
+        self.unfinished[transaction.gid] = transaction
         for branch in transaction.branches if self.locks.branches else ():
             if self._rules.frees_rows() and not transaction.needs_locks(branch):
                 self.locks.release(transaction.gid, branch.id)
-        if not transaction.has_ended:
-            self.unfinished[transaction.gid] = transaction
-            return
+
+    def _end(self, now_ms: int, transaction: Transaction) -> None:
+        if self.locks.branches and self._rules.frees_rows():
+            for branch in transaction.branches:
+                self.locks.release(transaction.gid, branch.id)
         self.unfinished.pop(transaction.gid, None)
         if self._rules.remembers():
             self.outcomes.add(transaction.gid, transaction.state, now_ms)
@@ -326,8 +336,7 @@ class CoordinatorMachine(StateMachine):
     # Queries
 
     def query(self, query: bytes) -> bytes:
-        packed: bytes = packb(self._query(unpackb(query)))
-        return packed
+        return pack(self._query(unpackb(query)))
 
     def _query(self, query: object) -> tuple[object, ...]:
         match query:
@@ -415,19 +424,16 @@ def _names(types: tuple[type, ...]) -> str:
 
 def _merged(branches: tuple[Branch, ...], rows: list[object]) -> tuple[Branch, ...]:
     """With those that are new; one that is there already was registered by an earlier copy of the command."""
-    known = {branch.id for branch in branches}
-    found = list(branches)
+    found = {branch.id: branch for branch in branches}
     for row in rows:
         branch = Branch(*_checked(row, REGISTERED))
         size = len(branch.arguments) + len(branch.details)
         if size > BRANCH_BYTES_MAX:
             raise Refusal(f"branch {branch.id:.80}: {size} bytes of arguments; at most {BRANCH_BYTES_MAX}. Store them, and pass a key")
-        if branch.id not in known:
-            known.add(branch.id)
-            found.append(branch)
+        found.setdefault(branch.id, branch)
     if len(found) > BRANCHES_MAX:
         raise Refusal(f"more than {BRANCHES_MAX} branches in one transaction; split it")
-    return tuple(found)
+    return tuple(found.values())
 
 
 def _values(chunks: Iterable[bytes]) -> Iterator[list]:  # type: ignore[type-arg]

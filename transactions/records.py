@@ -4,9 +4,14 @@ A transaction is ACTIVE until one entry decides it, once and for all; it ends wh
 changed but replaced, so a frozen view of them stays as it was.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple
+
+from msgpack import Packer
+
+pack: Callable[[object], bytes] = Packer(autoreset=True).pack
+"""Of commands and their results. One Packer for all: `packb` makes a new one, with its buffer, each time."""
 
 
 class State(IntEnum):
@@ -117,6 +122,13 @@ class Transaction(NamedTuple):
             return False
         ended = _ENDED[self.state]
         return not [branch for branch in self.branches if branch.state not in ended]
+
+    def is_ended_by(self, finished: Sequence[str]) -> bool:
+        """Whether all its branches are open, and among these."""
+        return not [branch for branch in self.branches if branch.state != _OPEN or branch.id not in finished]
+
+    def decided(self, state: State, now_ms: int, reason: str) -> "Transaction":
+        return Transaction(self.gid, self.worker, self.began_ms, self.deadline_ms, self.phases, self.branches, state, now_ms, reason)
 
     def needs_locks(self, branch: Branch) -> bool:
         """Whether its rows may still change by what this transaction does."""
