@@ -23,7 +23,7 @@ from quorate.transactions.automatic.catalogue import Column, Table
 from quorate.transactions.automatic.dialects import Images
 from quorate.transactions.automatic.images import Change, Changes, Row
 from quorate.transactions.automatic.statement import Kind, Statement, analyse, check_key, refused
-from quorate.transactions.databases.transaction import OPTION, OpenTransaction
+from quorate.transactions.databases.transaction import transaction_of
 
 
 class Cursor(Protocol):
@@ -305,8 +305,8 @@ def install(engine: AsyncEngine) -> None:
 
 
 def _of(context: Context) -> Recorder | None:
-    transaction = context.root_connection.get_execution_options().get(OPTION)
-    found = transaction.recorder if isinstance(transaction, OpenTransaction) else None
+    transaction = transaction_of(context.root_connection)
+    found = transaction.recorder if transaction is not None else None
     return found if isinstance(found, Recorder) else None
 
 

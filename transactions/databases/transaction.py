@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from enum import Enum
 from typing import cast
+from weakref import ref
 
 from sqlalchemy import event
 from sqlalchemy.engine import AdaptedConnection, Connection
@@ -19,7 +20,8 @@ from quorate.transactions.databases.dialect import Dialect, Failure, Send
 from quorate.transactions.resources import BranchId
 
 OPTION = "quorate_transaction"
-"""The execution option by which a connection's events find their transaction."""
+"""The execution option by which a connection's events find their transaction. A weak reference: in a cycle, each session and connection
+would be left to the garbage collector."""
 
 
 ANSWER_S = 1.0
@@ -66,7 +68,7 @@ class OpenTransaction:
 
                 def begin(connection: Connection) -> None:
                     """Both at once: each call from asyncio into SQLAlchemy costs as much as a statement."""
-                    connection.execution_options(**{OPTION: self}, **dialect.transaction_options)
+                    connection.execution_options(**{OPTION: ref(self)}, **dialect.transaction_options)
                     connection.begin()  # for SQLAlchemy only: the session joins it, and does not end it
 
                 await connection.run_sync(begin)
@@ -181,32 +183,35 @@ def install(engine: AsyncEngine) -> None:
             event.listen(engine.sync_engine, name, listener)
 
 
-def _of(connection: Connection) -> OpenTransaction | None:
-    return connection.get_execution_options().get(OPTION)
+def transaction_of(connection: Connection) -> OpenTransaction | None:
+    found: ref[OpenTransaction] | None = connection.get_execution_options().get(OPTION)
+    return found() if found is not None else None
 
 
 def _on_begin(connection: Connection) -> None:
-    if (transaction := _of(connection)) is not None:
+    if (transaction := transaction_of(connection)) is not None:
         transaction.check()
+    elif OPTION in connection.get_execution_options():
+        raise Refused(f"this transaction is {Stage.ENDED.value}")
 
 
 def _on_commit(connection: Connection) -> None:
-    if (transaction := _of(connection)) is not None:
+    if (transaction := transaction_of(connection)) is not None:
         transaction.on_commit()
 
 
 def _on_rollback(connection: Connection) -> None:
-    if (transaction := _of(connection)) is not None:
+    if (transaction := transaction_of(connection)) is not None:
         transaction.on_rollback(connection)
 
 
 def _on_options(connection: Connection, options: dict[str, object]) -> None:
-    if (transaction := _of(connection)) is not None:
+    if (transaction := transaction_of(connection)) is not None:
         transaction.on_options(connection, options)
 
 
 def _on_statement(connection: Connection, *_: object) -> None:
-    if (transaction := _of(connection)) is not None:
+    if (transaction := transaction_of(connection)) is not None:
         transaction.on_statement()
 
 

@@ -1,5 +1,7 @@
 """The session of a branch is an ordinary one, which cannot end the branch by mistake."""
 
+from weakref import ref
+
 import pytest
 from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
@@ -25,6 +27,18 @@ async def test_a_commit_of_the_session_waits_for_the_decision(world: Account) ->
     await manager.finish(branch, commit=True, details=work.details)
 
     assert (0, 111) == (before, await world.read())
+
+
+async def test_a_session_that_outlives_its_branch_is_refused_and_keeps_nothing_of_it(world: Account) -> None:
+    manager = await world.manager()
+    transaction = await manager.connections.begin(None, isolation=None, timeout=5)
+    session, left = transaction.session, ref(transaction)
+    await transaction.rollback()
+    del transaction
+
+    assert left() is None
+    with pytest.raises(Refused, match="ended"):
+        await add(session, 1)
 
 
 async def test_a_savepoint_rolls_back_a_part(world: Account) -> None:
