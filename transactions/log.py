@@ -6,7 +6,7 @@ from contextlib import suppress
 from secrets import token_hex
 from typing import Any, NamedTuple
 
-from msgpack import packb, unpackb
+from msgpack import unpackb
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import wait_until_ended
@@ -14,8 +14,9 @@ from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.protocols.sessions import Status
 from quorate.transactions.errors import Closed, Outcome
+from quorate.transactions.gathering import Gathering
 from quorate.transactions.outcomes import GID_LENGTH, is_gid
-from quorate.transactions.records import Answer, Branch, BranchState, Command, Query, State, Transaction
+from quorate.transactions.records import Answer, Branch, BranchState, Command, Query, State, Transaction, pack
 from quorate.transactions.service import GROUP
 
 REPORT_S = 0.1
@@ -46,6 +47,7 @@ class CoordinatorLog:
         self.worker = make_id(8)
         self.id = ""
         """The coordinator's, once `open` has returned."""
+        self.gathering = Gathering()
         self._ahead_ms = 0
         """How far the coordinator's clock is ahead of this process's event loop."""
         self._reports: list[tuple[str, str, int, str]] = []
@@ -67,6 +69,7 @@ class CoordinatorLog:
 
     async def begin(self, gid: str, branches: Sequence[Branch], *, phases: int, lasts: float) -> None:
         """`lasts`: seconds until it is rolled back, if nobody has decided."""
+        await self.gathering.wait()
         rows = [_row(branch) for branch in branches]
         await self._open_write(Command.BEGIN, gid, self.worker, max(1, int(lasts * 1000)), phases, rows, timeout=lasts)
 
@@ -79,6 +82,7 @@ class CoordinatorLog:
     ) -> "int | Taken":
         """Register a branch with the rows that it has changed; its place among the branches. Closed if it has been decided. `lasts` as in
         `begin`; None for a transaction that has begun."""
+        await self.gathering.wait()
         lasts_ms = max(1, int(lasts * 1000)) if lasts is not None else 0
         match await self._open_write(Command.LOCK, gid, self.worker, lasts_ms, phases, _row(branch), list(keys), timeout=timeout):
             case [Answer.TAKEN, *fields]:
@@ -90,7 +94,7 @@ class CoordinatorLog:
 
     async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> "Taken | None":
         """The first of these rows that another transaction has."""
-        answer = unpackb(await self._client.query(packb((Query.TAKEN, gid, list(keys))), timeout=timeout))
+        answer = unpackb(await self._client.query(pack((Query.TAKEN, gid, list(keys))), timeout=timeout))
         return Taken(*answer[1:]) if answer[0] == Answer.TAKEN else None
 
     async def settled(self, gid: str, *, timeout: float) -> None:
@@ -102,6 +106,7 @@ class CoordinatorLog:
         self, gid: str, *, commit: bool, ready: Iterable[str] = (), refused: Iterable[str] = (), reason: str = "", timeout: float
     ) -> tuple[Outcome, str]:
         """What was decided, now or before, and why. `ready` voted yes; `refused` did nothing."""
+        await self.gathering.wait()
         return _decision(await self._write(Command.DECIDE, gid, commit, list(ready), list(refused), reason[:1_000], timeout=timeout))
 
     async def commit(self, gid: str, branches: Iterable[Branch], *, timeout: float) -> tuple[Outcome, str]:
@@ -112,7 +117,7 @@ class CoordinatorLog:
         """And whether the log knows the transaction: what it has never heard of, it has never committed."""
         if not is_gid(gid):
             raise BadRequest(f"a transaction's id is {GID_LENGTH} hexadecimal digits, not {gid!r:.80}")
-        reply = unpackb(await self._client.query(packb((Query.OUTCOME, gid)), timeout=timeout))
+        reply = unpackb(await self._client.query(pack((Query.OUTCOME, gid)), timeout=timeout))
         match reply:
             case [Answer.OK | Answer.CLOSED, state, _]:
                 return OUTCOMES[State(state)], True
@@ -123,7 +128,7 @@ class CoordinatorLog:
 
     async def show(self, gid: str, *, timeout: float = CALL_S) -> Transaction | None:
         """None if it has ended, or never was."""
-        match unpackb(await self._client.query(packb((Query.SHOW, gid)), timeout=timeout)):
+        match unpackb(await self._client.query(pack((Query.SHOW, gid)), timeout=timeout)):
             case [Answer.OK, row]:
                 return Transaction.from_row(row)
             case _:
@@ -192,8 +197,8 @@ class CoordinatorLog:
 
     async def _write(self, *command: object, timeout: float) -> list[Any]:
         """The machine's answer. BadRequest if it refuses."""
-        reply = await self._client.call("transactions_write", packb(command), timeout=timeout, repeatable=True)
-        if type(reply) is not bytes or reply[:1] != bytes((Status.DONE,)):
+        reply = await self._client.call("transactions_write", pack(command), timeout=timeout, repeatable=True)
+        if type(reply) is not bytes or not reply or reply[0] != Status.DONE:
             raise BadRequest(f"not an answer of a coordinator: {reply!r:.100}")
         answer: list[Any] = unpackb(reply[1:])
         if answer[0] == Answer.REFUSED:
@@ -204,7 +209,7 @@ class CoordinatorLog:
 def _decision(answer: list[Any]) -> tuple[Outcome, str]:
     match answer:
         case [Answer.OK | Answer.CLOSED, state, why]:
-            return OUTCOMES[State(state)], why
+            return OUTCOMES[state], why
         case [Answer.UNKNOWN]:
             return Outcome.ROLLED_BACK, "the coordinator does not know it"
         case _:
@@ -213,7 +218,7 @@ def _decision(answer: list[Any]) -> tuple[Outcome, str]:
 
 def _row(branch: Branch) -> tuple[object, ...]:
     """What a command says of a branch: all but what became of it."""
-    return tuple(branch[:8])
+    return branch[:8]
 
 
 async def settled(work: Coroutine[object, object, None]) -> None:

@@ -6,17 +6,15 @@ exception.
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
-
-from msgpack import packb
 
 from quorate.cluster.wire.errors import BadRequest, Refused
 from quorate.transactions.errors import Closed, NoTransaction, RolledBack
 from quorate.transactions.log import CoordinatorLog, Taken
 from quorate.transactions.participants import Participants
-from quorate.transactions.records import Branch, Mode, State
+from quorate.transactions.records import Branch, Mode, State, pack
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
 from quorate.transactions.row_locks import row_named
 from quorate.transactions.topics.branch import MessagesWork
@@ -28,6 +26,8 @@ HOLDERS = {
     State.ROLLED_BACK: "which is being undone",
     State.COMMITTED: "which has just committed",
 }
+
+Check = Callable[[], Coroutine[object, object, None]]
 
 current: ContextVar["Participation | None"] = ContextVar("quorate_transaction", default=None)
 """The one whose block this code runs in."""
@@ -55,31 +55,35 @@ class Part:
         self.is_preparing = False
         """Or prepared: from then on only the decision ends it."""
         self.used_by: asyncio.Task[object] | None = None
-        self.free = asyncio.Event()
-        self.free.set()
+        self._freed: asyncio.Event | None = None
+        """While others wait for it."""
 
-    @asynccontextmanager
-    async def alone(self) -> AsyncIterator[None]:
-        """A session serves one task at a time; blocks of one task may be nested."""
-        task = asyncio.current_task()
-        if self.used_by is task:
-            yield
-            return
-        while self.used_by is not None:
-            await self.free.wait()
-        self.used_by = task
-        self.free.clear()
-        try:
-            yield
-        finally:
-            self.used_by = None
-            self.free.set()
+    async def until_free(self, task: "asyncio.Task[object] | None") -> None:
+        """Until no other task than this one uses it."""
+        while self.used_by is not None and self.used_by is not task:
+            self._freed = self._freed or asyncio.Event()
+            await self._freed.wait()
+
+    async def take(self, task: "asyncio.Task[object] | None") -> bool:
+        """A session serves one task at a time. False if this one has it already, as in a nested block; else `free` has to follow."""
+        await self.until_free(task)
+        was_free, self.used_by = self.used_by is None, task
+        return was_free
+
+    def free(self) -> None:
+        if self._freed is not None:
+            self._freed.set()
+        self.used_by = self._freed = None
 
     async def prepare(self, ended_by: "asyncio.Task[object] | None") -> None:
         """`ended_by` ends the block. If it has the session still, then in a generator that it has left, or for after its answer."""
-        async with nullcontext() if self.used_by is not None and self.used_by is ended_by else self.alone():
+        is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.take(asyncio.current_task())
+        try:
             self.is_preparing = not self.decides
             await self.work.prepare()
+        finally:
+            if is_taken:
+                self.free()
 
 
 class Participation(ABC):
@@ -100,6 +104,8 @@ class Participation(ABC):
         """The deadline, in the event loop's time."""
         self._wanted: dict[str, ResourceManager] = {}
         """In which there is a branch, or will be."""
+        self.local: ResourceManager | None = None
+        """That one of them whose own commit is to decide."""
         self.parts: dict[str, Part] = {}
         """Branches that prepare, by the name of the resource."""
         self.branches: dict[str, Branch] = {}
@@ -123,7 +129,7 @@ class Participation(ABC):
         self._last = ""
         """The action that cannot be taken back, once it was done: nothing may follow it."""
         self._counts: dict[str, int] = {}
-        self._deferred: list[tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[object]]]] = []
+        self._deferred: list[tuple[Check, Callable[[], Awaitable[object]]]] = []
         """With three phases: what is checked first, and what is run after all checks."""
 
     @property
@@ -145,20 +151,23 @@ class Participation(ABC):
     async def work_on(self, resource: ResourceManager) -> AsyncIterator[Work]:
         """This transaction's one branch in a resource, begun when it is first wanted."""
         part = await self._part(resource)
-        async with part.alone():
-            try:
-                yield part.work
-            except GeneratorExit:  # a generator that was left early has not failed
-                raise
-            except BaseException as error:
-                self.fail(error)
-                raise
+        is_taken = await part.take(asyncio.current_task())
+        try:
+            yield part.work
+        except GeneratorExit:  # a generator that was left early has not failed
+            raise
+        except BaseException as error:
+            self.fail(error)
+            raise
+        finally:
+            if is_taken:
+                part.free()
 
     async def idle_work(self, resource: ResourceManager) -> Work:
         """The same branch at a moment when no other task works on it: until the caller next awaits something."""
         part = await self._part(resource)
-        while part.used_by is not None and part.used_by is not asyncio.current_task():
-            await part.free.wait()
+        if part.used_by is not None:
+            await part.until_free(asyncio.current_task())
         return part.work
 
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
@@ -173,9 +182,10 @@ class Participation(ABC):
 
     def check_together(self, resource: ResourceManager) -> None:
         """BadRequest if this transaction cannot have a branch there beside what it has."""
-        others = [each for each in self._wanted.values() if each is not resource and each.name != TOPICS]
-        local = next((each for each in (resource, *others) if each.decides), None)
-        if local is not None and resource.name != TOPICS and (others or self.branches or not self.can_be_decided_here):
+        local = resource if resource.decides else self.local
+        if local is None or resource.name == TOPICS:
+            return
+        if self._wanted.keys() - {resource.name, TOPICS} or self.branches or not self.can_be_decided_here:
             raise cannot_follow(local.name)
 
     async def _part(self, resource: ResourceManager) -> Part:
@@ -184,7 +194,9 @@ class Participation(ABC):
             return part
         self.check_together(resource)
         self._wanted[resource.name] = resource
-        self._register_early()
+        if resource.decides:
+            self.local = resource
+        self._register_early(resource)
         async with self._opening:
             part = self.parts.get(resource.name)
             if part is None:
@@ -195,7 +207,7 @@ class Participation(ABC):
                     await work.abandon()
                     self.check_open()
                 part = self.parts[resource.name] = Part(resource, work, branch.branch)
-                self._register_early()
+                self._register_early(resource)
             return part
 
     async def register_action(self, action: str, arguments: bytes, *, resource: str = "") -> BranchId:
@@ -271,7 +283,7 @@ class Participation(ABC):
     def is_last(self, action: str) -> None:
         self._last = action
 
-    def defer(self, check: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[object]]) -> None:
+    def defer(self, check: Check, run: Callable[[], Awaitable[object]]) -> None:
         """At the end of the block: first all checks, then all that is to be run."""
         self._deferred.append((check, run))
 
@@ -280,9 +292,9 @@ class Participation(ABC):
             await self.write_branches(branches)
             self.branches.update((branch.id, branch) for branch in branches)
 
-    def _register_early(self) -> None:
+    def _register_early(self, added: ResourceManager) -> None:
         """With its second database a transaction will surely need the log: that takes its entry while the work goes on."""
-        if self._registering_early is None and len(self._databases()) > 1:
+        if self._registering_early is None and not added.asks_for_decisions and len(self._databases()) > 1:
             self._registering_early = asyncio.create_task(self._register_databases())
 
     async def _register_databases(self) -> None:
@@ -295,7 +307,7 @@ class Participation(ABC):
 
     def _branch_in(self, resource: ResourceManager) -> Branch:
         part = self.parts.get(resource.name)
-        details = packb(dict(part.work.details)) if part is not None and part.work.details else b""
+        details = pack(dict(part.work.details)) if part is not None and part.work.details else b""
         return Branch(resource.name + self._suffix, Mode.XA, resource.name, details=details, worker=self.log.worker)
 
     async def announce(self) -> None:
@@ -312,7 +324,7 @@ class Participation(ABC):
 
     async def prepare(self) -> None:
         """Every branch votes. The first no is raised."""
-        await _all(check() for check, _ in self._deferred)
+        await together([check() for check, _ in self._deferred])
         for _, run in self._deferred:
             await run()
         self.is_closed = True
@@ -327,7 +339,7 @@ class Participation(ABC):
                 self.did_not_happen(branch.id)  # its database could not be reached, and the program went on without it
         if missing := [self._branch_in(part.resource) for part in self.parts.values() if part.id not in self.branches]:
             await self._register(missing)
-        await _all(part.prepare(self.ended_by) for part in self.parts.values())
+        await together([part.prepare(self.ended_by) for part in self.parts.values()])
 
     async def abandon(self) -> None:
         """Interrupt what is at work, and roll back what is not being prepared: that needs no decision."""
@@ -360,13 +372,20 @@ def described(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-async def _all(works: Iterable[Awaitable[None]]) -> None:
-    """At the same time; the first error is raised once all have ended, for a vote that is cancelled is one more branch in doubt."""
-    found = list(works)
-    if len(found) < 2:  # as most transactions have it: without a task for it
-        for work in found:
+async def together(works: Sequence[Coroutine[object, object, object]]) -> None:
+    """At the same time, the first in the caller's own task. The first error is raised once all have ended, for a vote that is cancelled is
+    one more branch in doubt. A cancellation goes to all, and is raised once they have ended."""
+    others = [asyncio.create_task(work) for work in works[1:]]
+    raised: BaseException | None = None
+    for work in (*works[:1], *others):
+        try:
             await work
-        return
-    for error in await asyncio.gather(*found, return_exceptions=True):
-        if error is not None:
-            raise error
+        except asyncio.CancelledError as cancellation:
+            if not isinstance(raised, asyncio.CancelledError):
+                for other in others:
+                    other.cancel()
+            raised = cancellation
+        except Exception as error:
+            raised = raised or error
+    if raised is not None:
+        raise raised

@@ -18,9 +18,9 @@ from quorate.cluster.wire.errors import BadRequest, QuorateError, Uncertain
 from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack
 from quorate.transactions.log import CoordinatorLog, Taken, settled
 from quorate.transactions.participants import Participants
-from quorate.transactions.participation import Part, Participation, cannot_follow, current, described
+from quorate.transactions.participation import Part, Participation, cannot_follow, current, described, together
 from quorate.transactions.records import Branch, BranchState, Mode
-from quorate.transactions.resources import TOPICS, DecidingResource, ResourceManager
+from quorate.transactions.resources import TOPICS, DecidingResource
 from quorate.transactions.topics.branch import MessagesWork
 
 E = TypeVar("E", bound=BaseException)
@@ -60,6 +60,7 @@ class Transaction(Participation):
         if self._is_joined:
             return around if isinstance(around, Transaction) else self
         current.set(self)
+        self.log.gathering.open_count += 1
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -68,6 +69,8 @@ class Transaction(Participation):
         try:
             await self._leave(kind, error, trace)
         finally:
+            if not self._is_joined:
+                self.log.gathering.open_count -= 1
             if current.get() is self:  # a generator may be closed in another context
                 current.set(self._around)
 
@@ -118,8 +121,9 @@ class Transaction(Participation):
         return RolledBack(f"transaction {self.gid}: rolled back: {why}")
 
     async def announce(self) -> None:
-        if not self._is_begun:
-            await self._register([])
+        async with self._registering:  # its first entry may be under way
+            if not self._is_begun:
+                await self.write_branches([])
 
     @property
     def can_be_decided_here(self) -> bool:  # type: ignore[override]
@@ -128,7 +132,7 @@ class Transaction(Participation):
     def _deciding_part(self) -> Part | None:
         """The one whose own commit is the decision; the messages are told who decides."""
         messages = self.parts.get(TOPICS)
-        deciding = next((part for part in self.parts.values() if part.resource.decides), None)
+        deciding = self.parts.get(self.local.name) if self.local is not None else None
         if messages is not None:
             assert isinstance(messages.work, MessagesWork), messages
             if deciding is not None:
@@ -140,12 +144,8 @@ class Transaction(Participation):
             deciding.decides = True
         return deciding
 
-    def _local(self) -> ResourceManager | None:
-        """The database whose own commit is to decide."""
-        return next((resource for resource in self._wanted.values() if resource.decides), None)
-
     async def write_branches(self, branches: list[Branch]) -> None:
-        local = self._local()
+        local = self.local
         if local is not None and not (branches and all(branch.resource in (local.name, TOPICS) for branch in branches)):
             raise cannot_follow(local.name)
         if self._is_begun:
@@ -157,8 +157,8 @@ class Transaction(Participation):
             await self.log.begin(self.gid, branches, phases=self.phases, lasts=self.left)
 
     async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
-        if (local := self._local()) is not None:
-            raise cannot_follow(local.name)
+        if self.local is not None:
+            raise cannot_follow(self.local.name)
         lasts = None if self._is_begun else self.left
         self._is_begun = True  # also if no answer comes
         return await self.log.lock(self.gid, branch, keys, lasts=lasts, phases=self.phases, timeout=self.left)
@@ -234,7 +234,8 @@ class Transaction(Participation):
                 others.append(self._finish_branch(branch, commit=commit))
             else:
                 in_turn.setdefault(branch.undone_in_turn, []).append(branch)
-        await asyncio.gather(*others, *map(self._take_back, in_turn.values()))
+        await together([*others, *map(self._take_back, in_turn.values())])
+        self.parts.clear()  # their tasks know this transaction: sessions would be left to the garbage collector
 
     async def _forget(self, branch: Branch) -> None:
         """It is committed already; its undo record is removed, for which nobody needs to wait."""

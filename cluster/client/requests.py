@@ -60,7 +60,7 @@ class Requests:
         while True:
             connection: Connection | None = None
             try:
-                connection = await self.leader.wait(deadline_ms)
+                connection = self.leader.connection or await self.leader.wait(deadline_ms)
                 return await self.send(connection, method, params, deadline_ms)
             except QuorateError as error:
                 if is_uncertain and isinstance(error, Forbidden):  # connections are closed when their user loses a right
