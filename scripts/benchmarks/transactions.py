@@ -8,6 +8,12 @@ In each round every system takes its turn with the same work, one UPDATE by key 
     keys       one key in each of two groups of the cluster, no database
     decisions  the cluster alone: transactions registered and decided, no database
     puts       plain writes to the same cluster
+
+and with that UPDATE in one database:
+
+    update     in a local transaction
+    images     with its row read before and after it, as three statements; no undo record, no global lock
+    at         in the AT mode: images, undo record, global lock and decision
 """
 
 import asyncio
@@ -23,7 +29,7 @@ import uvloop
 from rich.console import Console
 from rich.table import Table
 from sqlalchemy import text
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from benchmarks.cluster import MEMBERS, Row
 from benchmarks.options import Options
@@ -33,6 +39,7 @@ from quorate import QuorateError, connect
 from quorate.cluster.client import Client
 from quorate.transactions import Coordinator, Database, Outcome, RolledBack
 from quorate.transactions.databases import servers
+from quorate.transactions.databases.dialect import CONNECTIONS_MAX
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.service import GROUP
@@ -40,7 +47,8 @@ from quorate.transactions.service import GROUP
 ACCOUNTS = 10_000
 """So many that two transactions hardly ever want the same row."""
 UPDATE = text("UPDATE account SET balance = balance + :by WHERE id = :id")
-SYSTEMS = "quorate", "memory", "local", "keys", "decisions", "puts"
+IMAGE = text("SELECT id, balance FROM account WHERE id = :id FOR UPDATE")
+SYSTEMS = "quorate", "memory", "local", "keys", "decisions", "puts", "update", "images", "at"
 GROUPS = "one", "two"
 FAILOVER_IN_FLIGHT = 16
 KILL_AFTER_S, AFTER_KILL_S = 2.0, 5.0
@@ -85,6 +93,11 @@ class Load:
         self._tx, self._memory_tx = Coordinator(client), MemoryCoordinator(client)
         self._databases = [self._tx.database(f"db{number}", url, mode="xa") for number, url in enumerate(urls)]
         self._in_memory = [self._memory_tx.database(database.name, database.engine, mode="xa") for database in self._databases]
+        self._automatic = self._tx.database("automatic", urls[0], mode="at")
+        self._plain = create_async_engine(urls[0], pool_size=CONNECTIONS_MAX, max_overflow=0)
+        """Without the listeners that a Coordinator puts on an engine."""
+        self._added = 0
+        """To all balances together, by the systems that change one row."""
         self._groups = [self._tx.keys(group) for group in GROUPS]
         self._rng = Random(7)
         self.works: dict[str, Callable[[], Awaitable[object]]] = {
@@ -94,6 +107,9 @@ class Load:
             "keys": self._keys,
             "decisions": self._decisions,
             "puts": self._put,
+            "update": self._update,
+            "images": self._images,
+            "at": self._at,
         }
 
     async def open(self, running: AsyncExitStack) -> None:
@@ -101,6 +117,7 @@ class Load:
             async with database.engine.begin() as connection:
                 await connection.execute(text("CREATE TABLE account(id INT PRIMARY KEY, balance BIGINT NOT NULL)"))
                 await connection.execute(text(f"INSERT INTO account SELECT i, 0 FROM generate_series(0, {ACCOUNTS - 1}) i"))
+        running.push_async_callback(self._plain.dispose)
         await running.enter_async_context(self._tx)
         await running.enter_async_context(self._memory_tx)
 
@@ -150,9 +167,27 @@ class Load:
     async def _put(self) -> None:
         await self._client.put(f"bench/{self._rng.randrange(ACCOUNTS)}", b"x" * 100)
 
+    async def _update(self) -> None:
+        async with AsyncSession(self._plain) as session, session.begin():
+            await session.execute(UPDATE, self._parameters(1))
+        self._added += 1
+
+    async def _images(self) -> None:
+        parameters = self._parameters(1)
+        async with AsyncSession(self._plain) as session, session.begin():
+            (await session.execute(IMAGE, parameters)).all()
+            await session.execute(UPDATE, parameters)
+            (await session.execute(IMAGE, parameters)).all()
+        self._added += 1
+
+    async def _at(self) -> None:
+        async with self._tx.begin(), self._automatic.session() as session:
+            await session.execute(UPDATE, self._parameters(1))
+        self._added += 1
+
     async def left_over(self) -> tuple[int, int]:
         """Money made or lost, and branches still prepared, once nothing is done any more."""
-        total = prepared = 0
+        total, prepared = -self._added, 0
         for database in self._databases:
             async with AsyncSession(database.engine) as session:
                 total += int(await session.scalar(text("SELECT sum(balance) FROM account")) or 0)
