@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from quorate.cluster.client import Client, Connecting, Lease, LeaseRequest, Subscription, Transaction, Watch, connect
     from quorate.cluster.client import transaction as txn
-    from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo
+    from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeFact, NodeIdentity, NodeStatus, SnapshotInfo
     from quorate.cluster.embedded import embedded
     from quorate.cluster.replicated_log import Consistency, Leadership, ReplicatedLog
     from quorate.cluster.runtime.timing import Cancellable, Timing
@@ -182,6 +182,7 @@ __all__ = [
     "MemberStatus",
     "Move",
     "NameTaken",
+    "NodeFact",
     "NodeIdentity",
     "NodeStatus",
     "NotLeader",
@@ -244,7 +245,7 @@ __all__ = [
 if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every name, also a mistyped one
     _PLACES = {
         "quorate.cluster.client": ("Client", "Connecting", "Lease", "LeaseRequest", "Subscription", "Transaction", "Watch", "connect"),
-        "quorate.cluster.client.status": ("GroupStatus", "MemberStatus", "NodeIdentity", "NodeStatus", "SnapshotInfo"),
+        "quorate.cluster.client.status": ("GroupStatus", "MemberStatus", "NodeFact", "NodeIdentity", "NodeStatus", "SnapshotInfo"),
         "quorate.cluster.tls.credentials": ("Credentials",),
         "quorate.cluster.embedded": ("embedded",),
         "quorate.cluster.replicated_log": ("Consistency", "Leadership", "ReplicatedLog"),

@@ -51,6 +51,15 @@ class GroupStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class NodeFact:
+    """What holds for the asked node alone, in words for the page at a glance: its certificate, its refusals."""
+
+    what: str = ""
+    how: str = ""
+    is_alarming: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class NodeStatus:
     """One node."""
 
@@ -78,6 +87,7 @@ class NodeStatus:
     is_low_on_disk: bool = False
     last_backup_unix_ms: int = 0
     """When a backup of the cluster was last completed; 0 if this node knows of none."""
+    facts: tuple[NodeFact, ...] = ()
     cluster_id: str = ""
     """What tells the cluster from every other of the same name; empty while the node does not know it."""
 
@@ -109,7 +119,7 @@ class NodeIdentity:
     """Whether the node can no longer go back to the release before its own."""
 
 
-T = TypeVar("T", NodeIdentity, MemberStatus, GroupStatus, NodeStatus, SnapshotInfo)
+T = TypeVar("T", NodeFact, NodeIdentity, MemberStatus, GroupStatus, NodeStatus, SnapshotInfo)
 
 
 def decode_status(body: object) -> NodeStatus:
@@ -119,7 +129,11 @@ def decode_status(body: object) -> NodeStatus:
     unknown = body.get("unknown_groups", [])
     if not isinstance(unknown, list):
         raise ProtocolError(f"unknown_groups are a list, not {unknown!r:.100}")
-    return _make(NodeStatus, body, groups=groups, unknown_groups=tuple(map(str, unknown)))
+    facts = body.get("facts", [])
+    if not isinstance(facts, list):
+        raise ProtocolError(f"facts are a list, not {facts!r:.100}")
+    known = tuple(_make(NodeFact, _map(fact)) for fact in facts)
+    return _make(NodeStatus, body, groups=groups, facts=known, unknown_groups=tuple(map(str, unknown)))
 
 
 def decode_snapshot(body: object) -> SnapshotInfo:
@@ -169,5 +183,5 @@ def _plain(kind: type) -> dict[str, tuple[type, ...]]:
     return found
 
 
-_KINDS = (MemberStatus, GroupStatus, NodeStatus, NodeIdentity, SnapshotInfo)
+_KINDS = (NodeFact, MemberStatus, GroupStatus, NodeStatus, NodeIdentity, SnapshotInfo)
 _PLAIN: dict[type, dict[str, tuple[type, ...]]] = {kind: _plain(kind) for kind in _KINDS}

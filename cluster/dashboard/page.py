@@ -59,10 +59,19 @@ def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice
             groups=other_groups(view),
             rows=[_row(view, each) for each in view.nodes],
             alarms=list(_alarms(view)),
-            facts=[_last_backup(view, unix_ms), *facts],
+            facts=_by_subject(view, [_last_backup(view, unix_ms), *facts]),
             now=datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
         )
     )
+
+
+def _by_subject(view: View, own: Iterable[Fact]) -> dict[str, list[Fact]]:
+    """With those that each node tells of itself; what several say stands once."""
+    told = (Fact(fact.what, fact.how, fact.is_alarming) for node in view.nodes if node.reported for fact in node.reported.facts)
+    subjects: dict[str, list[Fact]] = {}
+    for fact in dict.fromkeys([*own, *told]):
+        subjects.setdefault(fact.what, []).append(fact)
+    return subjects
 
 
 def _last_backup(view: View, unix_ms: int) -> Fact:

@@ -207,6 +207,7 @@ class Node(ServingNode):
             "ready_detail": detail,
             "http_address": self._http_address,
             "disk_free_bytes": self._environment.free_bytes(self.config.data),
+            "facts": [{"what": fact.what, "how": fact.how, "is_alarming": fact.is_alarming} for fact in self._security.facts()],
             "data_directory": self._directory.path,
             "is_low_on_disk": self._reserve.is_low,
             "last_backup_unix_ms": self._directory.last_backup_unix_ms,

@@ -69,4 +69,4 @@ def test_low_disks_and_an_old_backup_are_alarms(tmp_path: Path) -> None:
     assert 0 == found.too_wide
     assert "shop cannot write" in found.text
     assert "n2 is low on disk: 256 MiB are free for /volumes/" in found.text
-    assert '<div class="alarming"><dt>Last backup' in page
+    assert 'Last backup</dt>\n<dd class="alarming">' in page

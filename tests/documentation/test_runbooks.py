@@ -63,6 +63,8 @@ async def certificates_and_secrets(operator: Operator) -> None:
     shutil.copy(operator.tls / "n1.key", operator.tls / "n2.key")
     await operator.wait_for("! quorate certificates show", "succeeded")
     assert "n2.key" in operator.follow("TLS files are unusable", code=1)
+    curl = f"curl -s --cacert $TLS/authority.pem --cert $TLS/admin.pem --key $TLS/admin.key https://{operator.cluster.http_address('n1')}/"
+    await operator.wait_for(curl, "n2.key")  # the page of another node shows it too
     operator.follow("A certificate ends")
     await operator.wait_for("quorate certificates show", "succeeded")
     operator.follow("Handshakes fail")
