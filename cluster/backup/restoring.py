@@ -8,14 +8,16 @@ The rules, so that nobody mistakes the new cluster for the old one:
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
 
 from quorate.cluster.backup.verification import rebuild
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.runtime.config import UNSAFE, ConfigError, NodeConfig
 from quorate.cluster.runtime.group_machine import GroupMachine
-from quorate.cluster.runtime.services import make_machine
+from quorate.cluster.runtime.services import KEYVALUE, make_machine
+from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.service.snapshot import renumbered
 from quorate.cluster.storage.backups import BackupHeader, BackupReader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
 
@@ -56,11 +58,28 @@ def _restore_group(backup: BackupReader, group: GroupHeader, config: NodeConfig,
             raise ConfigError(f"the backup has a group {group.group!r}, which the configuration does not name under `groups`")
         if known != group.machine:
             raise ConfigError(f"group {group.group!r} has the machine {group.machine!r} in the backup, and {known!r} in the configuration")
-    machine = GroupMachine(make_machine(group.machine))
-    rebuild(backup, group, machine)
     index = (group.index // STEP + 1) * STEP
+    machine = GroupMachine(_EncodedKeys(index) if group.machine == KEYVALUE.name else make_machine(group.machine))
+    rebuild(backup, group, machine)
     machine.begin_anew(index)
     restored.begin(GroupHeader(group.group, group.machine, index, 0))
     for part in machine.freeze()():
         restored.add(part)
     restored.end()
+
+
+class _EncodedKeys(KeyValueMachine):
+    """Keeps its state as bytes, renumbered to `index`: to build a million keys only to encode them again takes seconds."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__()
+        self._index = index
+        self._parts: list[bytes] = []
+
+    def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
+        self._parts = list(renumbered(chunks, self._index))
+        yield
+        return iter(())
+
+    def freeze(self) -> Callable[[], Iterator[bytes]]:
+        return lambda: iter(self._parts)

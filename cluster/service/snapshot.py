@@ -108,11 +108,8 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
 def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
     """Fill an empty store from encoded bytes, stepwise. ValueError if they are cut, damaged or of another version."""
     slices = _slices(chunks)
-    match next(slices, None):
-        case [int(version), int(revision), int(compacted)] if version == VERSION:
-            store.revision, store.history = revision, History(compacted)
-        case head:
-            raise ValueError(f"not a snapshot of version {VERSION}: it begins with {head!r:.100}")
+    store.revision, compacted = _revisions(next(slices, None))
+    store.history = History(compacted)
     segment: Segment = []
     ended = False
     for array in slices:
@@ -145,6 +142,28 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
         yield
     if not ended:
         raise ValueError("the snapshot is cut short")
+
+
+def renumbered(chunks: Iterable[bytes], revision: int) -> Iterator[bytes]:
+    """The same encoded store at a later revision and without its history. The store is not built."""
+    slices = _slices(chunks)
+    _revisions(next(slices, None))
+    yield pack((VERSION, revision, revision))
+    for array in slices:
+        match array:
+            case [kind, *_] if kind in (HISTORY, HISTORY_END):
+                pass
+            case _:
+                yield pack(array)
+
+
+def _revisions(head: object) -> tuple[int, int]:
+    """The last one, and the compacted one."""
+    match head:
+        case [int(version), int(revision), int(compacted)] if version == VERSION:
+            return revision, compacted
+        case _:
+            raise ValueError(f"not a snapshot of version {VERSION}: it begins with {head!r:.100}")
 
 
 def digest(machine: StateMachine) -> str:

@@ -100,7 +100,7 @@ async def back_up(cluster: LocalCluster, file: Path, options: argparse.Namespace
 
 
 async def restore(cluster: LocalCluster, file: Path, key_count: int) -> None:
-    began = time.monotonic()
+    began, began_cpu_s = time.monotonic(), sum(os.times()[:4])
     await asyncio.gather(*(quorate("restore", file, "--config", cluster.directory.config_path(name)) for name in cluster.names))
     restored_s = time.monotonic() - began
     cluster.start()
@@ -109,17 +109,19 @@ async def restore(cluster: LocalCluster, file: Path, key_count: int) -> None:
         serving_s = time.monotonic() - began
         assert key_count == (await client.range(limit=1)).total
     print(f"{key_count:,} keys are restored after {restored_s:.1f} s, and serve after {serving_s:.1f} s")
+    print(f"that took {cpu_s(cluster) - began_cpu_s:.1f} s of CPU")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--rounds", type=int, default=1, help="backups under load")
-    parser.add_argument("--seconds", type=float, default=15, help="of load alone, before and after each")
+    parser.add_argument("--seconds", type=float, default=12, help="of load alone, before and after each")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "backup")
         with LocalCluster.create(Path(folder, "old")) as old:
+            old.configure_all({"log": {"snapshot_mib": 4096}})  # one a minute would fall into one of the periods by chance
             old.start()
             old.wait_ready()
             uvloop.run(back_up(old, file, options))

@@ -14,6 +14,7 @@ from quorate.cluster.runtime.group_machine import GroupMachine, found
 from quorate.cluster.runtime.restored import install_restored
 from quorate.cluster.service import commands
 from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.service.snapshot import digest, renumbered
 from quorate.cluster.storage.backups import FORMAT, MAGIC, START, BackupHeader, BackupReader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import DamagedBackup, NewerFormat, WrongDirectory
@@ -64,6 +65,17 @@ def test_what_is_restored_begins_anew_after_the_next_step(tmp_path: Path) -> Non
     assert (0, {}) == (len(machine), machine.founded)
     assert isinstance(machine.inner, KeyValueMachine)
     assert (STEP, STEP, 1) == (machine.inner.revision, machine.inner.history.compacted, len(machine.inner.store.records))
+
+
+def test_renumbering_the_bytes_gives_the_state_that_begins_anew() -> None:
+    machine, copy = KeyValueMachine(), KeyValueMachine()
+    operations = [commands.lease_grant(9_000), commands.put("k", "v", lease=1), commands.prepare("branch", 1, [], [], [(b"w", b"v", 0)])]
+    for index, operation in enumerate(operations, 1):
+        assert commands.error_of(machine.apply(Entry(index, 1, 0, Kind.COMMAND, commands.encode(operation)))) is None
+    list(copy.restore(renumbered(machine.freeze()(), STEP)))
+    machine.begin_anew(STEP)
+
+    assert digest(machine) == digest(copy)
 
 
 def test_a_damaged_backup_leaves_the_directory_empty(tmp_path: Path) -> None:
