@@ -16,8 +16,9 @@ from quorate.cluster.client.status import GroupStatus, NodeStatus, decode_status
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.probe import has_stopped
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.tls.credentials import Credentials, connector_to
 from quorate.cluster.wire.errors import QuorateError, Unavailable
-from quorate.cluster.wire.tcp import split_address
+from quorate.cluster.wire.tcp import connect, resolve, split_address
 
 POLL_S = 0.1
 """Between two requests to a node: a tenth of the default election timeout."""
@@ -39,10 +40,12 @@ NO_EFFECTS = {"mode", "only", "first"}
 
 
 class NodeConnection:
-    """A connection to one node, opened when it is needed."""
+    """A connection to one node, opened when it is needed. Over TLS it is the user of the certificate in `credentials`, which are those
+    of the environment if left out."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, credentials: Credentials | None = None) -> None:
         self._address = address
+        self._credentials = credentials or Credentials.from_environment()
         self._connection: Connection | None = None
         self._opening = asyncio.Lock()
 
@@ -52,12 +55,17 @@ class NodeConnection:
             async with asyncio.timeout(within_ms / 1_000):
                 async with self._opening:
                     if self._connection is None or not self._connection.is_open:
-                        made = Connection(on_notification=lambda *_: None, on_closed=lambda *_: None)
-                        await asyncio.get_running_loop().create_connection(lambda: made, *split_address(self._address))
-                        self._connection = made
+                        self._connection = await self._open()
                 return await self._connection.call(method, params, NO_DEADLINE_MS)
         except (OSError, TimeoutError) as error:
             raise Unavailable(f"{self._address} gave no answer: {error or 'too slow'}") from None
+
+    async def _open(self) -> Connection:
+        made = Connection(on_notification=lambda *_: None, on_closed=lambda *_: None)
+        host, port = split_address(self._address)
+        connector = connector_to(host, self._credentials)
+        await (connector.connect if connector else connect)(lambda: made, await resolve(host, port))
+        return made
 
     def close(self) -> None:
         if self._connection is not None:
@@ -94,7 +102,7 @@ class Observer:
         self._cluster = cluster
         self._now_ms = now_ms
         record = cluster.record
-        self._connections = {name: NodeConnection(node.client) for name, node in record.nodes.items()}
+        self._connections = {name: NodeConnection(node.client, record.credentials) for name, node in record.nodes.items()}
         self._control = record.proxy.control if record.proxy is not None else ""
         self.timelines = {name: NodeTimeline() for name in record.nodes}
         self.held: dict[str, list[Held]] = {}

@@ -154,10 +154,13 @@ def _run_options(
 def _run(options: "RunOptions", data: Path | None, *, quiet: bool) -> "RunRecord":
     from quorate.cluster.chaos.execution import execute
     from quorate.cluster.local import LocalCluster
+    from quorate.cluster.tls.credentials import VARIABLES
 
+    # Workloads make their own clients, some in other processes. The caller's credentials are for another cluster or user.
+    for variable in VARIABLES.values():
+        os.environ.pop(variable, None)
     if data is not None:
         with suppress(QuorateError):  # the run says what is wrong with the cluster
-            # Workloads make their own clients, some in other processes.
             os.environ.update(LocalCluster.open(data).credentials.as_environment())
 
     def report_progress(words: str) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
+from quorate.cluster.tls.names import is_encrypted
 from quorate.cluster.wire.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 from quorate.cluster.wire.rpc import CLOSING_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
 
@@ -173,6 +174,12 @@ class Connection(Stream):
     def begin_watching_silence(self, now_ms: int) -> None:
         """No sweep ran for a while: silence counts from now."""
         self._quiet_since_ms, self._pinged_ms = now_ms, 0
+
+    def close(self, because: str) -> None:
+        """Without waiting for the node to confirm it, as TLS would: one that stands still would hold up the requests under way."""
+        super().close(because)
+        if self._transport is not None and is_encrypted(self._transport):
+            self.abort(because)
 
     def _on_closed(self, error: Exception | None) -> None:
         why = self.closed_because or str(self.closing_error or error or "the node closed the connection")

@@ -5,12 +5,14 @@ import gc
 import shutil
 import socket
 import time
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
 import uvloop
 
-from quorate import BadRequest, Credentials, Unavailable
+from quorate import BadRequest, Credentials, Unavailable, Uncertain
+from quorate.cluster.chaos.observe import NodeConnection
 from quorate.cluster.local import probe
 from quorate.cluster.runtime.config import ConfigError
 from quorate.cluster.runtime.dialling import say_hello
@@ -250,3 +252,24 @@ def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_connection_and_no
     uvloop.run(cancel_at_each_turn())
 
     assert [] == logged
+
+
+async def test_a_client_that_is_closed_does_not_wait_for_a_node_that_stands_still(tmp_path):
+    async with secured(tmp_path) as n1:
+        others = set(n1.node._connections)
+        client = await n1.client(n1.credentials("ada"))
+        [served] = set(n1.node._connections) - others
+        served.transport.pause_reading()
+        asking = asyncio.create_task(client.call("ping"))
+        await asyncio.sleep(0)
+
+        await client.close()
+
+        await eventually(asking.done)
+        assert isinstance(asking.exception(), Uncertain)
+
+
+async def test_a_chaos_run_observes_a_node_over_tls(tmp_path):
+    async with secured(tmp_path) as n1:
+        with closing(NodeConnection(n1.address, n1.credentials("ada"))) as observing:
+            assert "n1" == (await observing.ask("status", within_ms=10_000))["node"]
