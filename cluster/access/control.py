@@ -19,7 +19,7 @@ from quorate.cluster.access.audit import Audit, Request
 from quorate.cluster.access.owners import tag_of
 from quorate.cluster.access.rights import Grant, Rights
 from quorate.cluster.access.secrets import SECRET_LENGTH_MAX, PasswordChecker, token_digest
-from quorate.cluster.tls.names import Certificate, certificate_of
+from quorate.cluster.tls.names import USER_URI, Certificate, certificate_of
 from quorate.cluster.wire.errors import Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
@@ -28,7 +28,13 @@ NODE = "node:"
 """With it begins the name of a node that comes as a client. No user's name has a colon."""
 LOGIN_S_MAX = 10.0
 """A connection without a user is closed after this. A password may wait for all others that are being checked."""
-NO_USER = "this cluster serves only its users: give --certificate FILE, --token-file FILE, or --user NAME with --password-file FILE"
+NO_USER = (
+    f"this cluster serves only its users: give --certificate FILE (one with the URI {USER_URI}NAME), --token-file FILE, "
+    "or --user NAME with --password-file FILE"
+)
+USERS_UNKNOWN = (
+    "this node has not learned who the users are since it started; until then it takes only the certificates of access.administrators"
+)
 WRONG_SECRET = "the token, or the user and its password, are not known here"
 
 
@@ -169,7 +175,7 @@ class AccessControl:
 
     def _caught_up(self) -> Accounts:
         if self._accounts is None:
-            raise Unavailable("this node has not learned who the users are since it started; until then it serves administrators alone")
+            raise Unavailable(USERS_UNKNOWN)
         return self._accounts
 
     # What it may do

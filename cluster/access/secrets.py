@@ -7,10 +7,9 @@ import secrets
 import unicodedata
 from concurrent.futures import ThreadPoolExecutor
 
+from quorate.cluster.tls.credentials import TOKEN_PREFIX
 from quorate.cluster.wire.errors import BadRequest, Overloaded
 
-TOKEN_PREFIX = "quorate_"
-"""So that tools which look for leaked secrets can find it."""
 TOKEN_BYTES = 32
 DIGEST_BYTES = 32
 SALT_BYTES = 16

@@ -34,7 +34,7 @@ from quorate.cluster.cli import (
     verification,
     watching,
 )
-from quorate.cluster.cli.exits import Exit, ExitWith, exit_code, explain, system_error
+from quorate.cluster.cli.exits import Exit, ExitWith, UsageError, exit_code, explain, system_error
 from quorate.cluster.cli.invocation import HintedError, Invocation
 from quorate.cluster.cli.output import discard_output, error_line
 from quorate.cluster.wire.errors import QuorateError
@@ -61,9 +61,12 @@ def _show_version(asked: bool) -> None:
         raise typer.Exit
 
 
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
 def _credential(name: str, text: str, metavar: str = "FILE") -> object:
-    flag = f"--{name.replace('_', '-')}"
-    return typer.Option(flag, metavar=metavar, help=f"{text} Default: $QUORATE_{name.upper()}.", rich_help_panel="Credentials")
+    return typer.Option(_flag(name), metavar=metavar, help=f"{text} Default: $QUORATE_{name.upper()}.", rich_help_panel="Credentials")
 
 
 @app.callback()
@@ -97,6 +100,8 @@ def quorate(
         "user": user,
         "password_file": password_file,
     }
+    if empty := [name for name, value in given.items() if value == ""]:  # else the command would be another user's
+        raise UsageError(f"{_flag(empty[0])} is empty; is a variable of the shell not set?")
     context.obj.named_credentials = {name: value for name, value in given.items() if value}
 
 
@@ -134,6 +139,8 @@ def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
         # Typer ends a finished command, a usage error and --help alike with SystemExit.
         app(args=words, prog_name="quorate", obj=invocation or Invocation())
     except SystemExit as end:
+        if end.code == Exit.USAGE:
+            _tell_of_misplaced_credentials(words)
         return end.code if isinstance(end.code, int) else Exit.OK
     except ExitWith as answer:
         return answer.code
@@ -156,6 +163,16 @@ def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
         return Exit.BUG
 
     return Exit.OK
+
+
+def _tell_of_misplaced_credentials(words: Sequence[str]) -> None:
+    """Errors say which flag to give, and people add it at the end. Some sub-commands have a --key or --user of their own."""
+    rest = list(words)
+    while rest and rest[0].startswith("-"):
+        del rest[: 1 if "=" in rest[0] else 2]
+    for flag in (word.partition("=")[0] for word in rest):
+        if flag in map(_flag, ("authority", "certificate", "token_file", "password_file")):
+            error_line(f"  next: put {flag} before the sub-command: `quorate {flag} FILE {rest[0]} ...`")
 
 
 def _wants_plugins(words: Sequence[str]) -> bool:

@@ -107,7 +107,9 @@ class Invocation:
         authority, proofs = VARIABLES["authority"], [VARIABLES[name] for name in ("certificate", "token_file", "user")]
         trusted = next((source[authority] for source in sources if source.get(authority)), "")
         user = next((source for source in sources if any(map(source.get, proofs))), named)
-        return Credentials.from_environment({**user, **named, authority: trusted})
+        credentials = Credentials.from_environment({**user, **named, authority: trusted})
+        credentials.login()  # a pipe is read here, before several threads ask for what it holds
+        return credentials
 
     def _tell_of_mistyped_variables(self) -> None:
         """Warn of unknown variables: with a mistyped QUORATE_ENDPOINTS a command would use another cluster than intended."""

@@ -92,6 +92,8 @@ class AccessAdministration:
         """Make it once, and wait until it holds at every node. Gives the nodes that have not confirmed that. BadRequest."""
         if name in self.administrators and change in (Change.REMOVE_USER, Change.SET_ROLES, Change.LIMIT):
             raise BadRequest(f"{name} has all rights by the nodes' configuration: take it out of access.administrators first")
+        if name in self.administrators and change in (Change.ADD_TOKEN, Change.SET_PASSWORD) and name not in (await self.read())[0]:
+            raise BadRequest(f"{name} is known only to the nodes' configuration, which holds no secrets: first `quorate user add {name}`")
         nodes = [member.name for member in await self._client.members()]  # first: the change may take this client's own rights
         if refusal := await self._group.propose(packb((change, name, *arguments)), timeout=self._timeout):
             raise BadRequest(refusal.decode())

@@ -65,7 +65,7 @@ def of_using_lease(replica: "Replica", id: int) -> Iterator[Need]:
 
 
 def _of_operation(replica: "Replica", operation: object) -> Iterator[Need]:
-    """ValueError or TypeError if it is none."""
+    """ValueError or TypeError if one of its rows is malformed."""
     group = replica.group
     match operation:
         case [commands.TXN, list(comparisons), list(then), list(otherwise)]:
@@ -124,7 +124,8 @@ def _of_step(replica: "Replica", step: object) -> Iterator[Need]:
         case [commands.DELETE_RANGE, bytes(start), bytes(end), _, int(flags)]:
             yield from _of_writing(group, (start, end), flags)
         case _:
-            raise ValueError("no operation")
+            # Not raised: the other branch of a transaction may run, and its needs must count.
+            yield from (Need(READ, group), Need(WRITE, group))
 
 
 def _of_writing(group: str, bounds: tuple[bytes, bytes], flags: int) -> Iterator[Need]:

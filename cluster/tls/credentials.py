@@ -1,6 +1,7 @@
 """What a client needs to reach a cluster that has TLS: whom it trusts, and who it is."""
 
 import os
+import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,7 +12,11 @@ from quorate.cluster.tls.connecting import Connector
 from quorate.cluster.tls.contexts import Reloading, TlsFiles
 from quorate.cluster.wire.errors import BadRequest
 
-VARIABLES = {name: f"QUORATE_{name.upper()}" for name in ("authority", "certificate", "key", "token_file", "user", "password_file")}
+TOKEN_PREFIX = "quorate_"
+"""So that tools which look for leaked secrets can find it."""
+LIKE_A_TOKEN = re.compile(TOKEN_PREFIX + r"[\w-]{32,}")
+FILES = ("authority", "certificate", "key", "token_file", "password_file")
+VARIABLES = {name: f"QUORATE_{name.upper()}" for name in (*FILES, "user")}
 """Of the environment, by the field that each gives. None holds a secret."""
 
 
@@ -42,6 +47,9 @@ class Credentials:
             raise BadRequest(
                 "a user and its password go together: give --user and --password-file, or QUORATE_USER and QUORATE_PASSWORD_FILE"
             )
+        for name in FILES:  # the program may be in another directory when it connects again
+            if path := getattr(self, name):
+                object.__setattr__(self, name, type(path)(Path(path).absolute()))
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] = os.environ) -> "Credentials":
@@ -63,11 +71,11 @@ def files_of(credentials: Credentials) -> TlsFiles | None:
     """None without TLS."""
     if not credentials.authority:
         return None
-    authority = Path(credentials.authority).absolute()
+    authority = Path(credentials.authority)
     if not credentials.certificate:
         return TlsFiles(authority)
-    certificate = Path(credentials.certificate).absolute()
-    key = Path(credentials.key or certificate.with_suffix(".key")).absolute()
+    certificate = Path(credentials.certificate)
+    key = Path(credentials.key or certificate.with_suffix(".key"))
     return TlsFiles(authority, certificate, key if credentials.key or key.exists() else None)
 
 
@@ -87,12 +95,21 @@ def _secret_in(path: str | Path | None) -> str:
     """Without the mark and the line end that editors add."""
     if not path:
         return ""
+    file = Path(path)
     try:
-        secret = Path(path).read_text("utf-8-sig").rstrip("\r\n")
+        secret = (file.read_bytes() if file.is_file() else _read_once(file, file.stat().st_ino)).decode("utf-8-sig").rstrip("\r\n")
     except OSError as error:
+        if LIKE_A_TOKEN.fullmatch(file.name):
+            raise BadRequest("a token was given in place of a file: put it into one, and name that") from None
         raise BadRequest(f"{path}: {error.strerror}") from None
     except UnicodeDecodeError:
         raise BadRequest(f"{path} is no text in UTF-8") from None
     if not secret:
         raise BadRequest(f"{path} is empty; it is to hold a token or a password")
     return secret
+
+
+@lru_cache
+def _read_once(pipe: Path, inode: int) -> bytes:
+    """Standard input, or the `<(command)` of a shell, has nothing left for a second connection."""
+    return pipe.read_bytes()

@@ -118,7 +118,8 @@ class NodeTls:
         """BadRequest unless the other side of this connection may say hello as that node."""
         shown = certificate_of(transport)
         if self.is_required if shown is None else not shown.names_node(peer, self._hosts_of(peer)):
-            raise BadRequest(f"who says hello as {peer} shows {shown or 'no certificate'}; it needs the URI {NODE_URI}{peer}")
+            needed = f"the URI {NODE_URI}{peer}, or without any URI the host of members.{peer}.peer in the configuration of {self._node}"
+            raise BadRequest(f"who says hello as {peer} shows {shown or 'no certificate'}; it needs {needed}")
 
     def is_node(self, shown: Certificate) -> bool:
         return shown.names_node(None, self._hosts_of(None))

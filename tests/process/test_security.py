@@ -144,6 +144,14 @@ def test_commands_say_what_is_wrong_with_a_certificate(terminal, strangers):
 
 
 @pytest.mark.failover
+def test_an_empty_or_misplaced_credential_is_a_mistake_and_does_not_mean_the_administrator(terminal):
+    empty, misplaced = terminal("--token-file", "", "get", "x"), terminal("get", "x", "--token-file=shop.token")
+
+    assert (2, True) == (empty.code, "--token-file is empty" in empty.err)
+    assert (2, True) == (misplaced.code, "before the sub-command" in misplaced.err)
+
+
+@pytest.mark.failover
 @pytest.mark.every_engine
 def test_users_are_managed_by_commands_and_no_secret_is_kept_anywhere(terminal, cluster, tmp_path):
     token = add_shop(terminal)

@@ -54,6 +54,7 @@ TABLE = [
     (USERS, ("topics_leave", 1)),
     *((OPERATOR, (method,)) for method in ("status", "security", "access_refused", "backup_piece", "fault_status", "finish_upgrade")),
     *((OPERATOR, (method, "none")) for method in ("snapshot", "digest", "backup")),
+    (OPERATOR, ("backup_done",)),
     (OPERATOR, ("reconfigure", "default", ["remove", "n9"])),
     (OPERATOR, ("transfer", "default", "n9")),
     (OPERATOR, ("fault_disk", {}, 1, "")),

@@ -3,12 +3,14 @@
 import asyncio
 import gc
 import json
+import os
 
 import pytest
+from msgpack import packb
 
 from quorate import BadRequest, Credentials, Forbidden, LeaseNotFound, Overloaded, Unavailable, Uncertain
 from quorate.cluster.access.changes import Change
-from quorate.cluster.access.secrets import password_digest
+from quorate.cluster.access.secrets import new_token, password_digest
 from quorate.cluster.service import commands
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols import sessions
@@ -48,6 +50,35 @@ async def test_a_password_comes_from_a_file_as_editors_save_it_and_a_new_one_end
 
         with pytest.raises(Forbidden):
             await shop.get("app/x")
+
+
+async def test_files_serve_every_connection_from_a_pipe_and_after_a_change_of_directory(tmp_path, monkeypatch):
+    async with secured(tmp_path) as n1:
+        reading, writing = os.pipe()
+        os.write(writing, (await n1.add("shop", APP)).token.encode())
+        os.close(writing)
+        monkeypatch.chdir(n1.directory)
+        shop = Credentials(authority="authority.pem", token_file=f"/dev/fd/{reading}")
+        monkeypatch.chdir(tmp_path)
+
+        assert [None, None] == [await (await n1.client(shop)).get("app/x") for _ in range(2)]
+        os.close(reading)
+
+
+def test_a_token_that_is_given_in_place_of_its_file_is_not_repeated():
+    with pytest.raises(BadRequest) as refusal:
+        Credentials(authority="authority.pem", token_file=(token := new_token())).login()
+
+    assert token not in str(refusal.value)
+
+
+async def test_an_administrator_of_the_configuration_is_told_how_to_get_a_secret(tmp_path):
+    async with secured(tmp_path) as n1:
+        with pytest.raises(BadRequest, match="quorate user add ada"):
+            await n1.token("ada")
+        await n1.change(Change.ADD_USER, "ada", [])
+
+        assert None is await (await n1.client(n1.credentials(token=await n1.token("ada")))).get("x")
 
 
 async def test_a_token_is_exchanged_under_a_watch_and_a_lease_and_nothing_is_lost(tmp_path):
@@ -111,6 +142,14 @@ async def test_a_lease_is_its_users_also_after_a_snapshot_and_a_restart(tmp_path
 
         assert 60_000 == await shop.keep_alive(id)
         assert 1 == (await other.revoke_lease(id)).deleted
+
+
+async def test_a_malformed_branch_of_a_transaction_does_not_hide_the_lease_in_the_other(tmp_path):
+    async with secured(tmp_path) as n1:
+        shop, hers = await n1.user("shop", may("read,write")), (await n1.admin.lease(ttl=60)).id
+
+        with pytest.raises(Forbidden, match="of another user"):
+            await shop.propose(packb([commands.TXN, [], [[commands.PUT, b"x", b"", hers, 0]], ["no operation"]]), timeout=5)
 
 
 async def test_a_session_gives_its_results_to_no_other_user(tmp_path):
