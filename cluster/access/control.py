@@ -241,16 +241,20 @@ class ConnectedCaller:
             return params
         control = self._control
         principal = self.principal or self._enter(name)
-        needs = asked if isinstance(asked, tuple) else tuple(asked(*params))
+        written = method.written_key(self.owner, *params) if method.written_key and not control.audits_writes else None
+        if not (written and principal and principal.rights.allow_writing(*written)):
+            params = self._judged(name, method, asked if isinstance(asked, tuple) else tuple(asked(*params)), params)
+        if principal and principal.user.rate_max and asked is not ANY_USER:  # else a client at its limit would not find the leader
+            principal.count_request(control.now_ms())
+        return params
+
+    def _judged(self, name: str, method: Method, needs: tuple[Need, ...], params: list[object]) -> list[object]:
+        control, principal = self._control, self.principal
         for need in needs:
             if principal is None or not principal.rights.allow(need) or need.action or control.audits_writes:
                 control.judge(self._request(name), needs)
                 break
-        if principal is None:
-            return params
-        if principal.user.rate_max and needs is not ANY_USER:  # else a client at its limit would not find the leader
-            principal.count_request(control.now_ms())
-        return params if method.claim is None else method.claim(self.owner, *params)
+        return params if principal is None or method.claim is None else method.claim(self.owner, *params)
 
     async def log_in(self, user: str, secret: str) -> str:
         """By its certificate alone if there is no secret. Gives the user's name."""

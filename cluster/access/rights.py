@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from quorate.cluster.wire.needs import Need, Verb
 
+_WRITE = Verb.WRITE
+
 
 class Grant(NamedTuple):
     """One right of a role. To read or write, it is for the keys [start, end) of a group, where an empty `end` is no bound."""
@@ -50,6 +52,12 @@ class Rights:
             return False
         allowed_end = ranges[1][after - 1]
         return not allowed_end or b"" < end <= allowed_end
+
+    def allow_writing(self, group: str, key: bytes) -> bool:
+        """As `allow`, without making a Need: it runs for every write."""
+        starts, ends = self._ranges.get((_WRITE, group), ((), ()))
+        after = bisect_right(starts, key)
+        return (after > 0 and not b"" < ends[after - 1] <= key) or self._allows_all
 
     def include(self, other: "Rights") -> bool:
         return all(self.allow(Need(*grant)) for grant in other._grants)

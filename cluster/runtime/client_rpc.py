@@ -49,7 +49,7 @@ class ClientService:
             "identity": Method(lambda connection, id: connection.reply(id, self._node.identity()), (), ANY_USER),
             "status": Method(lambda connection, id: connection.reply(id, self._node.status()), (), OPERATOR),
             "status_of": Method(lambda connection, id, group: connection.reply(id, self._node.status_of(group)), (str,), ANY_USER),
-            "propose": Method(self._propose, (str, bytes), log.to_propose, log.claim),
+            "propose": Method(self._propose, (str, bytes), log.to_propose, log.claim, log.written_key),
             "query": Method(self._query, (str, int, bytes), log.to_query),
             "reconfigure": Method(self._reconfigure, (str, list), lambda group, change: audited(f"members of group {group}: {change}")),
             "transfer": Method(self._transfer, (str, str), lambda group, to: audited(f"hand group {group} over to {to or 'another'}")),

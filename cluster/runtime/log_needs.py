@@ -64,6 +64,18 @@ class LogNeeds:
         claimed = service.claim(replica, envelope[begins:], owner)
         return [group, envelope if claimed is None else envelope[:begins] + claimed]
 
+    def written_key(self, owner: bytes, group: str, envelope: bytes) -> tuple[str, bytes] | None:
+        """Of a plain write in the caller's own session, as nearly all are."""
+        if len(envelope) <= COMMAND_OFFSET:
+            return None
+        _, sessions, service = self._hosted(group)
+        kind, id = _NAMING.unpack_from(envelope)
+        session = sessions.get(id)
+        if kind != IN_SESSION or session is None or session.nonce[:TAG_BYTES] != owner:
+            return None
+        key = service.written_key(envelope[COMMAND_OFFSET:])
+        return None if key is None else (group, key)
+
     def _look_up(self, group: str) -> tuple[Replica, Sessions, Service]:
         replica = self._node.replica(group)
         assert isinstance(replica.applier.machine, Sessions), replica.applier.machine

@@ -146,6 +146,11 @@ class Service:
         """The rights of whoever may propose this to its state machine. Asked before the command is in the log, and at one node alone."""
         return Need(Verb.WRITE, replica.group), Need(Verb.READ, replica.group)
 
+    @staticmethod
+    def written_key(command: bytes) -> bytes | None:
+        """An optimisation: a key, if the right to write it is all that this command needs, and there is nothing to claim."""
+        return None
+
     def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
         return (Need(Verb.READ, replica.group),)
 

@@ -19,7 +19,7 @@ from quorate.cluster.service.commands import FutureRevision, error_of
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.service.leases import Renewal
 from quorate.cluster.service.limits import WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
-from quorate.cluster.service.needs import claim, needs, of_using_lease
+from quorate.cluster.service.needs import claim, needs, of_using_lease, written_key
 from quorate.cluster.service.watches import Watcher, WatchHub
 from quorate.cluster.wire.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb
@@ -71,6 +71,8 @@ class KeyValueService(Service):
 
     def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
         return needs(replica, query)
+
+    written_key = staticmethod(written_key)
 
     def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
         return claim(replica, command, owner)

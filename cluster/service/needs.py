@@ -26,25 +26,27 @@ TAKES_PART = Need(WRITE, "_transactions")
 LEASES_OF_USER_MAX = LEASES_MAX // 2
 """So that one user cannot take the places of all others."""
 
-_PLAIN_PUT = commands.encode(commands.put("", ""))[:2]
-"""So begins nearly every write."""
+_PLAIN_PUT = commands.encode(commands.put("", ""))[:3]
+"""So begins a put without options whose key is shorter than 256 bytes. The key's length follows, then the key."""
 
 
 def needs(replica: "Replica", encoded: bytes) -> Iterable[Need]:
     """Of a command or a query."""
     group = replica.group
     try:
-        operation = unpackb(encoded)
-        if encoded.startswith(_PLAIN_PUT):
-            return (Need(WRITE, group, operation[1], operation[1] + b"\0"),)
-        return list(_of_operation(replica, operation))
+        return list(_of_operation(replica, unpackb(encoded)))
     except MALFORMED:
         return Need(READ, group), Need(WRITE, group)
 
 
+def written_key(command: bytes) -> bytes | None:
+    """That of a plain put, without decoding its value."""
+    return command[4 : 4 + command[3]] if command[:3] == _PLAIN_PUT and len(command) > 3 else None
+
+
 def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
     """In place of the grant of a lease, one to this owner; until an upgrade is finished, leases have none."""
-    if encoded.startswith(_PLAIN_PUT) or not isinstance(machine := replica.machine, KeyValueMachine):
+    if not isinstance(machine := replica.machine, KeyValueMachine):
         return None
     with suppress(*MALFORMED):
         match unpackb(encoded):

@@ -102,6 +102,8 @@ class TlsListener:
                     await self._serve_plain(accepted, host)
             except TimeoutError:
                 self._on_failed(host, f"silent for {SILENT_S_MAX:g} s")
+            except (ConnectionResetError, BrokenPipeError):
+                pass  # a command that has its answer from another node ends in the middle of its other handshakes
             except OSError as error:
                 self._on_failed(host, reason_of(error))
 

@@ -268,6 +268,9 @@ class Method(NamedTuple):
     """The rights of whoever may call it. A node does not start with a method that leaves this out."""
     claim: Callable[..., list[object]] | None = None
     """`claim(owner, *params)` gives the parameters for the handler, changed so that what the request makes belongs to its user."""
+    written_key: Callable[..., tuple[str, bytes] | None] | None = None
+    """An optimisation. `written_key(owner, *params)` gives a group and a key if the right to write that is all that this user needs, and
+    nothing is to be claimed; else None."""
 
 
 class Caller(Protocol):

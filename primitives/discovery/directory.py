@@ -13,7 +13,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms, sleep
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import KeyValue, WatchEvent
-from quorate.cluster.wire.errors import BadRequest, QuorateError, Unavailable
+from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, Unavailable
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.records import SERVICES, Record, by_service, check_address, check_service, decode
 from quorate.primitives.gossip.gossip import Gossip
@@ -125,7 +125,7 @@ class KeyDirectory(Directory):
         """Of the last change that is known, and of what was read last."""
         self._confirmed_ms = 0
         self._following: asyncio.Task[None] | None = None
-        self._failure = ""
+        self._failure: QuorateError | None = None
 
     async def ready(self) -> None:
         if self._following is None:
@@ -149,8 +149,9 @@ class KeyDirectory(Directory):
             yield self.services
             await changed.wait()
 
-    def _unknown(self) -> Unavailable:
-        return Unavailable(f"the cluster does not say {self._what}: {self._failure or 'it has not answered yet'}")
+    def _unknown(self) -> QuorateError:
+        kind = Forbidden if isinstance(self._failure, Forbidden) else Unavailable
+        return kind(f"the cluster does not say {self._what}: {self._failure or 'it has not answered yet'}")
 
     @property
     def revision(self) -> int:
@@ -181,7 +182,7 @@ class KeyDirectory(Directory):
                     async for event in changes:
                         self._apply(event)
             except QuorateError as error:
-                self._failure = str(error)
+                self._failure = error
                 await sleep(self._store.timing, backoff_ms(failed_count, self._store.rng))
                 failed_count += 1
 

@@ -149,17 +149,17 @@ def changed(value, rng):
 async def test_no_odd_form_of_an_operation_reads_or_writes_a_key_beyond_the_rights(tmp_path):
     rng, served_count = Random(1), 0
     seeds = [
-        (write if request[0] == "propose" else read, c.decode(request[-1].removeprefix(b"\0")))
+        (request[0], c.decode(request[-1].removeprefix(b"\0")))
         for _, request in TABLE
         if request[:2] in (("propose", "default"), ("query", "default"))
     ]
     async with secured(tmp_path) as n1:
         await n1.admin.put("secret", "hidden")
-        call = await n1.line(await n1.add("shop", ROLES["both"]))
+        shop = await n1.user("shop", ROLES["both"])
         for _ in range(1_500):
-            make, operation = rng.choice(seeds)
+            method, operation = rng.choice(seeds)
             try:
-                assert b"hidden" not in await call(*make(changed(operation, rng)))
+                assert b"hidden" not in await getattr(shop, method)(c.encode(changed(operation, rng)), timeout=10)
                 served_count += 1
             except QuorateError as error:
                 assert error.definite, error

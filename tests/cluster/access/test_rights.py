@@ -43,6 +43,8 @@ def test_a_range_is_allowed_exactly_if_each_of_its_keys_is():
         allowed = set().union(*(keys(*each) for each in given))
 
         assert [keys(*each) <= allowed for each in RANGES] == [rights.allow(Need(Verb.READ, "g", *each)) for each in RANGES], given
+        writing = Rights([Grant(Verb.READ, "g"), *(Grant(Verb.WRITE, "g", *each) for each in given)], b"me")
+        assert allowed == {key for key in BOUNDS if writing.allow_writing("g", key)}
         assert bool(given) == rights.allow(Need(Verb.READ, "g", None))
 
 

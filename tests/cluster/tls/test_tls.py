@@ -7,6 +7,7 @@ import socket
 import time
 from contextlib import closing
 from datetime import timedelta
+from itertools import product
 
 import pytest
 import uvloop
@@ -40,11 +41,15 @@ class Echo(asyncio.Protocol):
 class Server:
     """The TLS of n1, whose time is the test's."""
 
+    refusal = ""
+
     def __init__(self, path):
         self.path, self.now_s, self.failed, self.writers = path, time.time(), FailedHandshakes(), []
         authority.create(path, nodes={"n1": ["127.0.0.1"], "n2": ["127.0.0.1"]}, users=["ada"])
         self.tls = NodeTls("n1", TlsFiles.in_directory(path, "n1"), is_required=True, failed=self.failed, unix_s=lambda: self.now_s)
-        self.listener = self.tls.listen(Port(Echo, lambda _: "", b"", needs_certificate=True), [socket.create_server(("127.0.0.1", 0))])
+        self.listener = self.tls.listen(
+            Port(Echo, lambda _: self.refusal, b"", needs_certificate=True), [socket.create_server(("127.0.0.1", 0))]
+        )
         self.address = self.listener.sockets[0].getsockname()
 
     async def connect(self, name="ada", directory=None):
@@ -228,7 +233,7 @@ async def test_a_new_node_beyond_the_loopback_needs_security_or_consent_and_one_
     assert "insecure = true" in exposure(alone(tmp_path, **beyond))
 
 
-def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_connection_and_no_traceback(tmp_path):
+def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_traceback(tmp_path):
     async def cancel_at_each_turn():
         asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
         server = Server(tmp_path)
@@ -236,11 +241,11 @@ def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_connection_and_no
             Connector(TlsFiles.in_directory(tmp_path, "ada").context(is_server=False), ["n1"]),
             await resolve(*server.address),
         )
-        for turns in range(1, 30):
+        for turns, server.refusal in product(range(1, 30), ("", "too many")):
             connecting = asyncio.create_task(connector.connect(Echo, addresses))
             for _ in range(turns):
                 await asyncio.sleep(0)
-            if not connecting.cancel():
+            if not connecting.cancel() and not connecting.exception():
                 connecting.result()[0].abort()
             await asyncio.wait([connecting])
             await eventually(lambda: not server.listener.pending_count)
