@@ -9,6 +9,7 @@ from random import Random
 from quorate.cluster.chaos.scenario import Load
 from quorate.cluster.chaos.workload import Workload
 from quorate.cluster.client import Client, connect
+from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.verify.history import Outcome
 from quorate.cluster.verify.recorder import Recorder
 from quorate.cluster.wire.errors import QuorateError
@@ -53,7 +54,7 @@ class LoadTimes:
 
 async def write(addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]) -> LoadTimes:
     """Puts of one client. `meanwhile` runs in a thread during the measured time."""
-    async with connect(",".join(addresses.values())) as client:
+    async with connect(",".join(addresses.values()), credentials=Credentials()) as client:
         begins = time.perf_counter() + WARM_S
         times = LoadTimes(begins, begins + seconds)
         loops = [asyncio.create_task(_write(client, Random(seed), times)) for seed in range(in_flight)]

@@ -235,13 +235,13 @@ async def test_a_new_node_beyond_the_loopback_needs_security_or_consent_and_one_
 
 def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_traceback(tmp_path):
     async def cancel_at_each_turn():
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context["message"]))
         server = Server(tmp_path)
         connector, addresses = (
             Connector(TlsFiles.in_directory(tmp_path, "ada").context(is_server=False), ["n1"]),
             await resolve(*server.address),
         )
-        for turns, server.refusal in product(range(1, 30), ("", "too many")):
+        for server.refusal, turns in product(("too many", ""), range(1, 30)):
             connecting = asyncio.create_task(connector.connect(Echo, addresses))
             for _ in range(turns):
                 await asyncio.sleep(0)
@@ -250,6 +250,7 @@ def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_traceback(tmp_pat
             await asyncio.wait([connecting])
             await eventually(lambda: not server.listener.pending_count)
         del connecting
+        await asyncio.sleep(0)
         gc.collect()
         server.listener.close()
 
