@@ -5,6 +5,7 @@ from itertools import islice
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import OK
 from quorate.cluster.service.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
+from quorate.cluster.service.records import SHARD_MASK
 from quorate.cluster.service.store import HAS_LEASE, Past, Store, fields, pack, packer
 
 Answer = tuple[int, bytes]
@@ -51,10 +52,10 @@ def range_answer(store: Store, start: bytes, end: bytes, limit: int, flags: int,
     most = min(limit or RANGE_ITEMS_MAX, RANGE_ITEMS_MAX)
     parts: list[bytes] = []
     size = 0
-    records = store.records
+    shards = store.records.shards
     keys_only = bool(flags & commands.KEYS_ONLY)
     for key in islice(store.keys(start, end, overlay, descending=bool(flags & commands.DESCENDING)), most):
-        record = overlay[key] if overlay and key in overlay else records[key]
+        record = overlay[key] if overlay and key in overlay else shards[hash(key) & SHARD_MASK][key]
         assert record is not None, key
         part = _PAIR + pack(key) + (_without_value(record) if keys_only else record)
         size += len(part)

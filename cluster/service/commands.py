@@ -200,6 +200,8 @@ Record = tuple[bytes, int, int, int] | tuple[bytes, int, int, int, int]
 Pair = tuple[bytes, Record]
 """What a decoded result holds. Its shape is trusted: it comes from a node that has passed its handshake."""
 
+_new_tuple = tuple.__new__
+
 
 def _array(data: bytes) -> tuple[Any, ...]:
     """The whole array of a result, or its error."""
@@ -214,7 +216,8 @@ def _pair(pair: Pair | None) -> KeyValue | None:
 
 
 def _pairs(pairs: tuple[Pair, ...]) -> tuple[KeyValue, ...]:
-    return tuple([KeyValue(pair[0], *pair[1][:5]) for pair in pairs]) if pairs else ()
+    """As `_pair` of each, without the constructor's call, which is most of what a long range costs. 0 is the lease of one without."""
+    return tuple([_new_tuple(KeyValue, (pair[0], *pair[1], 0)[:6]) for pair in pairs]) if pairs else ()
 
 
 # put
@@ -245,7 +248,7 @@ def decode_put(data: bytes) -> PutResult:
     if result[0]:
         raise _error(*result)
     if len(result) == 2:
-        return PutResult(result[1])
+        return _new_tuple(PutResult, (result[1], None))
     return PutResult(result[1], _pair(result[2]))
 
 

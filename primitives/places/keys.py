@@ -38,8 +38,6 @@ MARK = b"mark"
 """Instead of an ID: stands while somebody holds a lock with a delay, and is left behind by a dead holder."""
 SETTLED_MS = 1_000
 """Whoever holds a lock for so long notes when it got in, and watches whether an operator breaks it. Shorter holds cost nothing more."""
-LISTED_MAX = 20
-"""Keys of a queue that the entry which joins it lists, on every node. A longer queue is read from the leader alone, while others go on."""
 TAKEN_AWAY = "was taken away by an operator"
 
 
@@ -131,7 +129,7 @@ class KeyWaiter(Waiter):
         assert self._session is not None, self
         if not before.total and not wanted.delay:  # as nearly always: nobody else is there
             return KeyHold(self, self._session, before.revision)
-        found: RangeResult | None = await self._queue_after(before)
+        found: RangeResult | None = self._queue_after(before)
         while found is not None:
             queue = in_order(found)
             place = next((place for place in reversed(range(len(queue))) if queue[place].key == self.key), None)
@@ -168,7 +166,7 @@ class KeyWaiter(Waiter):
             self._session = session
             session.dependents[self] = None
             put = commands.put(self.key, self.description(), lease=session.lease.id)
-            others = commands.range(prefix=self.prefix, limit=LISTED_MAX if self.is_alone else 0)
+            others = commands.range(prefix=self.prefix)
             try:
                 # Others are looked for first: nearly always there are none, and to find that costs each node little.
                 answer, self._writing = session.join(self.prefix, (put,), (others,))
@@ -183,20 +181,17 @@ class KeyWaiter(Waiter):
                 assert isinstance(found, RangeResult), found
                 return found
 
-    async def _queue_after(self, before: RangeResult) -> RangeResult:
+    def _queue_after(self, before: RangeResult) -> RangeResult:
         """All that are in it since `_write`."""
         assert self._session is not None and self._writing is not None, self
-        revision = before.revision
         if before.more:
-            found = await self._read_queue(revision)
-            if found.more:
-                raise Overloaded(f"{self.wanted}: {before.total} wait for it already, more than there may be")
-            return found
-        # A release is joined under the name of its key: these have left in the same entry, after its reads.
-        items = {item.key: item for item in before.items if item.key not in self._writing.names}
-        if self.key not in items:  # else the first try succeeded
-            items[self.key] = KeyValue(self.key, self.description().encode(), revision, revision, 1, self._session.lease.id)
-        return RangeResult(revision, len(items), False, tuple(items.values()))
+            raise Overloaded(f"{self.wanted}: {before.total} wait for it already, more than there may be")
+        # A release is joined under the name of its key. These have left in the same entry, after its reads: no watch would tell of it.
+        released, revision = self._writing.names, before.revision
+        items = [item for item in before.items if item.key not in released]
+        if self.key not in map(attrgetter("key"), items):  # else the first try succeeded
+            items.append(KeyValue(self.key, self.description().encode(), revision, revision, 1, self._session.lease.id))
+        return RangeResult(revision, len(items), False, tuple(items))
 
     @property
     def is_alone(self) -> bool:
@@ -220,11 +215,6 @@ class KeyWaiter(Waiter):
                     break
         except Compacted:
             return await store.range(prefix=self.prefix)
-        return await self._read_queue(revision)
-
-    async def _read_queue(self, revision: int) -> RangeResult:
-        """As of `revision` or later."""
-        store = self.place.store
         found = await store.range(prefix=self.prefix, consistency=Consistency.LEADER)
         return found if found.revision >= revision else await store.range(prefix=self.prefix)
 
