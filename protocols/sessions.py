@@ -176,11 +176,14 @@ class Sessions:
             if session is None:
                 return _EXPIRED
             session.last_index = entry.index
-            if low_water > session.low_water:
+            results = session.results
+            if low_water == session.low_water + 1 and low_water in results:  # as for nearly every write, without a call
+                session.low_water = low_water
+                self._bytes -= len(results.pop(low_water)) + RESULT_OVERHEAD
+            elif low_water > session.low_water:
                 self._forget(session, low_water)
             elif sequence <= session.low_water:
                 return _STALE
-            results = session.results
             known = results.get(sequence)
             if known is not None:
                 return known
@@ -233,9 +236,6 @@ class Sessions:
         """Drop the results up to `low_water`: the client has them."""
         results = session.results
         mark, session.low_water = session.low_water, low_water
-        if low_water == mark + 1 and low_water in results:  # the common case
-            self._bytes -= len(results.pop(low_water)) + RESULT_OVERHEAD
-            return
         # A mark that leaps must not cost a loop of its distance.
         passed = range(mark + 1, low_water + 1) if low_water - mark <= len(results) else [s for s in results if s <= low_water]
         for sequence in passed:
