@@ -1,8 +1,11 @@
 """Group commit in the client: the transactions of a busy process go to the coordinator's log together.
 
-A round of replication costs the cluster nearly the same for one command as for twenty. So a command waits for others, as with PostgreSQL's
-`commit_delay` and `commit_siblings`, but for turns of the event loop instead of a time: an idle loop makes them in microseconds, and a busy
-one does the work of other transactions meanwhile.
+A round of replication costs the cluster nearly the same for one command as for twenty. So a registration waits for others, as with
+PostgreSQL's `commit_delay` and `commit_siblings`, but for turns of the event loop instead of a time: an idle loop makes them in
+microseconds, and a busy one does the work of other transactions meanwhile.
+
+A decision never waits, and takes along what does. If decisions waited too, all transactions would soon wait for the same answer, and the
+process would be idle meanwhile.
 """
 
 import asyncio
@@ -10,7 +13,7 @@ import asyncio
 OPEN_MIN = 5
 """With fewer transactions in this process, hardly another command would come."""
 TURNS = 12
-"""With 16 transactions in flight they halve the rounds; more turns save no more."""
+"""With 16 transactions in flight more turns save no more rounds."""
 WAIT_S_MAX = 0.02
 """No further turn is waited for after so long: rows stay locked meanwhile."""
 
@@ -33,10 +36,17 @@ class Gathering:
             loop.call_soon(self._on_turn, self._over, TURNS, loop.time() + WAIT_S_MAX)
         await self._over.wait()
 
+    def end(self) -> None:
+        """Those that wait go on now."""
+        if self._over is not None:
+            self._over.set()
+            self._over = None
+
     def _on_turn(self, over: asyncio.Event, left_count: int, until: float) -> None:
+        if over.is_set():
+            return
         loop = asyncio.get_running_loop()
         if left_count > 1 and loop.time() < until:
             loop.call_soon(self._on_turn, over, left_count - 1, until)
         else:
-            self._over = None
-            over.set()
+            self.end()

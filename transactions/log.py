@@ -106,7 +106,7 @@ class CoordinatorLog:
         self, gid: str, *, commit: bool, ready: Iterable[str] = (), refused: Iterable[str] = (), reason: str = "", timeout: float
     ) -> tuple[Outcome, str]:
         """What was decided, now or before, and why. `ready` voted yes; `refused` did nothing."""
-        await self.gathering.wait()
+        self.gathering.end()
         return _decision(await self._write(Command.DECIDE, gid, commit, list(ready), list(refused), reason[:1_000], timeout=timeout))
 
     async def commit(self, gid: str, branches: Iterable[Branch], *, timeout: float) -> tuple[Outcome, str]:

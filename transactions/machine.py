@@ -242,9 +242,9 @@ class CoordinatorMachine(StateMachine):
         decided = transaction.decided(state, now_ms, "" if commit else reason[:NOTE_LENGTH_MAX])
         self.counts[state] += 1
         self._keep(now_ms, decided)
-        if self.on_settled is not None and any(branch.mode == Mode.AT for branch in decided.branches):
+        if self.on_settled is not None and Mode.AT in [branch.mode for branch in decided.branches]:
             self.on_settled(decided.gid)
-        if self.on_decided is not None and any(branch.worker != decided.worker for branch in decided.open_branches):
+        if self.on_decided is not None and decided.awaits_others:
             self.on_decided(decided.gid)
         return decided
 

@@ -373,16 +373,19 @@ def described(error: BaseException) -> str:
 
 
 async def together(works: Sequence[Coroutine[object, object, object]]) -> None:
-    """At the same time, the first in the caller's own task. The first error is raised once all have ended, for a vote that is cancelled is
-    one more branch in doubt. A cancellation goes to all, and is raised once they have ended."""
-    others = [asyncio.create_task(work) for work in works[1:]]
+    """At the same time. The first error is raised once all have ended, for a vote that is cancelled is one more branch in doubt. A
+    cancellation goes to all, and is raised once they have ended."""
+    if len(works) == 1:  # as most transactions have it: without a task
+        await works[0]
+        return
+    tasks = [asyncio.create_task(work) for work in works]  # all begin in one turn, so their requests share a round of replication
     raised: BaseException | None = None
-    for work in (*works[:1], *others):
+    for task in tasks:
         try:
-            await work
+            await task
         except asyncio.CancelledError as cancellation:
             if not isinstance(raised, asyncio.CancelledError):
-                for other in others:
+                for other in tasks:
                     other.cancel()
             raised = cancellation
         except Exception as error:

@@ -123,6 +123,11 @@ class Transaction(NamedTuple):
         ended = _ENDED[self.state]
         return not [branch for branch in self.branches if branch.state not in ended]
 
+    @property
+    def awaits_others(self) -> bool:
+        """Whether a branch is open in another process than the one that began it."""
+        return bool([branch for branch in self.branches if branch.worker != self.worker and branch.state == _OPEN])
+
     def is_ended_by(self, finished: Sequence[str]) -> bool:
         """Whether all its branches are open, and among these."""
         return not [branch for branch in self.branches if branch.state != _OPEN or branch.id not in finished]

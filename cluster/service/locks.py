@@ -121,7 +121,9 @@ class Locks:
         """Refuse to write a key that a branch has read or will write."""
         if not self.branches:
             return
-        holder = self._writers.get(key) or next(iter(self._readers.get(key, ())), None) or self._range_reader(key)
+        holder = self._writers.get(key)
+        if holder is None and (self._readers or self._range_readers):
+            holder = next(iter(self._readers.get(key, ())), None) or self._range_reader(key)
         if holder is not None:
             raise self._locked(f"the key {key!r:.80} is", holder)
 

@@ -159,7 +159,7 @@ def _checked(began: int, reads: object, ranges: object, writes: object) -> Branc
         message = f"a transaction with {count} keys and ranges in one group; at most {PREPARED_ITEMS_MAX}"
         raise Refusal(TOO_LARGE, message, PREPARED_ITEMS_MAX)
     branch = Branch(began, tuple(map(_read, reads)), tuple(map(_range, ranges)), tuple(map(_checked_write, writes)))
-    if len({key for key, *_ in branch.writes}) < len(branch.writes):
+    if len(writes) > 1 and len({key for key, _, _ in branch.writes}) < len(branch.writes):
         raise bad("a branch writes each key once")
     return branch
 

@@ -41,6 +41,17 @@ async def test_long_turns_end_the_wait_early(monkeypatch: pytest.MonkeyPatch) ->
     assert 2 == (await leaving_turns(monkeypatch, open_count=OPEN_MIN, turn_s=WAIT_S_MAX))[0]
 
 
+async def test_a_decision_takes_along_what_waits() -> None:
+    gathering = Gathering()
+    gathering.open_count = OPEN_MIN
+    waiting = asyncio.create_task(gathering.wait())
+    await asyncio.sleep(0)
+    gathering.end()
+    await asyncio.sleep(0)
+
+    assert waiting.done()
+
+
 async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_log(tmp_path: Path) -> None:
     async with Coordinator(data=tmp_path) as tx:
         async with tx.begin() as deal, tx.begin():
