@@ -6,7 +6,7 @@ exception.
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 
@@ -26,8 +26,6 @@ HOLDERS = {
     State.ROLLED_BACK: "which is being undone",
     State.COMMITTED: "which has just committed",
 }
-
-Check = Callable[[], Coroutine[object, object, None]]
 
 current: ContextVar["Participation | None"] = ContextVar("quorate_transaction", default=None)
 """The one whose block this code runs in."""
@@ -129,7 +127,7 @@ class Participation(ABC):
         self._last = ""
         """The action that cannot be taken back, once it was done: nothing may follow it."""
         self._counts: dict[str, int] = {}
-        self._deferred: list[tuple[Check, Callable[[], Awaitable[object]]]] = []
+        self._deferred: list[tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[object]]]] = []
         """With three phases: what is checked first, and what is run after all checks."""
 
     @property
@@ -283,7 +281,7 @@ class Participation(ABC):
     def is_last(self, action: str) -> None:
         self._last = action
 
-    def defer(self, check: Check, run: Callable[[], Awaitable[object]]) -> None:
+    def defer(self, check: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[object]]) -> None:
         """At the end of the block: first all checks, then all that is to be run."""
         self._deferred.append((check, run))
 
@@ -372,23 +370,12 @@ def described(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-async def together(works: Sequence[Coroutine[object, object, object]]) -> None:
-    """At the same time. The first error is raised once all have ended, for a vote that is cancelled is one more branch in doubt. A
-    cancellation goes to all, and is raised once they have ended."""
-    if len(works) == 1:  # as most transactions have it: without a task
-        await works[0]
+async def together(works: Sequence[Awaitable[object]]) -> None:
+    """At the same time; the first error is raised once all have ended, for a vote that is cancelled is one more branch in doubt."""
+    if len(works) < 2:  # as most transactions have it: without a task for it
+        for work in works:
+            await work
         return
-    tasks = [asyncio.create_task(work) for work in works]  # all begin in one turn, so their requests share a round of replication
-    raised: BaseException | None = None
-    for task in tasks:
-        try:
-            await task
-        except asyncio.CancelledError as cancellation:
-            if not isinstance(raised, asyncio.CancelledError):
-                for other in tasks:
-                    other.cancel()
-            raised = cancellation
-        except Exception as error:
-            raised = raised or error
-    if raised is not None:
-        raise raised
+    for result in await asyncio.gather(*works, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
