@@ -276,7 +276,7 @@ def _adds_data(operation: object) -> bool:
         case [commands.SWAP, _, _, value, _]:
             return value is not None
         case [number, *_]:
-            return number in (commands.PUT, commands.LEASE_GRANT, commands.PREPARE)
+            return number in (commands.PUT, commands.LEASE_GRANT, commands.LEASE_GRANT_TO, commands.PREPARE)
         case _:
             return True
 

@@ -79,6 +79,7 @@ def test_machines_tell_what_adds_data_from_what_removes_or_finishes() -> None:
         (keys, commands.transaction([], [delete], [put]), commands.transaction([], [delete], [commands.get("k")])),
         (keys, commands.compare_and_swap("k", 1, ""), commands.compare_and_swap("k", 1, None)),
         (keys, commands.lease_grant(1_000), commands.lease_revoke(1)),
+        (keys, [commands.LEASE_GRANT_TO], commands.compact(1)),
         (keys, commands.prepare("b", 0, [], [], []), commands.finish("b", 0, commit=True)),
         (coordinator, [Command.BEGIN], [Command.DECIDE]),
         (coordinator, [Command.LOCK, "gid", "worker", 1_000], [Command.LOCK, "gid", "worker", 0]),
