@@ -48,8 +48,8 @@ async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms:
     for group in status.groups:
         if group == ACCESS_GROUP and not with_users:
             continue
-        backup.begin(_header(group, await client.ask(status.node, "backup", group, timeout=max(timeout, BEGIN_S))))
-        while isinstance(piece := await client.ask(status.node, "backup_piece", timeout=timeout), bytes):
+        backup.begin(_header(group, await client.ask(status.node, "backup", group, timeout=max(timeout, BEGIN_S), keep_connection=True)))
+        while isinstance(piece := await client.ask(status.node, "backup_piece", timeout=timeout, keep_connection=True), bytes):
             backup.add(piece)
             await flush()
         ended = backup.end()

@@ -70,9 +70,12 @@ class Administration:
         connection = await (self._leader.wait(deadline_ms) if node is None else self._reach(node, deadline_ms))
         return decode_snapshot(await self._ask_once(connection, "snapshot", (self._requests.group,), deadline_ms))
 
-    async def ask(self, node: str, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
+    async def ask(self, node: str, method: str, params: tuple[object, ...], deadline_ms: int, *, keep_connection: bool = False) -> object:
         """Any method, of the node with that name or address."""
-        return await self._ask_once(await self._reach(node, deadline_ms), method, params, deadline_ms)
+        connection = await self._reach(node, deadline_ms)
+        if keep_connection:
+            connection.kept_until_ms = deadline_ms
+        return await self._ask_once(connection, method, params, deadline_ms)
 
     async def transfer(self, to: str, deadline_ms: int) -> None:
         await self._to_leader_once("transfer", (self._requests.group, to), deadline_ms)

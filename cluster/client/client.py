@@ -441,10 +441,10 @@ class Client:
             return await self._requests.to_leader(method, params, self._deadline_ms(timeout))
         return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), first="find out whether it was")
 
-    async def ask(self, node: str, method: str, *params: object, timeout: float | None = None) -> object:
+    async def ask(self, node: str, method: str, *params: object, timeout: float | None = None, keep_connection: bool = False) -> object:
         """Call a method of a service at the node with that name or address, once. Unavailable if it gives no answer: it may have been
-        carried out all the same."""
-        return await self._administration.ask(node, method, params, self._deadline_ms(timeout))
+        carried out all the same. `keep_connection`: wait for a silent node until the timeout, and not only for a second."""
+        return await self._administration.ask(node, method, params, self._deadline_ms(timeout), keep_connection=keep_connection)
 
     def subscribe(self, method: str, *params: object, end: str, timeout: float | None = None) -> Subscription:
         """The notifications that a method of a service asks for: `async with client.subscribe(...) as updates`, then

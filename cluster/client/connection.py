@@ -58,6 +58,8 @@ class Connection(Stream):
         self._is_write_paused = False
         self._has_received = False
         self._quiet_since_ms = 0
+        self.kept_until_ms = 0
+        """Until then it is not given up for silence."""
         self._pinged_ms = 0
         self.closing_error: QuorateError | None = None
         """Why the node closes the connection, as it said."""
@@ -168,7 +170,7 @@ class Connection(Stream):
             if now_ms - self._quiet_since_ms >= SILENCE_MS_MAX:
                 self._pinged_ms = now_ms
                 self.notify("ping", ())
-        elif now_ms - self._pinged_ms >= PING_MS_MAX:
+        elif now_ms - self._pinged_ms >= PING_MS_MAX and now_ms >= self.kept_until_ms:
             self.abort(f"silent for {now_ms - self._quiet_since_ms} ms, a ping included")
 
     def begin_watching_silence(self, now_ms: int) -> None:

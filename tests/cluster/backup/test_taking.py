@@ -1,0 +1,27 @@
+"""A backup of whole nodes in virtual time."""
+
+from io import BytesIO
+
+from quorate.cluster.backup.taking import take
+from quorate.cluster.backup.verification import verify
+from quorate.cluster.simulation.cluster import quiet_cluster
+from quorate.protocols.simulation.schedule import SECOND
+from tests.cluster.simulation.test_own_groups import do
+
+
+def test_a_backup_waits_for_a_node_that_stands_still_for_less_than_the_timeout() -> None:
+    with quiet_cluster(1) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        assert cluster.run_until(cluster.has_converged, 30 * SECOND)
+        follower = next(host for name, host in cluster.hosts.items() if name != cluster.leader())
+        written: list[bytes] = []
+
+        async def write(data: bytes) -> None:
+            if not written:
+                follower.pause()
+                cluster.loop.after(3 * SECOND, follower.resume)
+            written.append(data)
+
+        do(cluster, take(client, write, node=follower.name, taken_unix_ms=0, timeout=10))
+
+    assert verify(BytesIO(b"".join(written)).read, "backup").groups
