@@ -1,7 +1,9 @@
 """What every test stands on: default signals, and where nothing may be skipped, a skip is a failure."""
 
+import faulthandler
 import os
 import signal
+import sys
 from collections.abc import Generator
 
 import pytest
@@ -33,6 +35,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if campaigns:
         items[:] = [item for item in items if item not in campaigns]
         config.hook.pytest_deselected(items=campaigns)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """A test with a time limit of its own is not ended at `faulthandler_timeout`, which follows the usual one."""
+    if limit := item.get_closest_marker("timeout"):
+        faulthandler.dump_traceback_later(limit.args[0] + 60, exit=True, file=sys.__stderr__)
 
 
 def _forbid(report: pytest.TestReport | pytest.CollectReport) -> None:

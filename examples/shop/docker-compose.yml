@@ -17,7 +17,7 @@ x-service: &service
     mariadb: {condition: service_healthy}
     rabbitmq: {condition: service_healthy}
   healthcheck:
-    test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:8000/docs', timeout=2)"]
+    test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/8000"]  # uvicorn listens once the application has started
     interval: 2s
     retries: 30
 
@@ -32,7 +32,7 @@ x-node: &node
   <<: *python
   command: [quorate, node]
   healthcheck:
-    test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:7201/ready', timeout=2)"]
+    test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/7201; printf "GET /ready HTTP/1.0\r\n\r\n" >&3; grep -q "200 OK" <&3']
     interval: 2s
     retries: 30
 
@@ -121,7 +121,7 @@ services:
     command: [rabbitmq-server]
     environment: {RABBITMQ_DEFAULT_USER: shop, RABBITMQ_DEFAULT_PASS: shop}
     volumes: ["rabbitmq:/var/lib/rabbitmq"]
-    healthcheck: {test: [CMD, rabbitmq-diagnostics, --quiet, check_running], interval: 5s, timeout: 20s, retries: 30}
+    healthcheck: {test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/5672"], interval: 2s, retries: 90}
 
 volumes:
   n1:

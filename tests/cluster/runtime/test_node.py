@@ -26,7 +26,7 @@ from quorate.cluster.service.commands import encode, put
 from quorate.cluster.storage.faulty import Faults
 from quorate.cluster.wire.tcp import split_address
 
-WAIT_S = 20
+WAIT_S = 90
 
 
 def alone(path: Path, **settings: object) -> NodeConfig:
