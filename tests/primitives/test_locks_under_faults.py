@@ -32,7 +32,7 @@ def test_they_are_not_on_other_engines(seed: int, engine: str) -> None:
 @pytest.mark.parametrize("rule", ["waits_for_older", "leaves", "asks_who_is_left", pytest.param("counts_time", marks=pytest.mark.campaign)])
 def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
     without = type("Without", (Rules,), {rule: lambda self: False})
-    for seed in range(10):
+    for seed in range(17, 50):  # begins at one that finds the rarest of them
         try:
             run_locks(seed, 1, faults=20, rules=without())
         except AssertionError:
