@@ -149,7 +149,8 @@ class SqlDatabase(DecidingResource, LocalResource):
                 if self._abandoned.pop(branch, False) and not commit:
                     return Finished.ROLLED_BACK
                 work = self.works.pop(branch, None)
-                if work is not None and await work.finish(commit=commit):
+                # A rollback that a crash would undo goes on to its tombstone: the coordinator is about to forget the branch.
+                if work is not None and await work.finish(commit=commit) and (commit or self.dialect.is_rollback_durable):
                     return Finished.COMMITTED if commit else Finished.ROLLED_BACK
                 async with self.connections.control() as connection:
                     return await self._finish(connection, branch, commit, details)

@@ -49,6 +49,8 @@ class Dialect(ABC):
     has_xa = True
     is_prepared_bound = False
     """Whether a prepared branch can be finished only on its own connection, for as long as that is open."""
+    is_rollback_durable = True
+    """Whether the rollback of a prepared branch is on the disk when it is answered. If not, the next commit takes it there."""
     has_one_writer = False
     """Whether everybody else who writes waits for an open transaction."""
     table_options = ""

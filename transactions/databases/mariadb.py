@@ -68,6 +68,7 @@ class MariaDB(Dialect):
     drivers = {"asyncmy": "asyncmy", "aiomysql": "aiomysql"}
     control_options = {"isolation_level": "AUTOCOMMIT"}  # without it XA COMMIT fails outside the branch's own connection
     is_prepared_bound = True
+    is_rollback_durable = False
     table_options = " ENGINE = InnoDB CHARACTER SET ascii COLLATE ascii_bin"
 
     def sender(self, driver: str, connection: object) -> Send:

@@ -209,6 +209,20 @@ class TestRestart:
         with running(request.param, uuid.uuid4().hex) as server:
             yield server
 
+    @pytest.mark.campaign
+    @pytest.mark.parametrize("commit", [False, True])
+    async def test_a_finished_branch_is_not_prepared_again_after_a_crash(self, server: Server, account: Account, commit: bool) -> None:
+        for _ in range(4):  # MariaDB may write its log in between by chance
+            manager, branch = await account.manager(), new_branch()
+            work = await manager.begin(branch, timeout=30)
+            await account.add(work, 5)
+            await work.prepare()
+            await manager.finish(branch, commit=commit, details=work.details)
+            await asyncio.to_thread(server.kill)
+            await asyncio.to_thread(server.start)
+
+            assert [] == await waiting(await account.manager(), branch)
+
     async def test_a_prepared_branch_survives_its_database(self, server: Server, account: Account) -> None:
         manager, branch, open_branch = await account.manager(), new_branch(), new_branch()
         work = await manager.begin(branch, timeout=30)
