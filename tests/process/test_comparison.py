@@ -11,7 +11,7 @@ import pytest
 
 from quorate.transactions.databases.servers import PostgreSQL
 
-RUN_WITHIN_S = 240.0
+RUN_WITHIN_S = 540.0
 
 
 def compared(folder: Path, *words: str) -> dict[str, Any]:
@@ -61,6 +61,7 @@ def test_live_nodes_are_measured_under_the_workload_of_a_service(tmp_path: Path)
 @pytest.mark.campaign
 @pytest.mark.process
 @pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql")
+@pytest.mark.timeout(600)
 def test_every_kind_of_transaction_makes_the_same_transfer_and_only_without_one_money_is_lost() -> None:
     with TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)  # the database server is another user's

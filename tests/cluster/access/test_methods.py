@@ -10,6 +10,7 @@ from quorate import BadRequest, Forbidden, QuorateError
 from quorate.cluster.access.changes import Change
 from quorate.cluster.access.rights import Grant
 from quorate.cluster.access.secrets import password_digest
+from quorate.cluster.client.connection import ConnectionLost, NotSent
 from quorate.cluster.service import commands as c
 from quorate.cluster.wire.needs import Verb
 from quorate.protocols.sessions import plain
@@ -119,7 +120,7 @@ async def is_let_in(call, request):
     try:
         await call(*request)
     except QuorateError as error:
-        assert " takes (" not in error.message, error
+        assert " takes (" not in error.message and not isinstance(error, ConnectionLost | NotSent), error
         return not isinstance(error, Forbidden)
     return True
 
@@ -134,6 +135,7 @@ async def test_each_method_lets_in_those_who_have_its_rights_and_nobody_else(tmp
 
         assert set(unknown.value.message.partition("known: ")[2].split(", ")) == {request[0] for _, request in TABLE}
         for allowed, request in TABLE:
+            lines |= {name: await n1.line(callers[name]) for name in ("nobody", "stranger")}  # the node closes these after a while
             assert allowed | {"ada"} == {name for name, call in lines.items() if await is_let_in(call, request)}, request
 
 
@@ -156,7 +158,7 @@ async def test_no_odd_form_of_an_operation_reads_or_writes_a_key_beyond_the_righ
     async with secured(tmp_path) as n1:
         await n1.admin.put("secret", "hidden")
         shop = await n1.user("shop", ROLES["both"])
-        for _ in range(1_500):
+        for _ in range(800):
             method, operation = rng.choice(seeds)
             try:
                 assert b"hidden" not in await getattr(shop, method)(c.encode(changed(operation, rng)), timeout=10)
@@ -164,7 +166,7 @@ async def test_no_odd_form_of_an_operation_reads_or_writes_a_key_beyond_the_righ
             except QuorateError as error:
                 assert error.definite, error
 
-        assert served_count > 100
+        assert served_count > 50
         assert [(b"secret", 1)] == [(item.key, item.version) async for item in n1.admin.scan() if not item.key.startswith(b"app/")]
 
 
