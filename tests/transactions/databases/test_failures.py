@@ -214,6 +214,7 @@ class TestRestart:
     async def test_a_finished_branch_is_not_prepared_again_after_a_crash(self, server: Server, account: Account, commit: bool) -> None:
         for _ in range(4):  # MariaDB may write its log in between by chance
             manager, branch = await account.manager(), new_branch()
+            await asyncio.sleep(0.3)  # it does so right after its start, and nothing tells when that is over
             work = await manager.begin(branch, timeout=30)
             await account.add(work, 5)
             await work.prepare()
