@@ -212,17 +212,18 @@ class TestRestart:
     @pytest.mark.campaign
     @pytest.mark.parametrize("commit", [False, True])
     async def test_a_finished_branch_is_not_prepared_again_after_a_crash(self, server: Server, account: Account, commit: bool) -> None:
-        for _ in range(4):  # MariaDB may write its log in between by chance
-            manager, branch = await account.manager(), new_branch()
-            await asyncio.sleep(0.3)  # it does so right after its start, and nothing tells when that is over
-            work = await manager.begin(branch, timeout=30)
-            await account.add(work, 5)
-            await work.prepare()
-            await manager.finish(branch, commit=commit, details=work.details)
-            await asyncio.to_thread(server.kill)
-            await asyncio.to_thread(server.start)
+        manager, branch = await account.manager(), new_branch()
+        work = await manager.begin(branch, timeout=30)
+        await account.add(work, 5)
+        await work.prepare()
+        await manager.finish(branch, commit=commit, details=work.details)
+        server.kill()
+        await asyncio.to_thread(server.start)
 
-            assert [] == await waiting(await account.manager(), branch)
+        assert [] == await waiting(manager := await account.manager(), branch)
+        if manager.dialect.label == "MariaDB":  # it may have written its log by chance; a row that was committed since proves it
+            async with manager.engine.connect() as connection:
+                assert 1 == await connection.scalar(text("SELECT COUNT(*) FROM quorate_branches"))
 
     async def test_a_prepared_branch_survives_its_database(self, server: Server, account: Account) -> None:
         manager, branch, open_branch = await account.manager(), new_branch(), new_branch()
