@@ -219,8 +219,9 @@ class TestRestart:
         await manager.finish(branch, commit=commit, details=work.details)
         server.kill()
         await asyncio.to_thread(server.start)
+        manager = await account.manager()
 
-        assert [] == await waiting(manager := await account.manager(), branch)
+        assert [] == await waiting(manager, branch)
         if manager.dialect.label == "MariaDB":  # it may have written its log by chance; a row that was committed since proves it
             async with manager.engine.connect() as connection:
                 assert 1 == await connection.scalar(text("SELECT COUNT(*) FROM quorate_branches"))
