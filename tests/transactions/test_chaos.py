@@ -26,10 +26,8 @@ from quorate.transactions.chaos.audit import Transfer
 from quorate.transactions.chaos.bank import ADDRESSES, BankWorkload
 from quorate.transactions.chaos.lists import ListsWorkload
 from quorate.transactions.chaos.workload import TransactionsWorkload
-from tests.support.databases import PostgreSQL, Server, postgresql
+from tests.support.databases import PostgreSQL, Server, running
 from tests.support.runs import contradicts_nothing
-
-__all__ = ["postgresql"]
 
 LOAD = Load(clients=6, rate=200, timeout_s=3.0)
 POLL_S = 0.05
@@ -124,6 +122,13 @@ class GivenDatabase(BankWorkload):
         return {name: address for name, address in super().databases().items() if address}
 
 
+@pytest.fixture
+def postgresql() -> Iterator[Server]:
+    """Not the shared server, in which other tests make databases meanwhile."""
+    with running(PostgreSQL, "") as server:
+        yield server
+
+
 @pytest.mark.process
 async def test_a_server_that_runs_already_is_used_and_left_as_it_was(
     cluster: LocalCluster, postgresql: Server, monkeypatch: pytest.MonkeyPatch
@@ -137,11 +142,11 @@ async def test_a_server_that_runs_already_is_used_and_left_as_it_was(
 
     before = await databases()
     audit, _ = await business(GivenDatabase, cluster, transactions=30)
-    left = await databases() - before
+    after = await databases()
     await engine.dispose()
 
     assert (Answer.VALID, "postgresql, default, savings") == (audit.answer, audit.facts["places"]), audit
-    assert not {name for name in left if name.startswith("quorate_chaos")}
+    assert before == after
 
 
 @pytest.mark.parametrize(

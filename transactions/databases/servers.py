@@ -194,8 +194,12 @@ class MariaDB(Server):
     def program(cls, name: str) -> str | None:
         return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
 
+    def _folders(self) -> list[str]:
+        """A server that starts deletes the temporary tables in its tmpdir, also those that another server is using."""
+        return [f"--datadir={self.folder}/data", f"--tmpdir={self.folder}"]
+
     def _create(self) -> list[str]:
-        install = [str(self.program("mariadb-install-db")), "--no-defaults", f"--datadir={self.folder}/data", "--skip-test-db"]
+        install = [str(self.program("mariadb-install-db")), "--no-defaults", *self._folders(), "--skip-test-db"]
         return [*install, "--auth-root-authentication-method=normal"]
 
     def _command(self) -> list[str]:
@@ -205,7 +209,7 @@ class MariaDB(Server):
         return [
             str(self.program("mariadbd")),
             "--no-defaults",
-            f"--datadir={self.folder}/data",
+            *self._folders(),
             f"--init-file={self.folder}/init.sql",
             f"--pid-file={self.folder}/pid",
             f"--socket={self.folder}/socket",
