@@ -52,6 +52,7 @@ class Hosting:
         self._environment = environment
         self._directory = directory
         self._journal = journal
+        journal.on_held_back = self._on_held_back
         self._clock = clock
         self._scheduler = scheduler
         self._start = start
@@ -126,6 +127,15 @@ class Hosting:
         replica.on_configuration.append(lambda: self._on_configuration(replica))
         replica.on_failed.append(self._on_failed)
         return replica
+
+    def _on_held_back(self, sizes: dict[str, int]) -> None:
+        """All groups share the log, so one that writes little keeps on the disk all that the others write. It takes a snapshot once that
+        is more than the snapshots would write."""
+        replicas = [self._groups[group] for group in sizes if group in self._groups]
+        least = max(self._config.log.snapshot_mib << 20, sum(replica.snapshots.size for replica in replicas))
+        for replica in replicas:
+            if sizes[replica.group] >= least:
+                replica.snapshots.take_soon()
 
     def _begin(self, made: list[Replica]) -> None:
         """All at once: a hello speaks for every group."""

@@ -57,6 +57,11 @@ class ReplicaSnapshots:
         """Of the newest durable snapshot; 0 if there is none."""
         return self.newest.index if self.newest is not None else 0
 
+    @property
+    def size(self) -> int:
+        """Its bytes."""
+        return self.newest.size if self.newest is not None else 0
+
     async def attach(self, replica: Replica, recovered: Snapshot | None, logged_bytes: int = 0, logged_index: int = 0) -> None:
         """Belong to this replica, and restore its state from the snapshot that its log begins after. `logged_bytes`: of entries
         that the log already holds, or a node that restarts often would never take a snapshot; `logged_index`: of the last of them."""
@@ -75,10 +80,14 @@ class ReplicaSnapshots:
     def logged(self, size: int) -> None:
         """So many bytes of entries were written to the log: take a snapshot once it has grown enough, and by more than the state."""
         self._logged_bytes += size
-        wanted = max(self._snapshot_bytes, self.newest.size if self.newest is not None else 0)
+        if self._logged_bytes >= max(self._snapshot_bytes, self.size):
+            self.take_soon()
+
+    def take_soon(self) -> None:
+        """In the background, unless one is being taken, or has just failed."""
         # While the recovered log is being applied a snapshot would hold only its beginning, but reset the count of bytes.
         is_replayed = self._replica.applier.index >= self._replayed_index
-        if self._logged_bytes >= wanted and is_replayed and not self._taking and self._failed_ms is None:
+        if is_replayed and not self._taking and self._failed_ms is None:
             logged_bytes, self._logged_bytes = self._logged_bytes, 0
             self._start(self._take_by_itself(logged_bytes))
 

@@ -115,6 +115,7 @@ class GroupCommit:
         failed: Callable[[LogFailed], None],
         background: Callable[[Callable[[], None]], None],
         rewrite: Callable[[GroupRetention, dict[int, int]], None],
+        held_back: Callable[[dict[str, int]], None],
         before_first_write: Callable[[], None] | None,
     ) -> None:
         self.queue: SimpleQueue[QueuedRecord | None] = SimpleQueue()
@@ -129,6 +130,7 @@ class GroupCommit:
         self._failed = failed
         self._background = background
         self._rewrite = rewrite
+        self._held_back = held_back
         self._before_first_write = before_first_write
         self._to_copy: list[GroupRetention] = []
         self._prepared_for = 0
@@ -226,15 +228,22 @@ class GroupCommit:
         self._counters.merged_count += max(0, len(written) - 1)
 
     def _rolled(self) -> None:
-        """A new segment began: rewrite what idle groups have in the oldest ones, or the log would grow without end."""
+        """A new segment began: rewrite what idle groups have in the oldest ones, or the log would grow without end.
+
+        The copy of a group that still writes would be outdated before it is made: only a snapshot frees its segments."""
+        held_back: dict[str, int] = {}
         keep_from = self.wal.segment - self._segments_max + 1
         for kept in self.retention.blockers(self.wal.segment, keep_from):
             entries = kept.oldest_entries
             if entries is None or entries >= keep_from:
                 # Copied at the head of the next batch, before any newer record of the group.
                 self._to_copy.append(kept)
+            elif max(kept.last_in) >= self.wal.segment - 1:
+                held_back[kept.name] = (self.wal.segment - entries) * self._segments.segment_bytes
             else:
                 self._rewrite(kept, dict(kept.last_in))
+        if held_back:
+            self._post(self._held_back, held_back)
 
     def _is_current(self, write: QueuedRecord) -> bool:
         """Whether a rewritten record still says what its group's durable records say."""

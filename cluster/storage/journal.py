@@ -142,6 +142,8 @@ class Journal:
         self.on_failed: Callable[[LogFailed], None] = lambda problem: None
         self.on_answered: Callable[[], None] = lambda: None
         """Called after the groups were notified of a device write: the messages that they send upon it can leave at once, and together."""
+        self.on_held_back: Callable[[dict[str, int]], None] = lambda sizes: None
+        """Called with the groups that still write and need old segments, and the bytes of log that stay on the disk for each."""
         self._is_of_parent = False
         self._on_put = options.on_put
         self._segments = segments
@@ -159,6 +161,7 @@ class Journal:
             failed=self._on_failed,
             background=self._background.put,
             rewrite=self._rewrite,
+            held_back=lambda sizes: self.on_held_back(sizes),
             before_first_write=before_first_write,
         )
         self._threads: list[Thread] = []

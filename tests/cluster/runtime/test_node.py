@@ -200,6 +200,17 @@ async def taken(client: Client) -> None:
             await asyncio.sleep(0.01)
 
 
+async def test_a_group_that_writes_little_does_not_keep_the_log_of_a_busy_one(tmp_path: Path) -> None:
+    config = alone(tmp_path, groups=["slow"], log={"segment_mib": 1, "snapshot_mib": 1})
+    async with running(config) as n1, connect(config.client_address, timeout=WAIT_S) as client:
+        first = min((tmp_path / "data").rglob("segment*"))
+        while first.exists():
+            await client.put("large", bytes(200_000))
+            assert 1_000 > (await client.group("slow").put("small", "x")).revision
+
+        assert n1.node.replica("slow").snapshots.index
+
+
 async def test_more_connections_than_open_files_are_refused_and_the_log_goes_on(tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
     small = {"log": {"segment_mib": 1, "snapshot_mib": 1}}

@@ -147,6 +147,18 @@ def test_an_idle_group_does_not_hold_old_segments(tmp_path: Path) -> None:
     assert Promised(9, None) == voted.promise
 
 
+def test_a_group_that_still_writes_is_reported_and_not_copied(tmp_path: Path) -> None:
+    world = JournalWorld(str(tmp_path))
+    reports: list[dict[str, int]] = []
+    world.journal.on_held_back = reports.append
+    for index in range(1, 60):
+        world.storage("large").write(batch(index, entry(index, 1, b"x" * 500)), nobody)
+        world.settle()
+
+    assert 0 == world.journal.counters.rewritten_count
+    assert [{"large": 3 * 4096}, {"large": 4 * 4096}] == reports[:2]
+
+
 def test_a_rewriting_that_a_new_write_overtook_is_dropped(tmp_path: Path) -> None:
     """1. the log asks for the rewriting; 2. the group writes; 3. the rewriting, now wrong, comes to the log."""
     world = JournalWorld(str(tmp_path))
