@@ -321,6 +321,8 @@ COUNT_ONLY = 2
 """Flag of range: no items, only their count."""
 DESCENDING = 4
 """Flag of range: the largest key first."""
+QUEUE_ENDS = 8
+"""Flag of a range in a transaction: see `queue_ends`."""
 
 
 def range(
@@ -337,6 +339,12 @@ def range(
     """Query: the keys of a range in order, at most `limit` (0: as many as one reply holds). Gives a RangeResult."""
     flags = (KEYS_ONLY if keys_only else 0) | (COUNT_ONLY if count_only else 0) | (DESCENDING if descending else 0)
     return RANGE, *bounds(start, end, prefix), limit, revision, flags
+
+
+def queue_ends(beginning: bytes) -> Operation:
+    """In a transaction, before its writes: of the keys with this prefix that have a lease and a value, the oldest and the newest, with
+    their number as `total`. The answer may also be that of a plain range, as it is before version 2. Gives a RangeResult."""
+    return RANGE, *prefix(beginning), 0, 0, QUEUE_ENDS
 
 
 class RangeResult(NamedTuple):

@@ -22,6 +22,7 @@ from quorate.cluster.service.limits import (
     checked_number,
     checked_value,
 )
+from quorate.cluster.service.queues import Queues
 from quorate.cluster.service.store import Past, Store, fields, make_record, pack
 
 _DELETED: list[Answer] = [(5, pack(count) + pack(False) + pack(())) for count in (0, 1)]
@@ -31,7 +32,8 @@ _DELETED: list[Answer] = [(5, pack(count) + pack(False) + pack(())) for count in
 class Draft:
     """The changes of one write, with the revision that they will have."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, queues: Queues | None = None) -> None:
+        self._queues = queues
         self._store = store
         self._revision = store.revision + 1
         self.changes: Past = {}
@@ -89,6 +91,8 @@ class Draft:
         if revision != 0 or not isinstance(flags, int):
             raise _no_operation()
         start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit")
+        if flags == commands.QUEUE_ENDS and self._queues is not None and not self.changes and (ends := self._queues.ends(start, end)):
+            return self._answer(ends)
         return self._answer(range_answer(self._store, start, end, limit, flags, self._within(start, end)))
 
     def _delete_key(self, key: object, flags: object = 0) -> Answer:
@@ -159,8 +163,8 @@ def _no_operation() -> Refusal:
     return bad("an operation is a put, delete, delete_range, or a get or range without a revision")
 
 
-def transact(store: Store, comparisons: object, then: object, otherwise: object) -> bytes:
-    """Carry out a transaction; gives the bytes of its TxnResult."""
+def transact(store: Store, queues: Queues | None, comparisons: object, then: object, otherwise: object) -> bytes:
+    """Carry out a transaction; gives the bytes of its TxnResult. No `queues` while the older release may replay the log."""
     if type(comparisons) is not list or type(then) is not list or type(otherwise) is not list:
         raise bad("a transaction is three lists: comparisons, operations, and operations otherwise")
     count = len(comparisons) + len(then) + len(otherwise)
@@ -169,7 +173,7 @@ def transact(store: Store, comparisons: object, then: object, otherwise: object)
     # Every comparison is checked before any decides, so that a malformed one is an error whatever the others give.
     outcomes = [_holds(store, comparison) for comparison in comparisons]
     succeeded = all(outcomes)
-    draft = Draft(store)
+    draft = Draft(store, queues)
     operations = then if succeeded else otherwise
     answers = [(operation[0], draft.run(operation)) for operation in operations if _is_operation(operation)]
     revision = store.write(draft.changes.items())

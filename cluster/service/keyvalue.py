@@ -13,7 +13,7 @@ from msgpack import unpackb
 
 from quorate.cluster.replicated_log import OLDER_COMMANDS_VERSION
 from quorate.cluster.runtime.group_machine import UnknownCommands
-from quorate.cluster.service import commands
+from quorate.cluster.service import commands, queues
 from quorate.cluster.service.answers import get_answer, range_answer, result_of
 from quorate.cluster.service.commands import (
     COMPACTED,
@@ -146,6 +146,7 @@ class KeyValueMachine:
     def _adopt(self, store: Store) -> None:
         self.store = store
         self.deadlines = Deadlines(store.leases)
+        self._queues = queues.Queues(store)
         self._put = store.put
         self._prepared = store.locks.branches
 
@@ -164,7 +165,8 @@ class KeyValueMachine:
             raise bad(NO_COMMAND)
         match command:
             case [commands.TXN, comparisons, then, otherwise]:
-                return transact(self.store, comparisons, then, otherwise)
+                has_queues = in_force is None or in_force >= queues.VERSION
+                return transact(self.store, self._queues if has_queues else None, comparisons, then, otherwise)
             case [commands.PREPARE, id, began, reads, ranges, writes]:
                 result = prepare(self.store, id, began, reads, ranges, writes)
                 if self.on_prepared is not None:

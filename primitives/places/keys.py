@@ -11,6 +11,9 @@ go in.
 Where one is in at a time and some wait, even that need not be asked. A holder that had to wait itself empties its key instead of deleting
 it. Only a holder does that, so whoever sees the key before its own emptied is the oldest that is left, and is in. Its own release deletes
 that key; the last one of a queue is deleted a little later.
+
+Such a contender needs to know only who is right before it, so it asks for the ends of the queue and not for all of it. Where that one is a
+task of the same client, the answer to its release says as much as a watch would.
 """
 
 import asyncio
@@ -56,6 +59,10 @@ class Rules:
         """A key that is deleted, not emptied, may be that of one who only waited: then others may be in still."""
         return True
 
+    def knows_who_is_before(self) -> bool:
+        """The ends of a queue do not tell that if the last one has left in the very entry that read them."""
+        return True
+
     def counts_time(self) -> bool:
         """Who cannot renew its lease is out by its own clock, before the cluster lets the next one in."""
         return True
@@ -72,6 +79,8 @@ class KeyPlace(Place):
         self.id = f"{store.rng.getrandbits(32):08x}"
         """Distinguishes the tasks of this process from those of others."""
         self.sessions = Sessions(store)
+        self.followers: dict[bytes, asyncio.Future[bool] | None] = {}
+        """The keys of contenders here that have had to wait, each with what wakes the task that waits behind it."""
         self.kept: dict[object, object] = {}
         """What others keep for as long as there is this place, each by a key of its own."""
 
@@ -80,6 +89,12 @@ class KeyPlace(Place):
 
     async def enter(self, wanted: Wanted) -> Hold:
         return await KeyWaiter(self, wanted).enter()
+
+    def wake_follower(self, key: bytes, *, is_in: bool = False) -> None:
+        """Of a contender here. One that is not in asks the cluster from then on."""
+        woken = self.followers.pop(key, None)
+        if woken is not None and not woken.done():
+            woken.set_result(is_in)
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         return [contender for _, contender in queue_of(await self.store.range(prefix=prefix_of(kind, name)))]
@@ -115,6 +130,8 @@ class KeyWaiter(Waiter):
         """What has its key in it."""
         self._older: list[KeyValue] = []
         """As last seen."""
+        self._unseen_count = 0
+        """Older ones between the ends of the queue."""
         self.has_waited = False
         self.left_before: list[bytes] = []
         """The emptied key of the holder that this one followed."""
@@ -129,8 +146,11 @@ class KeyWaiter(Waiter):
         assert self._session is not None, self
         if not before.total and not wanted.delay:  # as nearly always: nobody else is there
             return KeyHold(self, self._session, before.revision)
-        found: RangeResult | None = self._queue_after(before)
+        found: RangeResult | None = await self._queue_after(before)
         while found is not None:
+            if found.more:
+                raise Overloaded(f"{wanted}: {found.total} wait for it already, more than there may be")
+            self._unseen_count = found.total - len(found.items)
             queue = in_order(found)
             place = next((place for place in reversed(range(len(queue))) if queue[place].key == self.key), None)
             if place is None:
@@ -142,6 +162,7 @@ class KeyWaiter(Waiter):
             if wanted.timeout == 0:
                 raise self.why_not()
             self.has_waited = True
+            self.place.followers.setdefault(self.key)
             found = await self._wait_for_one_of(blocking, found.revision)
         if wanted.delay:
             assert found is not None, self
@@ -159,6 +180,7 @@ class KeyWaiter(Waiter):
 
     async def _write(self) -> RangeResult:
         """Into the queue; who was in it, with the revision of this write. The same key if it has to be repeated: it is one place."""
+        others = commands.queue_ends(self.prefix) if self.is_alone else commands.range(prefix=self.prefix)
         while True:
             session = await self.place.sessions.get(self.wanted.ttl)
             if self._session is not None:
@@ -166,7 +188,6 @@ class KeyWaiter(Waiter):
             self._session = session
             session.dependents[self] = None
             put = commands.put(self.key, self.description(), lease=session.lease.id)
-            others = commands.range(prefix=self.prefix)
             try:
                 # Others are looked for first: nearly always there are none, and to find that costs each node little.
                 answer, self._writing = session.join(self.prefix, (put,), (others,))
@@ -175,23 +196,26 @@ class KeyWaiter(Waiter):
                 session.dependents.pop(self)
                 session.forget()
             except Uncertain:
-                continue
+                others = commands.range(prefix=self.prefix)  # its key may be anywhere in the queue by now
             else:
                 found = result.results[0]
                 assert isinstance(found, RangeResult), found
                 return found
 
-    def _queue_after(self, before: RangeResult) -> RangeResult:
-        """All that are in it since `_write`."""
+    async def _queue_after(self, before: RangeResult) -> RangeResult:
+        """All that are in it since `_write`, or at least the one right before this."""
         assert self._session is not None and self._writing is not None, self
         if before.more:
-            raise Overloaded(f"{self.wanted}: {before.total} wait for it already, more than there may be")
+            return before
         # A release is joined under the name of its key. These have left in the same entry, after its reads: no watch would tell of it.
         released, revision = self._writing.names, before.revision
+        unseen_count = before.total - len(before.items)
+        if unseen_count and before.items[-1].key in released and self.place.rules.knows_who_is_before():
+            return await self._queue_since(revision)
         items = [item for item in before.items if item.key not in released]
         if self.key not in map(attrgetter("key"), items):  # else the first try succeeded
             items.append(KeyValue(self.key, self.description().encode(), revision, revision, 1, self._session.lease.id))
-        return RangeResult(revision, len(items), False, tuple(items))
+        return RangeResult(revision, len(items) + unseen_count, False, tuple(items))
 
     @property
     def is_alone(self) -> bool:
@@ -202,6 +226,9 @@ class KeyWaiter(Waiter):
         """Until one of them has gone since `revision`; what there is then, or None if its turn has come."""
         assert self._session is not None, self
         store, lease = self.place.store, self._session.lease
+        if self.is_alone and (before := min(keys)) in self.place.followers:
+            is_in = await self._follow(before) and lease.left_ms > 0
+            return None if is_in else await self._queue_since(revision)
         try:
             async with store.watch(start=min(keys), end=max(keys) + b"\0", from_revision=revision + 1, from_leader=True) as changes:
                 async for event in changes:
@@ -215,6 +242,22 @@ class KeyWaiter(Waiter):
                     break
         except Compacted:
             return await store.range(prefix=self.prefix)
+        return await self._queue_since(revision)
+
+    async def _follow(self, before: bytes) -> bool:
+        """Whether that contender of the same client passes the lock on soon. A longer wait needs a watch: an operator may remove it."""
+        place = self.place
+        place.wake_follower(before)  # one that an operator has removed
+        woken: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        place.followers[before] = woken
+        timer = place.store.timing.call_later(place.settled_ms, lambda: place.wake_follower(before))
+        try:
+            return await woken
+        finally:
+            timer.cancel()
+
+    async def _queue_since(self, revision: int) -> RangeResult:
+        store = self.place.store
         found = await store.range(prefix=self.prefix, consistency=Consistency.LEADER)
         return found if found.revision >= revision else await store.range(prefix=self.prefix)
 
@@ -226,13 +269,14 @@ class KeyWaiter(Waiter):
 
     def _leave(self) -> None:
         """Whatever has become of the request that wrote the key."""
+        self.place.wake_follower(self.key)
         if self._session is not None:
             self._session.dependents.pop(self, None)
             if self.place.rules.leaves():
                 self._session.write_later([], [commands.delete(self.key)], after=self._writing)
 
     def why_not(self) -> QuorateError:
-        self.saw(_contender(self._older[0]) if self._older else None, len(self._older))
+        self.saw(_contender(self._older[0]) if self._older else None, len(self._older) + self._unseen_count)
         return super().why_not()
 
 
@@ -264,6 +308,10 @@ class KeyHold(Hold):
     def is_certain(self) -> bool:
         return self.left_ms > 0 or not self._place.rules.counts_time()
 
+    def lose(self, why: str) -> None:
+        super().lose(why)
+        self._place.wake_follower(self._waiter.key)
+
     def cut_off(self) -> None:
         if self._place.rules.counts_time():
             self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s")
@@ -276,6 +324,10 @@ class KeyHold(Hold):
         return [commands.delete(key) for key in keys]
 
     def end(self) -> None:
+        self._stop_holding()
+        self._place.wake_follower(self._waiter.key)
+
+    def _stop_holding(self) -> None:
         self._is_released = True
         self._session.dependents.pop(self, None)
         if self._settling is not None:
@@ -286,10 +338,10 @@ class KeyHold(Hold):
     async def release(self) -> None:
         if self._is_released:
             return
-        self.end()
-        if self.lost.is_set():
-            return  # its key has gone, or goes with the lease; a cluster that cannot be reached is not waited for
+        self._stop_holding()
         try:
+            if self.lost.is_set():
+                return  # its key has gone, or goes with the lease; a cluster that cannot be reached is not waited for
             if self._waiter.has_waited and self._waiter.is_alone:
                 await self._pass_on()
             elif self._waiter.wanted.delay:
@@ -303,16 +355,22 @@ class KeyHold(Hold):
             self._session.write_later([], self.removal)
             if not isinstance(error, QuorateError):
                 raise
+        finally:
+            self._place.wake_follower(self._waiter.key)
 
     async def _pass_on(self) -> None:
         """Others wait, most likely: the next one is in as soon as it sees this.
 
         A key that an operator has deleted comes back empty, which lets nobody in: whoever watched it has seen the deletion first."""
         key = self._waiter.key
-        self._session.delete_later(key)
-        emptied = commands.put(key, b"", lease=self._session.lease.id)
-        answer, _ = self._session.join(key, (emptied, *map(commands.delete, self._waiter.left_before)))
+        if self._place.followers.get(key) is not None:  # the next one watches nothing
+            leaving = commands.delete(key)
+        else:
+            leaving = commands.put(key, b"", lease=self._session.lease.id)
+            self._session.delete_later(key)
+        answer, _ = self._session.join(key, (leaving, *map(commands.delete, self._waiter.left_before)))
         await answer
+        self._place.wake_follower(key, is_in=True)
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note

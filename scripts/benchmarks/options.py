@@ -11,7 +11,7 @@ from quorate.protocols.engines import ENGINES
 PEERS = ("etcd", "zookeeper", "redis")
 KINDS = ("native", "python")
 OPS = ("write", "read", "failover")
-LOCK_OPS = ("lock", "handover")
+LOCK_OPS = ("lock", "handover", "task-handover")
 LOCK_CLIENTS = ("etcd", "zookeeper-python", "redis-python")
 """Clients that have locks and are driven here."""
 IN_FLIGHT_MAX = 4096
@@ -111,7 +111,7 @@ def parse(words: list[str]) -> Options:
         "--ops",
         type=_names((*OPS, *LOCK_OPS)),
         metavar="LIST",
-        help="write,read,failover (all three; none with --state or --soak),lock,handover",
+        help="write,read,failover (all three; none with --state or --soak),lock,handover,task-handover",
     )
     add("--in-flight", type=_counts, default=[1, 16, 64, 256], metavar="LIST", help="requests in flight (1,16,64,256)")
     add("--secs", type=_positive, metavar="N", help="measured seconds of a cell, after two of warm-up (10; --quick: 2)")
@@ -123,7 +123,7 @@ def parse(words: list[str]) -> Options:
     add("--soak", type=_positive, default=0.0, metavar="SECS", help="full load for so long; counts elections, which should be 0")
     add("--transactions", action="store_true", help="distributed transactions on a private PostgreSQL, and their failover; nothing else")
     add("--local", action="store_true", help="limiters, breakers, hashing in one process, beside libraries from PyPI; nothing else")
-    add("--locks", action="store_true", help="--ops write,lock,handover, and of the peers' clients only those that have locks")
+    add("--locks", action="store_true", help="writes, and all --ops of locks; of the peers' clients only those that have locks")
     add("--json", type=Path, metavar="FILE", help="write one JSON row a line")
     add("--data", type=Path, metavar="DIR", help="an existing folder for the data of all systems (a temporary one)")
     add("--spread-reads", action="store_true", help="Quorate's reads go to all nodes in turn (to the leader)")
@@ -137,7 +137,7 @@ def parse(words: list[str]) -> Options:
     if given.data is not None and not given.data.is_dir():
         parser.error(f"--data: {given.data} is not an existing folder")
     if given.locks and given.ops:
-        parser.error("--locks is --ops write,lock,handover: give one of the two")
+        parser.error("--locks is --ops write,lock,handover,task-handover: give one of the two")
     if given.locks:
         ops = ["write", *LOCK_OPS]
     else:

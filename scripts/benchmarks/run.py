@@ -98,6 +98,8 @@ class Run:
             systems = self._systems[turn:] + self._systems[:turn]
             for op, in_flight in cells if round_ < options.rounds else []:
                 for system in systems:
+                    if op == "task-handover" and not isinstance(system.cluster, Quorate):
+                        continue
                     progress(f"round {round_ + 1}: {op} at {in_flight} in flight, {system.name}")
                     self._take(system, self._facts(system, op, round_), partial(cell, system, op, in_flight, options.pace))
             for system in systems if round_ < trials else []:

@@ -19,7 +19,9 @@ QUIET_NS = 30 * SECOND
 
 
 class World(FailingProcesses):
-    def __init__(self, cluster: SimulatedCluster, seed: int, permits: int, rules: Rules, processes: int = 4) -> None:
+    def __init__(self, cluster: SimulatedCluster, seed: int, permits: int, rules: Rules, processes: int = 4, tasks: int = 1) -> None:
+        self.tasks = tasks
+        """Of each process."""
         self.rules = rules
         self.permits = permits
         self.inside: dict[Grant, Process] = {}
@@ -54,7 +56,8 @@ class World(FailingProcesses):
                 except QuorateError:
                     await asyncio.sleep(0.01)
 
-        process.spawn(live())
+        for _ in range(self.tasks):
+            process.spawn(live())
 
     def come_in(self, grant: Grant, process: Process) -> None:
         others = [other for other, at in self.inside.items() if at.alive and other.hold.is_certain]
@@ -67,10 +70,10 @@ class World(FailingProcesses):
         self.entered_count += 1
 
 
-def run_locks(seed: int, permits: int, faults: int, rules: Rules | None = None, engine: str = "raft") -> World:
+def run_locks(seed: int, permits: int, faults: int, rules: Rules | None = None, engine: str = "raft", tasks: int = 1) -> World:
     """Some time with faults; then everybody must get in again."""
     with quiet_cluster(seed, RunSettings(engine=engine)) as cluster:
-        world = World(cluster, seed, permits, rules or Rules())
+        world = World(cluster, seed, permits, rules or Rules(), 4 if tasks == 1 else 2, tasks)
         cluster.run_for(SECOND)
         for _ in range(faults):
             world.disturb()

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from quorate import Lock, TooLarge, TxnResult
+from quorate import Busy, Lock, ReadWriteLock, TooLarge, TxnResult
 from quorate.cluster.service.commands import Comparison, Operation
-from quorate.primitives.places.keys import in_order, prefix_of
+from quorate.primitives.places.keys import Rules, in_order, prefix_of
 from tests.primitives.log_entries import CountingPlace
 
 
@@ -59,6 +59,67 @@ async def test_the_release_of_a_lock_that_was_taken_away_lets_nobody_in() -> Non
     assert (True, False) == (third.done(), fourth.done())
     assert 2 == len(await place.contenders("lock", "one"))
     fourth.cancel()
+
+
+async def queue_up(place: CountingPlace, count: int) -> list[asyncio.Task]:
+    """So many contenders. The first is in, and has had to wait."""
+    gone, *tasks = (asyncio.create_task(Lock("one", on=place).acquire()) for _ in range(count + 1))
+    await settle()
+    await gone.result().release()
+    await settle()
+    return tasks
+
+
+async def test_tasks_of_one_client_follow_each_other_without_a_watch_or_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = CountingPlace()
+    tasks = await queue_up(place, 6)
+    assert 0 == len(place.store._hub)
+    monkeypatch.setattr(place.store, "range", None)
+    for number, task in enumerate(tasks):
+        assert tasks[: number + 1] == [each for each in tasks if each.done()]
+        await task.result().release()
+        await settle()
+
+    assert not place.followers
+
+
+async def test_a_task_that_gives_up_does_not_let_the_one_behind_it_in() -> None:
+    place = CountingPlace()
+    holder, leaving, last = await queue_up(place, 3)
+    leaving.cancel()
+    await settle()
+    assert not last.done()
+    await holder.result().release()
+    await settle()
+
+    assert last.done()
+
+
+async def test_who_has_seen_the_ends_of_the_queue_is_told_how_many_wait() -> None:
+    place = CountingPlace()
+    await queue_up(place, 6)
+    late = asyncio.create_task(Lock("one", on=place, timeout=0.5).acquire())
+    await settle()
+    place.store.timing.advance(0.5)
+
+    with pytest.raises(Busy, match="; 5 wait before you"):
+        await late
+
+
+@pytest.mark.parametrize("has_rule", [True, False])
+async def test_a_writer_waits_for_the_reader_between_two_that_leave_as_it_comes(has_rule: bool) -> None:
+    place = CountingPlace()
+    if not has_rule:
+        place.rules = type("Without", (Rules,), {"knows_who_is_before": lambda self: False})()
+    lock = ReadWriteLock("one", on=place)
+    first, between, last = [await lock.read().acquire() for _ in range(3)]
+    writer = asyncio.create_task(lock.write().acquire())
+    await asyncio.gather(first.release(), last.release())
+    await settle()
+
+    assert has_rule != writer.done()
+    await between.release()
+    await writer
 
 
 async def test_who_gives_up_before_its_entry_is_written_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,11 @@ def test_so_many_are_in_at_once_and_no_more(seed: int, permits: int) -> None:
     assert world.entered_count > 10
 
 
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(3, 10))])
+def test_nor_where_tasks_of_one_client_follow_each_other(seed: int) -> None:
+    assert run_locks(seed, 1, faults=20, tasks=4).entered_count > 10
+
+
 @pytest.mark.campaign
 @pytest.mark.parametrize("permits", [1, 3])
 @pytest.mark.parametrize("seed", range(100, 130))

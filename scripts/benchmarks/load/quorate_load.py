@@ -4,6 +4,7 @@ With "spread", linearizable reads go to all nodes in turn instead of the leader.
 
 Requests, one a line on standard input, are those of closed_loop and
   failover WRITERS KILL_AT_S SECONDS TIMELINE    prints @kill and a JSON row; the times (us) of successful writes go to TIMELINE
+  task-handover IN_FLIGHT WARM_S SECONDS         as handover, where each contender has a client, but among the tasks of one
   grow KEYS                                      write so many small keys
   snapshot IN_FLIGHT                             have each node take a snapshot under load; the longest request beside that of quiet time
   verify                                         read every written key back and judge it by the ledger
@@ -15,6 +16,8 @@ import itertools
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from random import randrange
 from time import perf_counter
@@ -143,8 +146,9 @@ class Load:
         cell.report()
 
     async def lock(self, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
-        async with connect(self._endpoints) as client:
-            await lock_loops(op, [lambda name: Lock(name, on=client)], in_flight, warm_s, measured_s)
+        async with AsyncExitStack() as opened:
+            clients = [await opened.enter_async_context(connect(self._endpoints)) for _ in range(in_flight if op == "handover" else 1)]
+            await lock_loops(op, [partial(Lock, on=client) for client in clients], in_flight, warm_s, measured_s)
 
     async def fill(self) -> None:
         async with connect(self._endpoints) as client:
@@ -247,7 +251,7 @@ def main() -> None:
                 uvloop.run(load.write(int(in_flight), float(warm_s), float(measured_s)))
             case ["read", in_flight, warm_s, measured_s]:
                 uvloop.run(load.read(int(in_flight), float(warm_s), float(measured_s)))
-            case [("lock" | "handover") as op, in_flight, warm_s, measured_s]:
+            case [("lock" | "handover" | "task-handover") as op, in_flight, warm_s, measured_s]:
                 uvloop.run(load.lock(op, int(in_flight), float(warm_s), float(measured_s)))
             case ["failover", writers, kill_at_s, seconds, timeline]:
                 Path(timeline).write_text(uvloop.run(load.failover(int(writers), float(kill_at_s), float(seconds))))
