@@ -1,22 +1,25 @@
 """What a backup costs a cluster under full load, and how soon a restored cluster serves.
 
-    python -m scripts.benchmarks.backups [--keys 1000000] [--rounds 1]
+    python -m scripts.benchmarks.backups [--keys 1000000] [--rounds 2]
 
-Three nodes, the load and the commands run on this machine. A backup is the whole command `quorate backup FILE`, with its verification;
-the load runs alone before and after each. A restore is `quorate restore` for all nodes at once, their start, and the first write.
+Two equal clusters of three take the load in turns of a second, so that a slow minute of the machine meets both. One is backed up meanwhile,
+by the whole command `quorate backup FILE` with its verification, which is stopped during the other's turns. They change roles each round.
+A restore is `quorate restore` for all nodes at once, their start, and the first write.
 """
 
 import argparse
 import asyncio
 import os
+import signal
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable
-from functools import partial
+from asyncio.subprocess import Process
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
 from random import Random
-from typing import NamedTuple
+from statistics import mean
 
 import uvloop
 
@@ -30,13 +33,7 @@ IN_FLIGHT = 64
 BATCH = 500
 """Keys that one transaction writes at the start."""
 TIMEOUT_S = 120
-
-
-class Period(NamedTuple):
-    writes: int
-    seconds: float
-    cpu_s: float
-    """Of the nodes, the load and the command together: other work on the machine changes it less than the seconds."""
+TURN_S = 1.0
 
 
 def cpu_s(cluster: LocalCluster) -> float:
@@ -47,10 +44,17 @@ def key(number: int) -> bytes:
     return b"key/%012d" % number
 
 
+async def start(*arguments: str | Path) -> Process:
+    return await asyncio.create_subprocess_exec(Path(sys.executable).with_name("quorate"), *arguments, stdout=asyncio.subprocess.DEVNULL)
+
+
+async def check(command: Process) -> None:
+    if await command.wait():
+        raise SystemExit(f"quorate ended with {command.returncode}")
+
+
 async def quorate(*arguments: str | Path) -> None:
-    process = await asyncio.create_subprocess_exec(Path(sys.executable).with_name("quorate"), *arguments, stdout=asyncio.subprocess.DEVNULL)
-    if await process.wait():
-        raise SystemExit(f"quorate {arguments[0]} ended with {process.returncode}")
+    await check(await start(*arguments))
 
 
 async def fill(client: Client, key_count: int) -> None:
@@ -59,44 +63,52 @@ async def fill(client: Client, key_count: int) -> None:
         commands.decode_transaction(await client.propose(commands.encode(commands.transaction([], puts)), timeout=TIMEOUT_S))
 
 
-async def write_during(cluster: LocalCluster, client: Client, key_count: int, work: Awaitable[None]) -> Period:
-    began_cpu_s = cpu_s(cluster)
-    rng, began, working = Random(), time.monotonic(), asyncio.ensure_future(work)
+async def turn(client: Client, key_count: int) -> float:
+    """Writes a second."""
+    rng, began = Random(), time.monotonic()
 
     async def write() -> int:
         count = 0
-        while not working.done():
+        while time.monotonic() < began + TURN_S:
             await client.put(key(rng.randrange(key_count)), VALUE)
             count += 1
         return count
 
-    counts = await asyncio.gather(*(write() for _ in range(IN_FLIGHT)))
-    await working
-    return Period(sum(counts), time.monotonic() - began, cpu_s(cluster) - began_cpu_s)
+    return sum(await asyncio.gather(*(write() for _ in range(IN_FLIGHT)))) / (time.monotonic() - began)
 
 
-def rate(periods: list[Period]) -> float:
-    return sum(each.writes for each in periods) / sum(each.seconds for each in periods)
+@contextmanager
+def stopped(command: Process) -> Iterator[None]:
+    def send(number: signal.Signals) -> None:
+        with suppress(ProcessLookupError):  # it has ended
+            command.send_signal(number)
+
+    send(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        send(signal.SIGCONT)
 
 
-async def back_up(cluster: LocalCluster, file: Path, options: argparse.Namespace) -> None:
-    async with connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
-        await fill(client, options.keys)
+async def back_up(clusters: list[LocalCluster], file: Path, options: argparse.Namespace) -> None:
+    async with AsyncExitStack() as opened:
+        clients = [await opened.enter_async_context(connect(cluster.endpoints, timeout=TIMEOUT_S)) for cluster in clusters]
+        await asyncio.gather(*(fill(client, options.keys) for client in clients))
         began = time.monotonic()
-        await quorate("backup", file, "--endpoints", cluster.endpoints)
+        await quorate("backup", file, "--endpoints", clusters[0].endpoints)
         print(f"backup of {options.keys:,} keys without load: {time.monotonic() - began:.1f} s")
-        loaded = partial(write_during, cluster, client, options.keys)
-        alone = [await loaded(asyncio.sleep(options.seconds))]
-        during = []
+        costs = []
         for number in range(options.rounds):
-            during.append(await loaded(quorate("backup", f"{file}.{number}", "--endpoints", cluster.endpoints)))
-            alone.append(await loaded(asyncio.sleep(options.seconds)))
-    for name, periods in (("alone", alone), ("during a backup", during)):
-        each = ", ".join(
-            f"{count / seconds:,.0f} for {seconds:.0f} s at {cpu / count * 1e6:.0f} µs of CPU" for count, seconds, cpu in periods
-        )
-        print(f"writes a second {name}: {rate(periods):,.0f} ({each})")
-    print(f"a backup costs {1 - rate(during) / rate(alone):.1%} of the throughput")
+            chosen, during, alone = number % 2, [], []
+            command = await start("backup", f"{file}.{number}", "--endpoints", clusters[chosen].endpoints)
+            while command.returncode is None:
+                during.append(await turn(clients[chosen], options.keys))
+                with stopped(command):
+                    alone.append(await turn(clients[1 - chosen], options.keys))
+            await check(command)
+            costs.append(1 - mean(during) / mean(alone))
+            print(f"writes a second: {mean(alone):,.0f} alone, {mean(during):,.0f} during a backup of {len(during) * TURN_S:.0f} s")
+    print(f"a backup costs {mean(costs):.1%} of the throughput")
 
 
 async def restore(cluster: LocalCluster, file: Path, key_count: int) -> None:
@@ -115,16 +127,16 @@ async def restore(cluster: LocalCluster, file: Path, key_count: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--keys", type=int, default=1_000_000)
-    parser.add_argument("--rounds", type=int, default=1, help="backups under load")
-    parser.add_argument("--seconds", type=float, default=12, help="of load alone, before and after each")
+    parser.add_argument("--rounds", type=int, default=2, help="backups under load")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "backup")
-        with LocalCluster.create(Path(folder, "old")) as old:
-            old.configure_all({"log": {"snapshot_mib": 4096}})  # one a minute would fall into one of the periods by chance
-            old.start()
-            old.wait_ready()
-            uvloop.run(back_up(old, file, options))
+        with LocalCluster.create(Path(folder, "one")) as one, LocalCluster.create(Path(folder, "two")) as two:
+            for cluster in (one, two):
+                cluster.configure_all({"log": {"snapshot_mib": 4096}})  # a snapshot would go on during the turn of the other
+                cluster.start()
+                cluster.wait_ready()
+            uvloop.run(back_up([one, two], file, options))
         with LocalCluster.create(Path(folder, "new")) as new:
             new.start()  # which writes the settings
             new.kill()

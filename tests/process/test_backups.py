@@ -204,7 +204,7 @@ async def check_again(cluster: LocalCluster) -> None:
 
 @pytest.mark.campaign
 def test_the_benchmark_of_backups_runs() -> None:
-    command = [sys.executable, "-m", "scripts.benchmarks.backups", "--keys", "1000", "--seconds", "0.1"]
+    command = [sys.executable, "-m", "scripts.benchmarks.backups", "--keys", "1000", "--rounds", "1"]
     ran = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=200)
 
     assert "1,000 keys are restored" in ran.stdout, ran.stderr
