@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from operator import itemgetter
 from secrets import token_hex
 from typing import Any, NamedTuple
 
@@ -136,7 +137,7 @@ class CoordinatorLog:
 
     def finished(self, gid: str, branch: str, state: BranchState, note: str = "") -> None:
         """Tell what became of a branch, soon: until then another process may finish it again."""
-        self._reports.append((gid, branch, state, note))
+        self._reports.append((gid, branch, int(state), note))  # the garbage collector does not follow a tuple of plain values
         if self._reporting is None:
             self._reporting = asyncio.create_task(self._report())
 
@@ -151,6 +152,7 @@ class CoordinatorLog:
                 if len(self._reports) < REPORTS_MAX:
                     await asyncio.sleep(REPORT_S)
                 rows, self._reports = self._reports[:REPORTS_MAX], self._reports[REPORTS_MAX:]
+                rows.sort(key=itemgetter(0))  # the machine ends a transaction in one step if its rows stand together
                 with suppress(QuorateError):  # the leader has somebody finish them again, and then they are told anew
                     await self._write(Command.FINISH, rows, timeout=CALL_S)
         finally:

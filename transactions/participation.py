@@ -322,7 +322,8 @@ class Participation(ABC):
 
     async def prepare(self) -> None:
         """Every branch votes. The first no is raised."""
-        await together([check() for check, _ in self._deferred])
+        if self._deferred:
+            await together([check() for check, _ in self._deferred])
         for _, run in self._deferred:
             await run()
         self.is_closed = True
@@ -332,6 +333,7 @@ class Participation(ABC):
             raise RolledBack(f"a part of it failed: {described(self.failure)}") from self.failure
         if self._registering_early is not None:
             await self._registering_early
+            self._registering_early = None  # its context refers to this transaction: both would be left to the garbage collector
         for branch in list(self.branches.values()):
             if branch.mode == Mode.XA and branch.resource not in self.parts:
                 self.did_not_happen(branch.id)  # its database could not be reached, and the program went on without it
@@ -372,10 +374,13 @@ def described(error: BaseException) -> str:
 
 async def together(works: Sequence[Awaitable[object]]) -> None:
     """At the same time; the first error is raised once all have ended, for a vote that is cancelled is one more branch in doubt."""
-    if len(works) < 2:  # as most transactions have it: without a task for it
-        for work in works:
+    others = [asyncio.ensure_future(work) for work in works[1:]]  # the first needs no task, and most transactions have one or two
+    try:
+        for work in (*works[:1], *others):
             await work
-        return
-    for result in await asyncio.gather(*works, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result
+    except (Exception, asyncio.CancelledError) as error:
+        if isinstance(error, asyncio.CancelledError):
+            for other in others:
+                other.cancel()
+        await asyncio.gather(*others, return_exceptions=True)
+        raise

@@ -5,6 +5,7 @@ The rule: nothing in the client reads a clock or asks the event loop for a delay
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from random import Random
 from typing import Generic, TypeVar
 
@@ -109,9 +110,16 @@ async def wait_until_ended(task: "asyncio.Task[T]") -> None:
     """Wait for the end of a task even if the caller is cancelled meanwhile; that cancellation is raised afterwards."""
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
+        ended = task.get_loop().create_future()  # asyncio.wait costs several times as much, in every transaction
+        task.add_done_callback(partial(_resolve, ended))
         try:
-            await asyncio.wait([task])
+            await ended
         except asyncio.CancelledError as error:
             cancelled = error
     if cancelled is not None:
         raise cancelled
+
+
+def _resolve(future: "asyncio.Future[None]", _: object) -> None:
+    if not future.done():
+        future.set_result(None)

@@ -21,6 +21,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from itertools import pairwise
+from operator import ge, le
 from pathlib import Path
 from random import Random
 from statistics import median
@@ -49,6 +50,15 @@ ACCOUNTS = 10_000
 UPDATE = text("UPDATE account SET balance = balance + :by WHERE id = :id")
 IMAGE = text("SELECT id, balance FROM account WHERE id = :id FOR UPDATE")
 SYSTEMS = "quorate", "memory", "local", "keys", "decisions", "puts", "update", "images", "at"
+TARGETS = (
+    ("quorate", "memory", 16, 0.9),
+    ("quorate", "memory", 64, 0.9),
+    ("decisions", "puts", 64, 1 / 3),
+    ("keys", "puts", 64, 0.1),
+    ("at", "update", 16, 1 / 1.5),
+    ("at", "images", 16, 2.0),
+)
+"""A system, another, so many in flight, and the least ratio of their rates that is wanted."""
 GROUPS = "one", "two"
 FAILOVER_IN_FLIGHT = 16
 KILL_AFTER_S, AFTER_KILL_S = 2.0, 5.0
@@ -308,6 +318,21 @@ def report(rows: Sequence[Row]) -> None:
                 )
         table.add_section()
     console.print(table)
+
+    def ratio_of(system: str, other: str, in_flight: int) -> list[float]:
+        ours = values(system, in_flight, "ops_per_s")
+        return [ours[round_] / rate for round_, rate in values(other, in_flight, "ops_per_s").items() if rate]
+
+    ours, memory, puts = (values(system, 1, "p50_ms") for system in ("quorate", "memory", "puts"))
+    slower = [(ours[round_] - memory[round_]) / put for round_, put in puts.items()]
+    judged = [("quorate - memory at 1, in lone writes: at most 2", slower, le, 2.0)]
+    judged += [(f"{one} / {other} at {n}: at least {least:.2f}", ratio_of(one, other, n), ge, least) for one, other, n, least in TARGETS]
+    targets = Table("target", "median", "rounds", "", title="Targets")
+    for wanted, figures, is_good, bound in judged:
+        if figures:
+            verdict = "met" if is_good(median(figures), bound) else "missed"
+            targets.add_row(wanted, f"{median(figures):.3f}", f"{min(figures):.3f} to {max(figures):.3f}", verdict)
+    console.print(targets)
     gaps = [float(str(row["gap_ms"])) for row in rows if row["op"] == "transactions-failover"]
     if gaps:
         console.print(f"kill -9 of the coordinator's leader: {median(gaps):,.0f} ms without a finished transaction, median of {len(gaps)}")

@@ -12,6 +12,7 @@ The application's result is as if its own statement had run.
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import Any, Protocol, cast
 
 from sqlalchemy import event
@@ -24,6 +25,9 @@ from quorate.transactions.automatic.dialects import Images
 from quorate.transactions.automatic.images import Change, Changes, Row
 from quorate.transactions.automatic.statement import Kind, Statement, analyse, check_key, refused
 from quorate.transactions.databases.transaction import transaction_of
+
+REWRITTEN_MAX = 2_000
+"""Statements whose rewritten text is kept."""
 
 
 class Cursor(Protocol):
@@ -256,23 +260,10 @@ class Recorder:
         self, cursor: Cursor, statement: Statement, table: Table, columns: Sequence[Column], parameters: Any, context: Context
     ) -> tuple[tuple[Row, ...], tuple[Row, ...] | None]:
         """One statement: between two, other transactions could change what it finds."""
-        images, alias = self._images, statement.alias
         if statement.kind is Kind.DELETE:
-            return tuple(self._run_returning(cursor, statement, columns, f"{alias}.", parameters, context)), None
-        read = [f"{images.read(column, f'{alias}.')} AS quorate_{place}" for place, column in enumerate(columns)]
-        keys = [f"{alias}.{images.quoted(column.name)} AS quorate_key_{place}" for place, column in enumerate(table.key)]
-        same = [f"{alias}.{images.quoted(column.name)} = quorate_before.quorate_key_{place}" for place, column in enumerate(table.key)]
-        returning = statement.part("RETURNING").text[len("RETURNING") :].strip()
-        wanted = [f"{alias}.*" if returning == "*" else returning] if returning else []
-        wanted += [f"quorate_before.quorate_{place}" for place in range(len(columns))]
-        wanted += [images.read(column, f"{alias}.") for column in columns]
-        cursor.execute(
-            f"WITH quorate_before AS MATERIALIZED (SELECT {', '.join(read + keys)} FROM {statement.target} {statement.part('WHERE').text} "
-            f"FOR UPDATE) UPDATE {statement.target} {statement.part('SET').text} FROM quorate_before WHERE {' AND '.join(same)} "
-            f"RETURNING {', '.join(wanted)}",
-            parameters,
-        )
-        rows = self._answer(cursor, context, 2 * len(columns), is_returning=bool(returning))
+            return tuple(self._run_returning(cursor, statement, columns, f"{statement.alias}.", parameters, context)), None
+        cursor.execute(_update_with_images(self._images, statement, table), parameters)
+        rows = self._answer(cursor, context, 2 * len(columns), is_returning=bool(statement.part("RETURNING").text))
         return tuple(row[: len(columns)] for row in rows), tuple(row[len(columns) :] for row in rows)
 
     def _read_first(self, connection: Connection, statement: Statement, columns: Sequence[Column], parameters: Any) -> list[Row]:
@@ -290,6 +281,24 @@ class Recorder:
         if self._images.checks_reads:
             table = self._tables(connection, statement)
             self._check_free(self._read_first(connection, statement, table.key, parameters), table)
+
+
+@lru_cache(REWRITTEN_MAX)
+def _update_with_images(images: Images, statement: Statement, table: Table) -> str:
+    """The UPDATE that returns, behind what the application has asked for, the changed columns before and after."""
+    alias, columns = statement.alias, table.changed_by(statement.written)
+    read = [f"{images.read(column, f'{alias}.')} AS quorate_{place}" for place, column in enumerate(columns)]
+    keys = [f"{alias}.{images.quoted(column.name)} AS quorate_key_{place}" for place, column in enumerate(table.key)]
+    same = [f"{alias}.{images.quoted(column.name)} = quorate_before.quorate_key_{place}" for place, column in enumerate(table.key)]
+    returning = statement.part("RETURNING").text[len("RETURNING") :].strip()
+    wanted = [f"{alias}.*" if returning == "*" else returning] if returning else []
+    wanted += [f"quorate_before.quorate_{place}" for place in range(len(columns))]
+    wanted += [images.read(column, f"{alias}.") for column in columns]
+    return (
+        f"WITH quorate_before AS MATERIALIZED (SELECT {', '.join(read + keys)} FROM {statement.target} {statement.part('WHERE').text} "
+        f"FOR UPDATE) UPDATE {statement.target} {statement.part('SET').text} FROM quorate_before WHERE {' AND '.join(same)} "
+        f"RETURNING {', '.join(wanted)}"
+    )
 
 
 def _is_batch(context: Context) -> bool:

@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from quorate.cluster.wire.errors import QuorateError, Refused, Uncertain
 from quorate.transactions.databases.dialect import Failure, root
@@ -16,6 +17,12 @@ if TYPE_CHECKING:
 
 HELD_S = 5.0
 """A prepared branch keeps its connection for the decision, which then needs no other; if that takes longer, others may need it."""
+
+
+def _flush_and_close(session: Session) -> None:
+    """Both in one call from asyncio into SQLAlchemy."""
+    session.flush()
+    session.close()
 
 
 class SqlWork(Work):
@@ -50,8 +57,7 @@ class SqlWork(Work):
         try:
             transaction.check()
             async with asyncio.timeout(transaction.timeout):
-                await transaction.session.flush()
-                await transaction.session.close()
+                await transaction.session.run_sync(_flush_and_close)
             transaction.check()
         except BaseException:
             await self._roll_back()
