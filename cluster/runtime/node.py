@@ -8,9 +8,7 @@ import asyncio
 import importlib.metadata
 import socket
 from collections.abc import Coroutine, Iterable, Iterator, Mapping
-from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cluster.admin.samples import Sample
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDER_OWN_GROUPS
@@ -32,11 +30,11 @@ from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.runtime.hosting import Hosting
 from quorate.cluster.runtime.leader_tasks import LeaderTask
 from quorate.cluster.runtime.member_discovery import MemberDiscovery
-from quorate.cluster.runtime.open_files import ConnectionLimit
 from quorate.cluster.runtime.peers import PeerNetwork
+from quorate.cluster.runtime.ports import CONNECTIONS_MAX, Ports
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.restored import install_restored
-from quorate.cluster.runtime.security import NodeSecurity, exposure
+from quorate.cluster.runtime.security import NodeSecurity
 from quorate.cluster.runtime.services import Fact, NoSettings, Service, groups_of_services, installed
 from quorate.cluster.runtime.status import group_status
 from quorate.cluster.runtime.turns import TurnScheduler
@@ -46,22 +44,12 @@ from quorate.cluster.storage.faulty import FaultyFiles
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.tls.credentials import Credentials
-from quorate.cluster.tls.listening import Port, TlsListener
-from quorate.cluster.tls.node import Listening, listen
-from quorate.cluster.wire.errors import BadRequest, Forbidden, Unavailable
-from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
-from quorate.cluster.wire.tcp import hosts_to_listen_on, split_address
+from quorate.cluster.wire.errors import BadRequest, Unavailable
+from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection
 from quorate.protocols.core import Configuration, Recovered
-
-if TYPE_CHECKING:  # a node without ports starts faster without these
-    from aiohttp.web import RouteDef
-
-    from quorate.cluster.admin.http import AdminServer
 
 VERSION = importlib.metadata.version("quorate")
 
-CONNECTIONS_MAX = 10_000
-"""Client connections at once, however many files may be open: each takes memory."""
 APPLIED_LAG_MAX = 1_000
 """Entries behind the commit index beyond which a node does not call itself ready."""
 STOPPED_GROUPS_SHOWN = 10
@@ -86,19 +74,15 @@ class Node(ServingNode):
         self._started_ms = self._environment.clock.now_ms()
         self._stopping = asyncio.Event()
         self._outbox = Outbox()
-        self._connections: dict[ServerConnection, None] = {}
-        self._client_methods: Mapping[str, Method] = {}
         self._security = NodeSecurity(self, config, CONNECTIONS_MAX)
-        self._clients: Listening | None = None
         self._services = [kind(self, getattr(config.services, name, None) or kind.Settings()) for name, kind in installed().items()]
         self._started: set[asyncio.Task[None]] = set()
         """What services have started and has not ended."""
-        self._limit = ConnectionLimit(group_count=1 + len(config.groups))
+        self._ports = Ports(self, self._environment, self._security, self._services, self._outbox)
         self._reserve = DiskReserve(self, config, partial(self._environment.free_bytes, config.data))
         self._tasks: asyncio.TaskGroup
         self._detail = "starting"
         self._forming: Forming | None = None
-        self._http_address = ""
 
     # What services and HTTP ask.
 
@@ -205,7 +189,7 @@ class Node(ServingNode):
             "uptime_ms": self._environment.clock.now_ms() - self._started_ms,
             "ready": ready,
             "ready_detail": detail,
-            "http_address": self._http_address,
+            "http_address": self._ports.http_address,
             "disk_free_bytes": self._environment.free_bytes(self.config.data),
             "facts": [{"what": fact.what, "how": fact.how, "is_alarming": fact.is_alarming} for fact in self._security.facts()],
             "data_directory": self._directory.path,
@@ -282,8 +266,8 @@ class Node(ServingNode):
 
     def _readings(self) -> Iterator[metrics.Reading]:
         yield "up", {"node": self.config.node, "version": VERSION}, 1
-        yield "client_connections", {}, len(self._connections)
-        yield "connections_refused", {}, self._limit.refused_count
+        yield "client_connections", {}, len(self._ports.connections)
+        yield "connections_refused", {}, self._ports.limit.refused_count
         yield "last_backup_timestamp_seconds", {}, self._directory.last_backup_unix_ms / 1000
         yield "disk_low", {}, self._reserve.is_low
         yield from metrics.of_disk(self.config.data)
@@ -319,7 +303,7 @@ class Node(ServingNode):
             replica.driver.stop()
         self._journal.leave_to_parent()
         self._directory.close()  # else it would be in use for as long as the child lives
-        for connection in self._connections:
+        for connection in self._ports.connections:
             connection.leave_to_parent("this node runs in the parent process")
 
     async def _serve(self) -> None:
@@ -339,8 +323,9 @@ class Node(ServingNode):
 
     async def _listen_and_host(self) -> None:
         self._meet_peers()
-        self._client_methods = self._methods()
-        listening = await self._listen() if self._environment.has_ports else None
+        self._ports.methods = self._methods()
+        if self._environment.has_ports:
+            await self._ports.listen(self._network)
         serving = asyncio.create_task(self._host())
         stopping = asyncio.create_task(self._stopping.wait())
         try:
@@ -357,32 +342,7 @@ class Node(ServingNode):
                 task.cancel()
             for replica in self.groups.values():
                 replica.stop()  # also where an error or a cancellation ends the node: nothing of it stays behind in the event loop
-            if listening is not None:
-                listening.clients.close()
-            for connection in list(self._connections):
-                connection.close("this node stops")
-            await self._network.close()
-            if listening is not None:
-                await listening.admin.close()
-
-    async def _listen(self) -> "_Listening":
-        """At all ports."""
-        config = self.config
-        admin = self._admin_server()
-        if why := exposure(config):
-            self._log.warning("not protected", what=why)
-        if self._security.tls is not None:
-            self.start(self._security.tls.keep_checking())
-        if config.http.enabled:
-            with _naming("http", config.http.listen):
-                await admin.listen(config.http.listen, backlog=self._limit.backlog)
-            self._http_address = admin.address
-        with _naming("peer", config.peer.listen):
-            await self._network.listen(config.peer.listen, backlog=self._limit.backlog)
-        with _naming("client", config.client.listen):
-            clients = self._clients = await self._listen_to_clients()
-        self._log.info("listening", peers=config.peer.listen, clients=config.client.listen, http=self._http_address, data=str(config.data))
-        return _Listening(admin, clients)
+            await self._ports.close(self._network)
 
     def _meet_peers(self) -> None:
         """Who this node is to others, what it will host, and the network between them; nothing listens yet."""
@@ -415,7 +375,7 @@ class Node(ServingNode):
             resolve=environment.resolve,
             routes=config.routes,
             coalesces=config.timing.coalesced,
-            refusal=partial(self._limit.refusal, "peer"),
+            refusal=partial(self._ports.limit.refusal, "peer"),
         )
         self._network.set_listed({name: member.peer for name, member in config.members.items()})
         hosting.connect(self._network)
@@ -486,46 +446,9 @@ class Node(ServingNode):
 
     # Clients.
 
-    async def _listen_to_clients(self) -> Listening:
-        host, port = split_address(self.config.client.listen)
-        hosts = await hosts_to_listen_on(host, self._environment.resolve)
-        served = Port(
-            lambda: ServerConnection(self._client_methods, outbox=self._outbox, on_open=self._on_open, on_closed=self._on_closed),
-            self._refusal_of_client,
-            closing_frame(Forbidden(f"{self.config.node} speaks TLS on this port: give --authority FILE, or set QUORATE_AUTHORITY")),
-        )
-        return await listen(served, hosts, port, tls=self._security.tls, backlog=self._limit.backlog)
-
     async def attach(self, connected: socket.socket) -> None:
         """Serve the client at the other end of this socket."""
-        await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: ServerConnection(self._client_methods, outbox=self._outbox, on_open=self._on_attached, on_closed=self._on_closed),
-            connected,
-        )
-
-    def _on_attached(self, connection: ServerConnection) -> None:
-        self._connections[connection] = None
-
-    def _admin_server(self) -> "AdminServer":
-        from quorate.cluster.admin.guard import HttpGuard
-        from quorate.cluster.admin.http import PATHS, AdminServer
-
-        routes: list[RouteDef] = []
-        owners: dict[str, Service] = {}
-        for service in self._services:
-            for route in service.routes():
-                owner = "the node" if route.path in PATHS else owners.setdefault(route.path, service).name
-                if owner != service.name:
-                    raise BadRequest(f"service {service.name!r}: the route {route.path} is that of {owner} already; choose another path")
-                routes.append(route)
-        guard = HttpGuard(
-            {*self.config.http.hosts, *(host for service in self._services for host in service.hosts())},
-            self._security.http_hosts,
-            self._security.tls,
-            self._security.access,
-            lambda method, path: owners[path].needs_of_route(method, path),
-        )
-        return AdminServer(self.health, self.ready, self.samples, routes=routes, refusal=partial(self._limit.refusal, "http"), guard=guard)
+        await self._ports.attach(connected)
 
     def _methods(self) -> Mapping[str, Method]:
         backups = BackupService(self, lambda group: self.config.of_group(group).machine, self._directory.record_backup)
@@ -544,39 +467,3 @@ class Node(ServingNode):
         if unguarded := [name for name, method in methods.items() if method.needs is None]:
             raise BadRequest(f"the method {unguarded[0]!r} does not say who may call it: give its Method `needs` (docs/services.md)")
         return methods
-
-    def _refusal_of_client(self, descriptor: int) -> str:
-        pending_count = self._clients.pending_count if isinstance(self._clients, TlsListener) else 0
-        if len(self._connections) + pending_count >= CONNECTIONS_MAX:
-            return self._limit.refuse(f"there are {CONNECTIONS_MAX} client connections already")
-        return self._limit.refusal("client", descriptor)
-
-    def _on_open(self, connection: ServerConnection) -> None:
-        refusal = self._refusal_of_client(connection.descriptor)
-        self._connections[connection] = None
-        if self._security.access is not None:
-            self._security.access.guard(connection)
-        if refusal:
-            connection.close(f"{self.config.node} takes no more clients: {refusal}")
-
-    def _on_closed(self, connection: ServerConnection) -> None:
-        self._connections.pop(connection, None)
-        if connection.closed_because == UNEXPECTED_TLS:
-            self._security.failed_handshakes.note("a client", UNEXPECTED_TLS)
-
-
-class _Listening(NamedTuple):
-    """What is closed when the node ends, beside the network of the peers."""
-
-    admin: "AdminServer"
-    clients: Listening
-
-
-@contextmanager
-def _naming(section: str, address: str) -> Iterator[None]:
-    """An error about an address names the setting that it comes from."""
-    try:
-        yield
-    except OSError as error:
-        why = f"{section}.listen = {address}: {error.strerror or error}"
-        raise Unavailable(f"{why}; stop what uses that address, or choose another") from None
