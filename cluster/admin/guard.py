@@ -73,14 +73,20 @@ class HttpGuard:
         found = _HOST.fullmatch(asked)
         host = (found["six"] or found["name"]).lower() if found else ""
         if not (host == LOCAL or host in self.configured_hosts or _is_this_machine(host, request) or host in self.own_hosts()):
-            raise NotAllowed(403, f"host {asked!r:.100} is not known here: add it to http.hosts in the nodes' configuration")
+            raise self._refused(request, f"host {asked!r:.100} is not known here: add it to http.hosts in the nodes' configuration")
 
     def _check_change(self, request: web.Request) -> None:
         origin = request.headers.get("Origin")
         if origin is not None and not _is_own_page(origin, request.host, self.configured_hosts):
-            raise NotAllowed(403, f"pages of {origin!r:.100} may not change anything here: add its host to http.hosts")
+            raise self._refused(request, f"pages of {origin!r:.100} may not change anything here: add its host to http.hosts")
         if request.method == "POST" and request.content_type != "application/json":
             raise NotAllowed(415, "send JSON, with the header Content-Type: application/json")
+
+    def _refused(self, request: web.Request, reason: str) -> NotAllowed:
+        """Before its user is known. The path is the caller's own text, and is not recorded."""
+        if self.access is not None:
+            self.access.audit.refused(Request("", request.remote or "", "HTTP"), reason)
+        return NotAllowed(403, reason)
 
     async def _check_user(self, access: AccessControl, request: web.Request, path: str) -> None:
         login = access.login_by_certificate(certificate_of(request.transport) if request.transport is not None else None)

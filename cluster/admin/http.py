@@ -26,6 +26,8 @@ from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_addres
 PATHS = (*PROBES, METRICS)
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 CHALLENGE = {"WWW-Authenticate": 'Basic realm="quorate", charset="UTF-8"'}
+IDLE_S_MAX = 75.0
+"""Of a connection, which anybody can open. Load balancers commonly keep theirs for 60 s, and should be the first to close them."""
 
 FAMILIES = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
 REFUSED = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n"
@@ -84,7 +86,7 @@ class AdminServer:
         application = web.Application(middlewares=[self._guarded])
         own = map(web.get, PATHS, (self._is_healthy, self._is_ready, self._metrics))
         self._paths = {added.resource: route.path for route in (*own, *routes) for added in route.register(application.router)}
-        self._runner = web.AppRunner(application, access_log=None, handle_signals=False)
+        self._runner = web.AppRunner(application, access_log=None, handle_signals=False, keepalive_timeout=IDLE_S_MAX)
         self.address = ""
 
     async def listen(self, address: str, *, backlog: int = 100) -> None:

@@ -310,9 +310,10 @@ def allow(
     - `quorate role allow on-call operate`
     """
     grants = _grants(context, verbs, prefix, key, end, group)
-    _Cluster(context, endpoints, data, timeout).change(
-        Change.ALLOW, name, grants, said="\n".join(f"Role {name} may {grant}." for grant in grants), json=json
-    )
+    cluster = _Cluster(context, endpoints, data, timeout)
+    if group and group not in (known := cluster.administer(lambda access: access.groups())):
+        output.error_line(f"warning: there is no group {group!r} yet; there are: {', '.join(known)}")
+    cluster.change(Change.ALLOW, name, grants, said="\n".join(f"Role {name} may {grant}." for grant in grants), json=json)
 
 
 @role_app.command("revoke")

@@ -88,6 +88,11 @@ class AccessAdministration:
             {name: list(map(grant_of, rows)) for name, rows in sorted(roles.items())},
         )
 
+    async def groups(self) -> list[str]:
+        """Those that the leader hosts or has heard of."""
+        status = await self._client.status()
+        return sorted({*status.groups, *status.unknown_groups})
+
     async def change(self, change: Change, name: str, *arguments: object) -> list[str]:
         """Make it once, and wait until it holds at every node. Gives the nodes that have not confirmed that. BadRequest."""
         if name in self.administrators and change in (Change.REMOVE_USER, Change.SET_ROLES, Change.LIMIT):

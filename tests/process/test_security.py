@@ -264,3 +264,11 @@ async def test_the_fault_proxy_sees_the_frames_of_tls_peers_and_cuts_off_their_l
         async with aiohttp.request("GET", f"http://{proxy.control}/links") as answer:
             links = await answer.text()
         assert "Append" in links and "encrypted" in links
+
+
+def test_a_right_in_a_group_that_does_not_exist_is_given_with_a_warning(terminal, cluster):
+    mistyped, right = (terminal("role", "allow", "early", "read", "--prefix", "", "--group", group) for group in ("defualt", "default"))
+    done(terminal, "role remove early")
+
+    assert (0, 0) == (mistyped.code, right.code)
+    assert (True, False) == ("no group 'defualt'" in mistyped.err, "no group" in right.err)

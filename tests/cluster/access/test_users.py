@@ -185,6 +185,36 @@ async def test_a_session_or_lease_that_is_being_made_is_not_reached_by_guessing_
         assert (next_id, LeaseNotFound) == (commands.decode_lease_grant(granted[1:]).id, type(revoked))
 
 
+@pytest.mark.parametrize(
+    ("limit", "request_of"),
+    [
+        ("runtime.log_needs.SESSIONS", lambda number: ("propose", "default", sessions.open_session(bytes([number]) * 16, 60_000))),
+        ("service.needs.LEASES", lambda _: ("propose", "default", sessions.plain(commands.encode(commands.lease_grant(60_000))))),
+        ("service.keyvalue_rpc.WATCHES", lambda number: ("watch", "default", number, commands.encode(commands.watch(b"app/a", b"app/b")))),
+    ],
+    ids=["sessions", "leases", "watches"],
+)
+async def test_a_user_gets_no_more_than_its_share_and_others_get_theirs(tmp_path, monkeypatch, limit, request_of):
+    async with secured(tmp_path) as n1:
+        shop, other = [await n1.line(await n1.add(name, APP)) for name in ("shop", "other")]
+        monkeypatch.setattr(f"quorate.cluster.{limit}_OF_USER_MAX", 2)
+        for number in range(2):
+            await shop(*request_of(number))
+
+        with pytest.raises(Overloaded, match="this user is at its limit of 2"):
+            await shop(*request_of(2))
+        assert await other(*request_of(2))
+
+
+async def test_requests_under_an_unknown_host_or_from_another_site_are_audited(tmp_path, capsys):
+    async with secured(tmp_path) as n1:
+        audit_lines(capsys)
+        for headers in ({"Host": "other.example"}, {"Origin": "http://other.example"}):
+            await n1.http(n1.nobody, "/transactions", "POST", headers=headers, json={})
+
+        assert ["refused"] * 2 == [line["outcome"] for line in audit_lines(capsys) if "other.example" in line["what"]]
+
+
 async def test_a_user_at_its_limits_is_told_so_and_others_are_served(tmp_path):
     async with secured(tmp_path) as n1:
         shop, other = await n1.add("shop", APP), await n1.user("other", APP)

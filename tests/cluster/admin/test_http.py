@@ -1,5 +1,6 @@
 """What machines ask a node: over real HTTP on loopback."""
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator
 
@@ -40,6 +41,19 @@ async def asked() -> AsyncIterator[Asked]:
     await made.server.listen("127.0.0.1:0")
     yield made
     await made.server.close()
+
+
+async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cluster.admin.http.IDLE_S_MAX", 1.0)
+    server = Asked().server
+    await server.listen("127.0.0.1:0")
+    reader, writer = await asyncio.open_connection(*server.address.split(":"))
+    writer.write(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    await asyncio.wait_for(reader.read(), 60)
+
+    assert reader.at_eof()
+    writer.close()
+    await server.close()
 
 
 async def test_health_is_a_status_code_and_where_something_is_wrong_a_reason(asked: Asked) -> None:
