@@ -367,10 +367,12 @@ class KeyHold(Hold):
             leaving = commands.delete(key)
         else:
             leaving = commands.put(key, b"", lease=self._session.lease.id)
-            self._session.delete_later(key)
         answer, _ = self._session.join(key, (leaving, *map(commands.delete, self._waiter.left_before)))
-        await answer
-        self._place.wake_follower(key, is_in=True)
+        left = (await answer).results[0]
+        if isinstance(left, commands.DeleteResult):
+            self._place.wake_follower(key, is_in=left.deleted > 0)  # else an operator was here, and others may be in
+        else:
+            self._session.delete_later(key)
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from quorate import Busy, Lock, ReadWriteLock, TooLarge, TxnResult
-from quorate.cluster.service.commands import Comparison, Operation
+from quorate import Busy, Lock, LockLost, ReadWriteLock, TooLarge, TxnResult
+from quorate.cluster.service.commands import Comparison, Operation, delete_range
 from quorate.primitives.places.keys import Rules, in_order, prefix_of
 from tests.primitives.log_entries import CountingPlace
 
@@ -93,6 +93,16 @@ async def test_a_task_that_gives_up_does_not_let_the_one_behind_it_in() -> None:
     await settle()
 
     assert last.done()
+
+
+async def test_tasks_do_not_follow_each_other_once_an_operator_has_cleared_their_queue() -> None:
+    place = CountingPlace()
+    holder, follower = await queue_up(place, 2)
+    await place.store.transaction([], [delete_range(prefix=prefix_of("lock", "one"))])
+    await holder.result().release()
+
+    with pytest.raises(LockLost):
+        await follower
 
 
 async def test_who_has_seen_the_ends_of_the_queue_is_told_how_many_wait() -> None:
