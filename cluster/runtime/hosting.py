@@ -52,6 +52,8 @@ class Hosting:
         self._environment = environment
         self._directory = directory
         self._journal = journal
+        self._held_back: dict[str, int] = {}
+        """Bytes of log that a group kept when it took a snapshot for that reason, for as long as they grow."""
         journal.on_held_back = self._on_held_back
         self._clock = clock
         self._scheduler = scheduler
@@ -130,11 +132,13 @@ class Hosting:
 
     def _on_held_back(self, sizes: dict[str, int]) -> None:
         """All groups share the log, so one that writes little keeps on the disk all that the others write. It takes a snapshot once that
-        is more than the snapshots would write."""
+        is more than the snapshots would write; and where its engine has made no use of that one, again once that has doubled."""
         replicas = [self._groups[group] for group in sizes if group in self._groups]
         least = max(self._config.log.snapshot_mib << 20, sum(replica.snapshots.size for replica in replicas))
+        self._held_back = {group: size for group, size in self._held_back.items() if sizes.get(group, 0) > size}
         for replica in replicas:
-            if sizes[replica.group] >= least:
+            if sizes[replica.group] >= max(least, 2 * self._held_back.get(replica.group, 0)):
+                self._held_back[replica.group] = sizes[replica.group]
                 replica.snapshots.take_soon()
 
     def _begin(self, made: list[Replica]) -> None:

@@ -23,6 +23,8 @@ from quorate.cluster.storage.wal import Wal
 
 # One device write takes about this much at most: longer ones would make everything behind them wait.
 MERGE_BYTES_MAX = 4 << 20
+# Fast Paxos keeps its last few hundred slots despite a snapshot. So few in many segments come seldom enough for a copy to succeed.
+FEW_ENTRIES = 1_000
 
 SYNC_MS_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
 SYNC_NS_BOUNDS = tuple(round(ms * 1_000_000) for ms in SYNC_MS_BOUNDS)
@@ -230,7 +232,7 @@ class GroupCommit:
     def _rolled(self) -> None:
         """A new segment began: rewrite what idle groups have in the oldest ones, or the log would grow without end.
 
-        The copy of a group that still writes would be outdated before it is made: only a snapshot frees its segments."""
+        The copy of a group that still writes is mostly outdated before it is made: that one is reported, to take a snapshot."""
         held_back: dict[str, int] = {}
         keep_from = self.wal.segment - self._segments_max + 1
         for kept in self.retention.blockers(self.wal.segment, keep_from):
@@ -240,6 +242,9 @@ class GroupCommit:
                 self._to_copy.append(kept)
             elif max(kept.last_in) >= self.wal.segment - 1:
                 held_back[kept.name] = (self.wal.segment - entries) * self._segments.segment_bytes
+                is_overdue = entries < keep_from - 2 * self._segments_max
+                if is_overdue and max(kept.last_in.values()) - kept.mark_index <= FEW_ENTRIES:
+                    self._rewrite(kept, dict(kept.last_in))
             else:
                 self._rewrite(kept, dict(kept.last_in))
         if held_back:

@@ -295,6 +295,8 @@ class Journal:
         def rewrite() -> None:
             found: dict[int, Entry] = {}
             for number, last in segments.items():
+                if kept.version != held.version:
+                    return
                 fold = Fold()
                 for body in read_bodies(self._segments, number):
                     for record in read_records(body):

@@ -159,6 +159,17 @@ def test_a_group_that_still_writes_is_reported_and_not_copied(tmp_path: Path) ->
     assert [{"large": 3 * 4096}, {"large": 4 * 4096}] == reports[:2]
 
 
+def test_a_group_that_writes_seldom_and_takes_no_snapshot_is_copied_in_the_end(tmp_path: Path) -> None:
+    world = JournalWorld(str(tmp_path))
+    for index in range(1, 40):
+        world.storage("seldom").write(batch(index, entry(index)), nobody)
+        fill(world, 7 * index - 6, 7 * index + 1)
+        assert world.journal.segment_count <= 3 * world.options.segments_max + 1
+    world.crash()
+
+    assert [(index, 1) for index in range(1, 40)] == indexes(world.storage("seldom").load())
+
+
 def test_a_rewriting_that_a_new_write_overtook_is_dropped(tmp_path: Path) -> None:
     """1. the log asks for the rewriting; 2. the group writes; 3. the rewriting, now wrong, comes to the log."""
     world = JournalWorld(str(tmp_path))
