@@ -374,13 +374,10 @@ def described(error: BaseException) -> str:
 
 async def together(works: Sequence[Awaitable[object]]) -> None:
     """At the same time; the first error is raised once all have ended, for a vote that is cancelled is one more branch in doubt."""
-    others = [asyncio.ensure_future(work) for work in works[1:]]  # the first needs no task, and most transactions have one or two
-    try:
-        for work in (*works[:1], *others):
+    if len(works) < 2:  # as most transactions have it: without a task for it
+        for work in works:
             await work
-    except (Exception, asyncio.CancelledError) as error:
-        if isinstance(error, asyncio.CancelledError):
-            for other in others:
-                other.cancel()
-        await asyncio.gather(*others, return_exceptions=True)
-        raise
+        return
+    for result in await asyncio.gather(*works, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result

@@ -98,3 +98,20 @@ async def test_a_cancellation_reaches_all_and_goes_before_their_errors() -> None
 
     assert task.cancelled()
     assert {"second", "third"} == set(cancelled)
+
+
+@pytest.mark.parametrize("error", [None, OSError])
+async def test_a_cancellation_reaches_all_also_if_the_first_hides_it(error: type[Exception] | None) -> None:
+    async def hide() -> None:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            if error is not None:
+                raise error from None
+
+    task = asyncio.create_task(together([hide(), asyncio.Event().wait()]))
+    await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task], timeout=5)
+
+    assert task.cancelled()
