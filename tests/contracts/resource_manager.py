@@ -1,6 +1,7 @@
 """What every ResourceManager keeps: subclass ResourceManagerContract and give it a `world` fixture."""
 
 import asyncio
+import os
 from itertools import count
 from typing import Protocol
 
@@ -11,7 +12,7 @@ from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work
 
 COORDINATOR = "c0ffee0000000001"
-_numbers = count(1)
+_numbers = count(os.getpid() << 32)  # the workers of a run share servers, whose names of branches are not by database
 
 
 def new_branch(branch: str = "1") -> BranchId:

@@ -122,7 +122,7 @@ class Mistakes:
             yield tx
 
     async def the_server_does_not_prepare(self) -> None:
-        with running(Unprepared, "unprepared") as server:
+        with running(Unprepared, "") as server:
             async with self.coordinator(server.url("postgres", "asyncpg")):
                 pass
 

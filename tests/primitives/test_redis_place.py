@@ -1,6 +1,7 @@
 """What can go wrong between a program and Redis, beside what every place for locks has to bear."""
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import AsyncExitStack
 
 import pytest
@@ -12,8 +13,8 @@ from quorate.primitives.places.place import Wanted
 from quorate.primitives.places.redis import LEAVE, Entry, keys_of
 from tests.contracts.places import LONG_S, PATIENCE_S, SHORT_S, eventually, line_up, lock, name
 from tests.primitives.test_places import RedisWorld, entered
-from tests.support.databases import Server
-from tests.support.lock_servers import redis_server
+from tests.support.databases import Server, running
+from tests.support.lock_servers import RedisServer, redis_server
 from tests.support.relay import Lost
 
 __all__ = ["entered", "name", "redis_server"]
@@ -61,7 +62,14 @@ async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisW
     assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
 
 
-async def test_a_lost_publication_is_made_up_for(world: RedisWorld, name: str) -> None:
+@pytest.fixture
+def own_server() -> Iterator[Server]:
+    with running(RedisServer, "") as server:
+        yield server
+
+
+async def test_a_lost_publication_is_made_up_for(own_server: Server, entered: AsyncExitStack, name: str) -> None:
+    world = RedisWorld(entered, own_server)  # all its subscribers are cut off
     place, other = await world.place(), await world.place()
     hold = await place.enter(lock(name, ttl=1000))
     waiting = await line_up(other, lock(name, ttl=1000))

@@ -214,7 +214,8 @@ async def test_a_group_that_writes_little_does_not_keep_the_log_of_a_busy_one(tm
 async def test_more_connections_than_open_files_are_refused_and_the_log_goes_on(tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
     small = {"log": {"segment_mib": 1, "snapshot_mib": 1}}
-    async with open_files(before + 160), running(alone(tmp_path, **small)) as n1:
+    # A quarter of the limit is reserved, however many files earlier tests have left open in this process.
+    async with open_files((before + 120) * 4 // 3), running(alone(tmp_path, **small)) as n1:
         address = n1.node.config.client_address
         async with connect(address) as client:
             await client.put("x", "1")
