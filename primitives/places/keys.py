@@ -363,15 +363,13 @@ class KeyHold(Hold):
 
         A key that an operator has deleted comes back empty, which lets nobody in: whoever watched it has seen the deletion first."""
         key = self._waiter.key
-        if self._place.followers.get(key) is not None:  # the next one watches nothing
-            leaving = commands.delete(key)
-        else:
-            leaving = commands.put(key, b"", lease=self._session.lease.id)
-        answer, _ = self._session.join(key, (leaving, *map(commands.delete, self._waiter.left_before)))
-        left = (await answer).results[0]
-        if isinstance(left, commands.DeleteResult):
-            self._place.wake_follower(key, is_in=left.deleted > 0)  # else an operator was here, and others may be in
-        else:
+        is_watched = self._place.followers.get(key) is None
+        leaving = commands.put(key, b"", lease=self._session.lease.id) if is_watched else commands.delete(key)
+        answer, _ = self._session.join(key, (leaving, *map(commands.delete, self._waiter.left_before)), (commands.get(key),))
+        before = (await answer).results[0]
+        assert isinstance(before, commands.GetResult), before
+        self._place.wake_follower(key, is_in=before.item is not None)  # else an operator was here, and others may be in
+        if is_watched:
             self._session.delete_later(key)
 
     async def proclaim(self, note: str) -> None:

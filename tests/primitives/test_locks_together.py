@@ -83,6 +83,28 @@ async def test_tasks_of_one_client_follow_each_other_without_a_watch_or_a_read(m
     assert not place.followers
 
 
+async def test_a_task_that_comes_while_the_release_is_under_way_follows_without_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = CountingPlace()
+    (holder,) = await queue_up(place, 1)
+    has_joined, write = asyncio.Event(), place.store.transaction
+
+    async def late(*arguments: list) -> TxnResult:
+        monkeypatch.setattr(place.store, "transaction", write)
+        await has_joined.wait()
+        return await write(*arguments)
+
+    monkeypatch.setattr(place.store, "transaction", late)
+    monkeypatch.setattr(place.store, "range", None)
+    release = asyncio.create_task(holder.result().release())
+    await settle()
+    follower = asyncio.create_task(take(place, "one"))
+    await settle()
+    has_joined.set()
+    await release
+
+    assert holder.result().token < await follower
+
+
 async def test_a_task_that_gives_up_does_not_let_the_one_behind_it_in() -> None:
     place = CountingPlace()
     holder, leaving, last = await queue_up(place, 3)
