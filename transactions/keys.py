@@ -61,7 +61,11 @@ class GroupKeys(ResourceManager):
 
     async def prepare(self, branch: BranchId, work: "KeysWork") -> None:
         """Raises KeyLocked, KeyChanged or another refusal if the branch cannot be prepared."""
-        began, command = began_ms(branch.gid), work.command()
+        began = began_ms(branch.gid)
+        reads = [(key, 0 if item is None else item.mod_revision) for key, item in work.reads.items()]
+        ranges = [(seen.start, seen.end, seen.revision, len(seen.items)) for seen in work.ranges]
+        writes = [(key, value, lease) for key, (value, lease) in work.writes.items()]
+        command = commands.encode(commands.prepare(str(branch), began, reads, ranges, writes))
         loop = asyncio.get_running_loop()
         first, attempt = loop.time(), 0
         while True:
@@ -137,14 +141,6 @@ class KeysWork(Work):
     @property
     def session(self) -> "KeysWork":
         return self
-
-    def command(self) -> bytes:
-        """What prepares it."""
-        reads = [(key, 0 if item is None else item.mod_revision) for key, item in self.reads.items()]
-        ranges = [(seen.start, seen.end, seen.revision, len(seen.items)) for seen in self.ranges]
-        writes = [(key, value, lease) for key, (value, lease) in self.writes.items()]
-        command: bytes = commands.encode(commands.prepare(str(self._branch), began_ms(self._branch.gid), reads, ranges, writes))
-        return command
 
     async def prepare(self) -> None:
         await self._resource.prepare(self._branch, self)

@@ -322,8 +322,7 @@ class Participation(ABC):
 
     async def prepare(self) -> None:
         """Every branch votes. The first no is raised."""
-        if self._deferred:
-            await together([check() for check, _ in self._deferred])
+        await together([check() for check, _ in self._deferred])
         for _, run in self._deferred:
             await run()
         self.is_closed = True

@@ -110,7 +110,7 @@ async def wait_until_ended(task: "asyncio.Task[T]") -> None:
     """Wait for the end of a task even if the caller is cancelled meanwhile; that cancellation is raised afterwards."""
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
-        ended = task.get_loop().create_future()  # asyncio.wait costs several times as much, in every transaction
+        ended = task.get_loop().create_future()  # less work than asyncio.wait: every transaction comes here
         task.add_done_callback(partial(_resolve, ended))
         try:
             await ended

@@ -59,7 +59,7 @@ class ReplicaSnapshots:
 
     @property
     def size(self) -> int:
-        """Its bytes."""
+        """Bytes of the newest durable snapshot; 0 if there is none."""
         return self.newest.size if self.newest is not None else 0
 
     async def attach(self, replica: Replica, recovered: Snapshot | None, logged_bytes: int = 0, logged_index: int = 0) -> None:

@@ -17,7 +17,7 @@ NOTHING = b"\xc0"
 _PAIR = b"\x92"
 _HEADS = [bytes((0x90 + size, OK)) for size in range(16)]
 """An array of so many fields, the first of them OK."""
-_EMPTY_RANGE: Answer = 5, pack(0) + pack(False) + pack(())
+EMPTY_RANGE: Answer = 5, pack(0) + pack(False) + pack(())
 
 
 def result_of(answer: Answer, revision: int) -> bytes:
@@ -46,7 +46,7 @@ def range_answer(store: Store, start: bytes, end: bytes, limit: int, flags: int,
     """The answer of a range with `overlay` laid over the store: the past, or what a transaction has written so far."""
     total = store.count(start, end, overlay)
     if not total:
-        return _EMPTY_RANGE
+        return EMPTY_RANGE
     if flags & commands.COUNT_ONLY:
         return 5, pack(total) + pack(False) + pack_pairs([])
     most = min(limit or RANGE_ITEMS_MAX, RANGE_ITEMS_MAX)

@@ -31,7 +31,6 @@ from quorate.cluster.service.locks import Branch, Outcomes
 from quorate.cluster.service.store import Store, fields, make_record, pack
 
 _DONE: bytes = pack((OK,))
-_COMMITTED = int(BranchOutcome.COMMITTED)
 
 
 def prepare(store: Store, id: object, began: object, reads: object, ranges: object, writes: object) -> bytes:
@@ -49,7 +48,7 @@ def prepare(store: Store, id: object, began: object, reads: object, ranges: obje
     if locks.byte_count + branch.size > PREPARED_BYTES_MAX:
         message = f"{len(locks.branches)} branches of transactions are prepared and not decided, the most that may be; finish them first"
         raise Refusal(LIMIT_REACHED, message, PREPARED_BYTES_MAX)
-    if (branch.reads or branch.ranges) and locks.rules.validates_reads():
+    if locks.rules.validates_reads():
         _validate(store, branch)
     for key, _ in branch.reads:
         locks.check_read(key)
@@ -73,7 +72,7 @@ def finish(store: Store, id: object, began: object, commit: object) -> bytes:
         revision = _write(store, branch) if commit else Outcomes.ROLLED_BACK
         if commit or locks.rules.remembers_rollbacks():
             locks.outcomes.add(id, began, revision)
-        return pack((OK, _COMMITTED, revision)) if commit else _packed(_result(revision))
+        return _packed(_result(revision))
     if not commit and locks.outcomes.revision(id) is None and locks.rules.remembers_rollbacks():
         locks.outcomes.add_rollback(id, began)
     return _packed(outcome(store, id, began, commit=commit))

@@ -1,10 +1,10 @@
 """Ranges read as queues: the keys that have a lease and a value, in the order in which they were created. Locks are such queues.
 
 The rule: the answer depends on the records alone. The order of a queue that was read lately is kept, and brought up to date from the
-history where that is less work than reading its keys again. So joining a busy lock costs the same however many wait for it.
+history where that is less work than reading its keys again. So joining a busy lock does not read all who wait for it.
 """
 
-from quorate.cluster.service.answers import Answer, pack_pair, pack_pairs
+from quorate.cluster.service.answers import EMPTY_RANGE, Answer, pack_pair, pack_pairs
 from quorate.cluster.service.store import Store, fields, pack
 
 VERSION = 2
@@ -30,6 +30,8 @@ class Queues:
         """The answer of a range with the first and the last of the queue, and its length as the total. None if it is to be listed."""
         store = self._store
         key_count = store.index.count(start, end)
+        if not key_count:  # a lock without rivals: the listing would count again
+            return EMPTY_RANGE
         if not KEYS_MIN <= key_count <= KEYS_MAX:
             return None
         revision, order = self._kept.pop((start, end), (-1, {}))

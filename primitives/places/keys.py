@@ -13,7 +13,7 @@ it. Only a holder does that, so whoever sees the key before its own emptied is t
 that key; the last one of a queue is deleted a little later.
 
 Such a contender needs to know only who is right before it, so it asks for the ends of the queue and not for all of it. Where that one is a
-task of the same client, the answer to its release says as much as a watch would.
+task of the same client, the answer to its release says as much as a watch would, and its key is deleted at once.
 """
 
 import asyncio
@@ -79,7 +79,7 @@ class KeyPlace(Place):
         self.id = f"{store.rng.getrandbits(32):08x}"
         """Distinguishes the tasks of this process from those of others."""
         self.sessions = Sessions(store)
-        self.followers: dict[bytes, asyncio.Future[bool] | None] = {}
+        self.successors: dict[bytes, asyncio.Future[bool] | None] = {}
         """The keys of contenders here that have had to wait, each with what wakes the task that waits behind it."""
         self.kept: dict[object, object] = {}
         """What others keep for as long as there is this place, each by a key of its own."""
@@ -90,9 +90,9 @@ class KeyPlace(Place):
     async def enter(self, wanted: Wanted) -> Hold:
         return await KeyWaiter(self, wanted).enter()
 
-    def wake_follower(self, key: bytes, *, is_in: bool = False) -> None:
+    def wake_successor(self, key: bytes, *, is_in: bool = False) -> None:
         """Of a contender here. One that is not in asks the cluster from then on."""
-        woken = self.followers.pop(key, None)
+        woken = self.successors.pop(key, None)
         if woken is not None and not woken.done():
             woken.set_result(is_in)
 
@@ -162,7 +162,7 @@ class KeyWaiter(Waiter):
             if wanted.timeout == 0:
                 raise self.why_not()
             self.has_waited = True
-            self.place.followers.setdefault(self.key)
+            self.place.successors.setdefault(self.key)
             found = await self._wait_for_one_of(blocking, found.revision)
         if wanted.delay:
             assert found is not None, self
@@ -226,7 +226,7 @@ class KeyWaiter(Waiter):
         """Until one of them has gone since `revision`; what there is then, or None if its turn has come."""
         assert self._session is not None, self
         store, lease = self.place.store, self._session.lease
-        if self.is_alone and (before := min(keys)) in self.place.followers:
+        if self.is_alone and (before := min(keys)) in self.place.successors:
             is_in = await self._follow(before) and lease.left_ms > 0
             return None if is_in else await self._queue_since(revision)
         try:
@@ -247,10 +247,10 @@ class KeyWaiter(Waiter):
     async def _follow(self, before: bytes) -> bool:
         """Whether that contender of the same client passes the lock on soon. A longer wait needs a watch: an operator may remove it."""
         place = self.place
-        place.wake_follower(before)  # one that an operator has removed
+        place.wake_successor(before)  # an earlier successor still waits if an operator has removed its key
         woken: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        place.followers[before] = woken
-        timer = place.store.timing.call_later(place.settled_ms, lambda: place.wake_follower(before))
+        place.successors[before] = woken
+        timer = place.store.timing.call_later(place.settled_ms, lambda: place.wake_successor(before))
         try:
             return await woken
         finally:
@@ -269,7 +269,7 @@ class KeyWaiter(Waiter):
 
     def _leave(self) -> None:
         """Whatever has become of the request that wrote the key."""
-        self.place.wake_follower(self.key)
+        self.place.wake_successor(self.key)
         if self._session is not None:
             self._session.dependents.pop(self, None)
             if self.place.rules.leaves():
@@ -310,7 +310,7 @@ class KeyHold(Hold):
 
     def lose(self, why: str) -> None:
         super().lose(why)
-        self._place.wake_follower(self._waiter.key)
+        self._place.wake_successor(self._waiter.key)
 
     def cut_off(self) -> None:
         if self._place.rules.counts_time():
@@ -325,7 +325,7 @@ class KeyHold(Hold):
 
     def end(self) -> None:
         self._stop_holding()
-        self._place.wake_follower(self._waiter.key)
+        self._place.wake_successor(self._waiter.key)
 
     def _stop_holding(self) -> None:
         self._is_released = True
@@ -356,19 +356,19 @@ class KeyHold(Hold):
             if not isinstance(error, QuorateError):
                 raise
         finally:
-            self._place.wake_follower(self._waiter.key)
+            self._place.wake_successor(self._waiter.key)
 
     async def _pass_on(self) -> None:
         """Others wait, most likely: the next one is in as soon as it sees this.
 
         A key that an operator has deleted comes back empty, which lets nobody in: whoever watched it has seen the deletion first."""
         key = self._waiter.key
-        is_watched = self._place.followers.get(key) is None
+        is_watched = self._place.successors.get(key) is None
         leaving = commands.put(key, b"", lease=self._session.lease.id) if is_watched else commands.delete(key)
         answer, _ = self._session.join(key, (leaving, *map(commands.delete, self._waiter.left_before)), (commands.get(key),))
         before = (await answer).results[0]
         assert isinstance(before, commands.GetResult), before
-        self._place.wake_follower(key, is_in=before.item is not None)  # else an operator was here, and others may be in
+        self._place.wake_successor(key, is_in=before.item is not None)  # else an operator was here, and others may be in
         if is_watched:
             self._session.delete_later(key)
 

@@ -305,23 +305,22 @@ def report(rows: Sequence[Row]) -> None:
     def values(system: str, in_flight: object, field: str) -> dict[object, float]:
         return {row["round"]: float(str(row[field])) for row in found if row["system"] == system and row["in_flight"] == in_flight}
 
+    def ratio_of(system: str, other: str, in_flight: object) -> list[float]:
+        ours = values(system, in_flight, "ops_per_s")
+        return [ours[round_] / rate for round_, rate in values(other, in_flight, "ops_per_s").items() if rate]
+
     table = Table("system", "in flight", "a second", "p50 ms", "p99 ms", "quorate / it", title="Transactions over two PostgreSQL databases")
     for in_flight in dict.fromkeys(row["in_flight"] for row in found):
-        ours = values("quorate", in_flight, "ops_per_s")
         for system in SYSTEMS:
             rates = values(system, in_flight, "ops_per_s")
-            with suppress(ZeroDivisionError):
-                ratio = median(ours[round_] / rate for round_, rate in rates.items())
+            if all(rates.values()):
+                ratio = median(ratio_of("quorate", system, in_flight))
                 times = (f"{median(values(system, in_flight, field).values()):,.2f}" for field in ("p50_ms", "p99_ms"))
                 table.add_row(
                     system, str(in_flight), f"{median(rates.values()):,.0f}", *times, "" if system == "quorate" else f"{ratio:.2f}"
                 )
         table.add_section()
     console.print(table)
-
-    def ratio_of(system: str, other: str, in_flight: int) -> list[float]:
-        ours = values(system, in_flight, "ops_per_s")
-        return [ours[round_] / rate for round_, rate in values(other, in_flight, "ops_per_s").items() if rate]
 
     ours, memory, puts = (values(system, 1, "p50_ms") for system in ("quorate", "memory", "puts"))
     slower = [(ours[round_] - memory[round_]) / put for round_, put in puts.items()]

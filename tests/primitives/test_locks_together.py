@@ -80,7 +80,7 @@ async def test_tasks_of_one_client_follow_each_other_without_a_watch_or_a_read(m
         await task.result().release()
         await settle()
 
-    assert not place.followers
+    assert not place.successors
 
 
 async def test_a_task_that_comes_while_the_release_is_under_way_follows_without_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,12 +97,12 @@ async def test_a_task_that_comes_while_the_release_is_under_way_follows_without_
     monkeypatch.setattr(place.store, "range", None)
     release = asyncio.create_task(holder.result().release())
     await settle()
-    follower = asyncio.create_task(take(place, "one"))
+    successor = asyncio.create_task(take(place, "one"))
     await settle()
     has_joined.set()
     await release
 
-    assert holder.result().token < await follower
+    assert holder.result().token < await successor
 
 
 async def test_a_task_that_gives_up_does_not_let_the_one_behind_it_in() -> None:
@@ -119,12 +119,12 @@ async def test_a_task_that_gives_up_does_not_let_the_one_behind_it_in() -> None:
 
 async def test_tasks_do_not_follow_each_other_once_an_operator_has_cleared_their_queue() -> None:
     place = CountingPlace()
-    holder, follower = await queue_up(place, 2)
+    holder, successor = await queue_up(place, 2)
     await place.store.transaction([], [delete_range(prefix=prefix_of("lock", "one"))])
     await holder.result().release()
 
     with pytest.raises(LockLost):
-        await follower
+        await successor
 
 
 async def test_who_has_seen_the_ends_of_the_queue_is_told_how_many_wait() -> None:
