@@ -82,18 +82,23 @@ def take_from_disk(
 
 
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:
-    """Term and index of the last entry that is part of the state."""
+    """Term and index of the last entry that is part of the state, by which copies of a group are compared (merging.py).
+
+    With Paxos a node that catches up votes for old values in the newest ballot, and would seem further than one that has all of them. So
+    a ballot counts only from the first value on that was first proposed in it."""
     term = index = 0
     if recovered.snapshot is not None:
         snapshots = SnapshotStore(directory.snapshots_path(group), files=directory.files)
         for _ in machine.restore(snapshots.read(recovered.snapshot)):
             pass
         term, index = recovered.snapshot.term, recovered.snapshot.index
+    newest_term = term
     for voted in recovered.entries:
         if voted.index != index + 1:
             break
         entry = original(voted)
         if entry.kind == Kind.COMMAND:
             machine.apply(entry)
-        term, index = voted.term, voted.index
+        newest_term = max(newest_term, entry.term)
+        term, index = min(voted.term, newest_term), voted.index
     return term, index

@@ -13,7 +13,7 @@ from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.runtime.config import UNSAFE
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
-from quorate.cluster.wire.errors import ProtocolError, QuorateError, Unavailable
+from quorate.cluster.wire.errors import NotLeader, ProtocolError, QuorateError, Unavailable
 
 LOOK_S = 1.0
 """For a follower to say that it is there; then the next is asked."""
@@ -21,6 +21,8 @@ REPORT_S = 3.0
 """A member that is down delays the end of the command by so much."""
 BEGIN_S = 15.0
 """For a group's state to be frozen: longer than a node waits for its leader."""
+ELECTION_PAUSE_S = 0.25
+"""A node refuses at once while a group has no leader; it is asked again after this."""
 
 Write = Callable[[bytes], Awaitable[None]]
 """Writes so many bytes, and waits until there is room for more."""
@@ -28,7 +30,7 @@ Write = Callable[[bytes], Awaitable[None]]
 
 async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms: int, with_users: bool = False, timeout: float) -> None:
     """Write a backup of all groups that this node hosts; without a name, a follower that has caught up. `timeout` in seconds, for each
-    piece of it."""
+    piece of it, and for each group to have a leader."""
     status = await client.status(node or await _follower(client))
     if status.unknown_groups:
         missing = ", ".join(status.unknown_groups)
@@ -48,7 +50,7 @@ async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms:
     for group in status.groups:
         if group == ACCESS_GROUP and not with_users:
             continue
-        backup.begin(_header(group, await client.ask(status.node, "backup", group, timeout=max(timeout, BEGIN_S), keep_connection=True)))
+        backup.begin(await _freeze(client, status.node, group, timeout))
         while isinstance(piece := await client.ask(status.node, "backup_piece", timeout=timeout, keep_connection=True), bytes):
             backup.add(piece)
             await flush()
@@ -82,6 +84,18 @@ async def _follower(client: Client) -> str:
             except QuorateError:
                 continue
     return leading.node
+
+
+async def _freeze(client: Client, node: str, group: str, timeout: float) -> GroupHeader:
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout
+    while True:
+        try:
+            return _header(group, await client.ask(node, "backup", group, timeout=max(timeout, BEGIN_S), keep_connection=True))
+        except NotLeader:
+            if loop.time() >= deadline:
+                raise
+        await asyncio.sleep(ELECTION_PAUSE_S)
 
 
 def _header(group: str, frozen: object) -> GroupHeader:

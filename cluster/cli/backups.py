@@ -2,6 +2,8 @@
 
 import os
 import sys
+from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO
 
@@ -17,6 +19,7 @@ from quorate.cluster.cli.output import Column, Json
 if TYPE_CHECKING:
     from typer._click import Context
 
+    from quorate.cluster.backup.merging import Choice
     from quorate.cluster.backup.verification import VerifiedBackup
     from quorate.cluster.client import Client
 
@@ -37,7 +40,7 @@ class _CreateUnlessNamed(TyperGroup):
         return super().parse_args(ctx, args)
 
 
-BACKUP_HELP = """Make and verify backups.
+BACKUP_HELP = """Make, merge and verify backups.
 
 `quorate backup FILE` is short for `quorate backup create FILE`.
 
@@ -77,7 +80,8 @@ def create(
     verified; it replaces no other. What is written to standard output is checked on its way: verify what becomes of it.
 
     Where a majority of the nodes is lost for ever, `--data` takes what a stopped survivor has on its disk, and changes nothing
-    there. Some of the last writes may be missing, and writes that nobody acknowledged may be part of it.
+    there. Some of the last writes may be missing, and writes that nobody acknowledged may be part of it. Of several survivors, back
+    up each and go on with `quorate backup merge`.
 
     Examples:
 
@@ -138,9 +142,9 @@ def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_use
     taken = take_from_disk(data, file.write, settings, taken_unix_ms=unix_ms(), with_users=with_users)
     # Not to standard output, where the backup may be.
     output.error_line(
-        f"{taken.node} was last in term {taken.term}, at index {taken.index}. Do this with the disk of each survivor, and use the backup "
-        "with the greatest term, of these the one with the greatest index.\n"
-        "Writes after that entry may be missing, though they were acknowledged; writes that nobody acknowledged may be there."
+        f"{taken.node} was last in term {taken.term}, at index {taken.index} of the default group. Another survivor may be further in any "
+        "group: do this with the disk of each, then run `quorate backup merge OUT FILE...` and restore OUT.\n"
+        "Writes that only lost nodes had may be missing, though they were acknowledged; writes that nobody acknowledged may be there."
     )
     for group, left in taken.left_out.items():
         output.error_line(f"Group {group}: {output.count(left, 'vote')} after the first gap in its log left out.")
@@ -160,6 +164,39 @@ def _take(context: typer.Context, file: BinaryIO, node: str | None, endpoints: s
         await take(client, write, node=node, taken_unix_ms=unix_ms(), with_users=with_users, timeout=timeout)
 
     with_client(context, endpoints, None, timeout, work, heavy=True)
+
+
+@backup_app.command("merge")
+def merge(
+    out: Annotated[str, typer.Argument(metavar="OUT", show_default=False, help="The new backup.")],
+    files: Annotated[list[str], typer.Argument(metavar="FILE...", show_default=False, help="Backups of one cluster.")],
+    json: JsonOption = False,
+) -> None:
+    """Make one backup from those of several survivors: each group from the file that is furthest in it.
+
+    Furthest is the greatest term, and of these the greatest index. The table says which file each group came from. OUT gets its
+    name once it is whole, on the disk and verified; it replaces no file. Backups of different clusters or engines are refused.
+
+    Example:
+
+    - `quorate backup merge merged.backup n2.backup n3.backup`
+    """
+    from quorate.cluster.backup import merging, verification
+    from quorate.cluster.backup.files import new_file
+
+    if STDIO in (out, *files):
+        raise UsageError("merging takes files, not `-`: it reads each twice, and verifies what it wrote")
+    with ExitStack() as stack, new_file(Path(out).absolute()) as new:
+        choices = merging.merge({file: stack.enter_context(open(file, "rb")) for file in files}, new.write)
+        new.seek(0)
+        made = verification.verify(new.read, out)
+    _show(out, made, json=json, choices=choices)
+    for group, choice in choices.items():
+        for other in choice.diverging:
+            output.error_line(
+                f"warning: group {group}: {other.file} (term {other.header.term}, index {other.header.index}) has entries that "
+                f"{choice.taken.file} lacks. They are left out; they may have been acknowledged, so keep that file"
+            )
 
 
 @backup_app.command("verify")
@@ -188,7 +225,8 @@ def verify(file: FileArgument, json: JsonOption = False) -> None:
     _show("standard input" if file == STDIO else file, found, json=json)
 
 
-def _show(name: str, backup: "VerifiedBackup", *, json: bool) -> None:
+def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[str, Choice] | None" = None) -> None:
+    """`choices`: of a merged backup, where each group came from."""
     from datetime import UTC, datetime
 
     header, groups = backup.header, backup.groups
@@ -202,6 +240,7 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool) -> None:
                 "term": group.header.term,
                 "size": group.size,
                 "digest": group.digest,
+                **(_source(choices[group.header.group]) if choices else {}),
             }
             for group in groups
         ]
@@ -211,12 +250,22 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool) -> None:
         return
     output.line(f"{name} is whole: cluster {header.cluster} as {header.node} had it at {taken:%Y-%m-%d %H:%M:%S} UTC")
     shown = [(group.header.group, group.header.machine, group.header.index, group.header.term, group.size) for group in groups]
-    output.table(COLUMNS, [[*map(str, row)] for row in shown])
+    if choices:
+        output.table((*COLUMNS, Column("FROM")), [[*map(str, row), choices[row[0]].taken.file] for row in shown])
+    else:
+        output.table(COLUMNS, [[*map(str, row)] for row in shown])
+
+
+def _source(choice: "Choice") -> dict[str, Json]:
+    return {"from": choice.taken.file, "node": choice.taken.node, "diverging": [other.file for other in choice.diverging]}
 
 
 def restore(
     file: FileArgument,
     config: Annotated[Path, typer.Option("--config", metavar="FILE", help="The settings of this node in the new cluster.")],
+    after: Annotated[
+        int, typer.Option("--after", metavar="REVISION", help="A revision of the cluster that is replaced.", show_default=False)
+    ] = 0,
     json: JsonOption = False,
 ) -> None:
     """Make this node's empty data directory that of a member of a new cluster, which begins with a backup.
@@ -224,11 +273,16 @@ def restore(
     Do it on every node with the same file, then start them all. The new cluster may have the names of the old one:
     its id keeps the nodes of the old one out. Nothing is done where the directory is in use or the file is not whole.
 
+    If the cluster that is replaced was itself restored since the backup was taken, give `--after`, the same on every node. Else
+    revisions and lease ids are given twice, and fencing tokens go back. Any revision of that cluster's default group will do:
+    the one that its restore printed, one from `quorate status --json`, or the INDEX in a backup of it.
+
     A single lost node never comes back from a backup: see `quorate member replace`.
 
-    Example:
+    Examples:
 
     - `quorate restore cluster.backup --config /etc/quorate/n1.toml`
+    - `quorate restore cluster.backup --config /etc/quorate/n1.toml --after 1099511627776`
     """
     from quorate.cluster.backup import restoring
     from quorate.cluster.runtime.config_loading import load
@@ -236,17 +290,25 @@ def restore(
 
     settings = load(config, {}, settings_of_services())
     if file == STDIO:
-        header = restoring.restore(sys.stdin.buffer.read, "standard input", settings)
+        restored = restoring.restore(sys.stdin.buffer.read, "standard input", settings, after=after)
     else:
         with open(file, "rb") as opened:
-            header = restoring.restore(opened.read, file, settings)
+            restored = restoring.restore(opened.read, file, settings, after=after)
+    header, revision = restored.header, restored.revision
     if json:
-        output.document({"node": settings.node, "cluster": settings.cluster, "data": str(settings.data), "backup_of": header.cluster})
+        about: dict[str, Json] = {"node": settings.node, "cluster": settings.cluster, "data": str(settings.data)}
+        output.document({**about, "backup_of": header.cluster, "revision": revision})
         return
     others = [name for name in settings.members if name != settings.node]
     if settings.discover.is_on:
         others = ["the other members"]
     output.line(f"{settings.node} holds the backup of cluster {header.cluster}, as a node of the new cluster {settings.cluster}.")
+    output.line(f"Revisions go on from {revision}. Note it: to restore this backup or an older one again, give --after {revision}.")
+    if not after:
+        output.line(
+            "If the cluster that this one replaces was itself restored since the backup was taken, its revisions would be given twice: "
+            "empty the data directory and restore with --after. `quorate restore --help` says where to find the number."
+        )
     output.line(f"Restore it on {', '.join(others)} too, then start all." if others else "Start it.")
 
 

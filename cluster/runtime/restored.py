@@ -13,6 +13,9 @@ from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Configuration, Snapshot
 
+AFTER = "+"
+"""In a storage id, behind the name of the backup: what follows is the index that `quorate restore --after` took its groups to."""
+
 
 async def install_restored(directory: DataDirectory, journal: Journal, members: Configuration) -> bool:
     """Whether there was anything to restore."""

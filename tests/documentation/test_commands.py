@@ -91,7 +91,7 @@ def typed(line: str) -> Iterator[list[str]]:
                 yield command[1:]
             command = []
         elif command or not re.match(r"\w+=|\$$", word):
-            command.append(word)
+            command.append("1" if re.fullmatch(r"\$\w+", word) else word)  # a variable may stand for a number
 
 
 def shell_lines() -> Iterator[str]:

@@ -1,7 +1,9 @@
 """Every block of docs/runbooks.md, as it stands, on one cluster with TLS that meets one trouble after the other."""
 
 import json
+import re
 import shutil
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -12,7 +14,7 @@ from tests.documentation.pages import blocks, page
 from tests.documentation.test_tours import Tour
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.process, pytest.mark.campaign]
+pytestmark = [pytest.mark.process, pytest.mark.campaign, pytest.mark.timeout(600)]
 
 BLOCKS = {
     (section.splitlines()[0], number): block.body
@@ -33,6 +35,8 @@ class Operator(Tour):
             "QUORATE_CERTIFICATE": f"{self.tls}/admin.pem",
             "TLS": str(self.tls),
             "HOST": "127.0.0.1",
+            "BACKUP": "merged.backup",
+            "AFTER": "0",
         }
 
     def follow(self, title: str, number: int = 0, *, node: str = "n2", code: int = 0) -> str:
@@ -56,7 +60,6 @@ async def while_all_nodes_run(operator: Operator) -> None:
     operator.follow("Corrupt frames")
     operator.follow("Transactions do not finish")
     assert "is whole" in operator.follow("No recent backup")
-    (operator.folder / "cluster.backup").unlink()
 
 
 async def certificates_and_secrets(operator: Operator) -> None:
@@ -73,7 +76,31 @@ async def certificates_and_secrets(operator: Operator) -> None:
     operator.follow("A secret is lost")
     assert "may not read" in operator.run("env -u QUORATE_CERTIFICATE quorate --token-file shop.token get payroll", codes=[5])
     assert "payroll" in operator.follow("Requests are refused")
+    operator.run("echo the-leaked-password | tee leaked.password | quorate user password shop", codes=[0])
     operator.follow("A secret is lost", 1)
+    as_shop = "env -u QUORATE_CERTIFICATE quorate --user shop --password-file {}.password get payroll"
+    assert "not known here" in operator.run(as_shop.format("leaked"), codes=[5])
+    assert "may not read" in operator.run(as_shop.format("shop"), codes=[5])
+    operator.follow("A secret is lost", 2)
+
+
+async def an_administrator_is_replaced(operator: Operator) -> None:
+    cluster, title = operator.cluster, "An administrator's key is lost"
+    operator.run("quorate certificates create lost --signed-by certificates --user ada", codes=[0])
+    operator.run("quorate --certificate lost/ada.pem user add ada", codes=[0])
+    assert "take it out of access.administrators" in operator.run("quorate user remove ada", codes=[2])
+
+    operator.follow(title)
+    for name in cluster.names:
+        operator.follow(title, 1, node=name)
+        # A local cluster writes the file anew at each start.
+        cluster.configure(name, {"access": tomllib.loads(cluster.directory.config_path(name).read_text())["access"]})
+        cluster.restart(name)
+        cluster.wait_ready()
+    assert "ada" in operator.follow(title, 2)
+    operator.follow(title, 3)
+
+    assert "there is no user ada" in operator.run("quorate --certificate lost/ada.pem user list", codes=[5])
 
 
 async def nodes_fail(operator: Operator) -> None:
@@ -108,11 +135,8 @@ async def two_disks_are_lost(operator: Operator) -> None:
     cluster.wipe("n2")
 
     assert "may be missing, though they were acknowledged" in operator.follow("A majority is lost", node="n3")
-    for name in cluster.names:
-        operator.follow("All data is lost", node=name)
-    cluster.start()
-    cluster.wait_ready()
-    operator.follow("All data is lost", 1)
+    assert "survivor-n3.backup" in operator.follow("A majority is lost", 1)
+    restore_all(operator)
 
     async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=30) as client:
         read = (await client.get("x")).text
@@ -120,6 +144,24 @@ async def two_disks_are_lost(operator: Operator) -> None:
     for tail, verdict in (("info", "VALID"), ("ok", "INVALID")):
         write_history(operator.folder / "history.jsonl", ("write", "kept", "ok"), ("write", "lost", tail), ("read", read, "ok"))
         assert verdict == operator.run("quorate verify history.jsonl").split()[0]
+
+
+def restore_all(operator: Operator) -> None:
+    """Notes the revision for the next time."""
+    printed = [operator.follow("All data is lost", node=name) for name in operator.cluster.names]
+    operator.environment["AFTER"] = re.findall(r"give --after (\d+)", printed[0])[0]
+    operator.cluster.start()
+    operator.cluster.wait_ready()
+    operator.follow("All data is lost", 1)
+
+
+async def the_same_backup_is_needed_again(operator: Operator) -> None:
+    cluster = operator.cluster
+    before = json.loads(operator.run("quorate put x before --json", codes=[0]))["revision"]
+    cluster.kill()
+    restore_all(operator)
+
+    assert before < json.loads(operator.run("quorate put x after --json", codes=[0]))["revision"]
 
 
 def write_history(file: Path, *operations: tuple[str, str, str]) -> None:
@@ -134,10 +176,18 @@ def write_history(file: Path, *operations: tuple[str, str, str]) -> None:
 async def test_every_runbook_works_as_it_stands(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "nodes") as cluster:
         cluster.secure()
+        cluster.configure_all({"access": {"administrators": ["admin", "ada"]}})
         cluster.start()
         cluster.wait_ready()
         operator = Operator(tmp_path, cluster)
-        for trouble in (while_all_nodes_run, certificates_and_secrets, nodes_fail, two_disks_are_lost):
+        for trouble in (
+            while_all_nodes_run,
+            certificates_and_secrets,
+            an_administrator_is_replaced,
+            nodes_fail,
+            two_disks_are_lost,
+            the_same_backup_is_needed_again,
+        ):
             await trouble(operator)
         cluster.kill("n2")
         cluster.wait_leader()

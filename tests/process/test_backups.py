@@ -19,7 +19,7 @@ from quorate.cluster.backup.verification import verify
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.wire.errors import Compacted, Unavailable
 from tests.support.tmpfs import tmpfs
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.process
 
@@ -94,7 +94,7 @@ def test_a_file_is_for_its_owner_alone_and_never_replaced(cluster: LocalCluster,
     assert (0o600, before, [file]) == (file.stat().st_mode & 0o777, file.read_bytes(), [*tmp_path.iterdir()])
 
 
-async def back_up(cluster: LocalCluster, file: Path, node: str | None, killed: str) -> None:
+async def back_up(cluster: LocalCluster, file: Path, node: str | None, killed: str, patience_s: float) -> None:
     """`killed` dies when the first bytes have come."""
     async with connect(cluster.endpoints, timeout=30) as client:
         with new_file(file) as new:
@@ -104,20 +104,20 @@ async def back_up(cluster: LocalCluster, file: Path, node: str | None, killed: s
                 if cluster.is_running(killed):
                     await asyncio.to_thread(cluster.kill, killed)
 
-            await take(client, write, node=node, taken_unix_ms=0, timeout=3)
+            await take(client, write, node=node, taken_unix_ms=0, timeout=patience_s)
 
 
 async def test_a_backup_is_finished_without_the_leader_and_fails_without_its_node(cluster: LocalCluster, tmp_path: Path) -> None:
     whole, half = tmp_path / "whole", tmp_path / "half"
     leader = await asyncio.to_thread(cluster.wait_leader)
-    await back_up(cluster, whole, None, leader)
+    await back_up(cluster, whole, None, leader, PATIENCE_S)
     with whole.open("rb") as file:
         assert 3 == len(verify(file.read, "whole").groups)
 
     await asyncio.to_thread(cluster.start, leader)
     await asyncio.to_thread(cluster.wait_ready)
     with pytest.raises(Unavailable):
-        await back_up(cluster, half, leader, leader)
+        await back_up(cluster, half, leader, leader, 3)
 
     assert ["whole"] == os.listdir(tmp_path)
 
@@ -166,7 +166,7 @@ def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engin
         new.wait_ready()
 
         asyncio.run(check_new(new, lease, revision))
-        old.configure("n3", {"routes": {name: new.status(name).peer_address for name in ("n1", "n2")}})
+        old.configure("n3", {"routes": {name: new.status(name, timeout_s=PATIENCE_S).peer_address for name in ("n1", "n2")}})
         old.restart("n3")
         refused = "left from a former cluster, start it with an empty data directory and run `quorate member replace n3`"
         logs = (old.log_path("n3"), new.log_path("n1"), new.log_path("n2"))
@@ -180,7 +180,7 @@ def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engin
 
 async def write_old(cluster: LocalCluster) -> tuple[int, int]:
     async with connect(cluster.endpoints, timeout=30) as client:
-        await client.move_member("n3", peer_address=cluster.status("n3").peer_address)  # for a later configuration
+        await client.move_member("n3", peer_address=cluster.status("n3", timeout_s=PATIENCE_S).peer_address)  # for a later configuration
         lease = await client.lease(ttl=600)
         await client.put("leased", "here", lease=lease)
         return lease.id, (await client.put("plain", "old")).revision

@@ -1,4 +1,4 @@
-"""Losses that take an operator: two of three disks, and a disk together with its address."""
+"""Losses that take an operator: a majority of the disks, and a disk together with its address."""
 
 import asyncio
 import json
@@ -12,7 +12,7 @@ from quorate.cluster.local.ports import free_ports
 from quorate.cluster.runtime.clock import BootClock
 from quorate.cluster.verify.recorder import Recorder
 from tests.support.terminal import Terminal
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = [pytest.mark.process, pytest.mark.campaign]
 
@@ -34,6 +34,10 @@ async def use(cluster: LocalCluster, recorder: Recorder, keys: list[str], phase:
 
     async with connect(cluster.endpoints, timeout=30) as client:
         await asyncio.gather(*map(work, keys))
+
+
+def revision_at(cluster: LocalCluster, node: str, group: str) -> int:
+    return cluster.status(node, timeout_s=PATIENCE_S).groups[group].revision
 
 
 def with_uncertain_tail(history: Path, phase: str) -> Path:
@@ -59,9 +63,9 @@ async def test_two_of_three_are_lost_and_only_what_the_survivor_lacked_is_missin
     ):
         cluster.start()
         cluster.wait_ready()
-        lost_id = cluster.status("n3").cluster_id
+        lost_id = cluster.status("n3", timeout_s=PATIENCE_S).cluster_id
         await use(cluster, recorder, KEYS, "kept")
-        await until(lambda: 10 * len(KEYS) == cluster.status("n3").groups["default"].revision, "n3 has these writes")
+        await until(lambda: 10 * len(KEYS) == revision_at(cluster, "n3", "default"), "n3 has these writes")
         cluster.stop("n3")
         await use(cluster, recorder, KEYS[:4], "lost")
         cluster.kill()
@@ -74,9 +78,49 @@ async def test_two_of_three_are_lost_and_only_what_the_survivor_lacked_is_missin
         cluster.wait_ready()
         await use(cluster, recorder, KEYS, "new")
 
-        assert cluster.status("n3").cluster_id not in ("", lost_id)
+        assert cluster.status("n3", timeout_s=PATIENCE_S).cluster_id not in ("", lost_id)
     assert 1 == quorate("verify", str(history)).code
     assert 0 == quorate("verify", str(with_uncertain_tail(history, "lost"))).code
+
+
+@pytest.mark.every_engine
+@pytest.mark.failover
+async def test_merged_survivors_have_every_write_that_one_of_them_had(tmp_path: Path, engine: str) -> None:
+    """Each of the two runs for a while without one group, so it is behind in that one and ahead in the other."""
+    quorate, merged = Terminal(tmp_path / "cluster"), str(tmp_path / "merged")
+    furthest = {"orders": "n2", "stock": "n3"}
+
+    async def write(key: str) -> None:
+        for group in furthest:
+            async with connect(cluster.endpoints, group=group, timeout=30) as client:
+                await client.put(key, group)
+
+    with LocalCluster.create(quorate.directory, engine=engine, settings={"groups": list(furthest)}) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        await write("early")
+        for group, name in furthest.items():
+            cluster.configure(name, {"groups": [group]})
+        cluster.restart(*furthest.values())
+        await write("late")
+        await until(lambda: all(2 == revision_at(cluster, name, group) for group, name in furthest.items()), "no log has a gap")
+        cluster.stop()
+
+        for name in furthest.values():
+            quorate.json("backup", str(tmp_path / name), "--data", str(cluster.data_path(name)))
+            cluster.configure(name, {"groups": list(furthest)})
+        quorate.json("backup", "merge", merged, *(str(tmp_path / name) for name in furthest.values()))
+        cluster.start()  # which writes the settings
+        cluster.kill()
+        for name in cluster.names:
+            cluster.wipe(name)
+            quorate.json("restore", merged, "--config", str(cluster.directory.config_path(name)))
+        cluster.start()
+        cluster.wait_ready()
+
+        for group in furthest:
+            async with connect(cluster.endpoints, group=group, timeout=30) as client:
+                assert [(b"early", group), (b"late", group)] == [(item.key, item.text) for item in (await client.range()).items]
 
 
 @pytest.mark.parametrize(("running", "loses_disk"), [("raft", True), ("logship", False)])

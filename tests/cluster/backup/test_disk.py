@@ -1,33 +1,56 @@
-"""A backup of a survivor's disk whose log has a gap."""
+"""A backup of a survivor's disk whose log has a gap, or votes for values of earlier ballots."""
 
 import asyncio
 import json
 import subprocess
 import sys
+from io import BytesIO
 from pathlib import Path
 
 import pytest
 
+from quorate.cluster.backup.disk import take_from_disk
 from quorate.cluster.service import commands
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.protocols.core import Effects, Entry, Kind
+from quorate.protocols.core.values import proposed_again
 from quorate.protocols.sessions import plain
 
 
-async def vote(data: Path, engine: str, *slots: int) -> None:
+def put(slot: int, ballot: int = 1) -> Entry:
+    return Entry(slot, ballot, 0, Kind.COMMAND, plain(commands.encode(commands.put("key", "value"))))
+
+
+async def vote(data: Path, engine: str, *entries: Entry) -> None:
     with DataDirectory.open(data, cluster="old", node="n1", engine=engine) as directory:
         journal = directory.open_journal(asyncio.get_running_loop())
-        for slot in slots:
-            entry = Entry(slot, 1, 0, Kind.COMMAND, plain(commands.encode(commands.put("key", "value"))))
-            journal.group("default").write(Effects(slot, entries=[entry]), lambda serial: None)
+        for entry in entries:
+            journal.group("default").write(Effects(entry.index, entries=[entry]), lambda serial: None)
         directory.close_journal(journal)
 
 
 @pytest.mark.parametrize("engine", ["multipaxos", pytest.param("fastpaxos", marks=pytest.mark.campaign)])
 def test_a_log_counts_up_to_its_first_gap_and_the_command_says_so(tmp_path: Path, engine: str) -> None:
-    asyncio.run(vote(tmp_path / "data", engine, 1, 2, 4, 5))
+    asyncio.run(vote(tmp_path / "data", engine, *map(put, (1, 2, 4, 5))))
     command = [Path(sys.executable).with_name("quorate"), "backup", tmp_path / "backup", "--data", tmp_path / "data", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
 
     assert "Group default: 2 votes after the first gap in its log left out." in done.stderr
     assert [2] == [group["index"] for group in json.loads(done.stdout)["groups"]]
+    assert "`quorate backup merge OUT FILE...`" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("votes", "term"),
+    [
+        pytest.param([put(1), proposed_again(put(2), 2)], 1, id="catching up"),
+        pytest.param([put(1, 2), proposed_again(put(2), 2)], 2, id="after a value of the ballot"),
+        pytest.param([put(1, 2), put(2)], 1, id="a vote that was not replaced"),
+    ],
+)
+def test_a_ballot_counts_as_the_term_only_with_a_value_of_its_own(tmp_path: Path, votes: list[Entry], term: int) -> None:
+    asyncio.run(vote(tmp_path, "multipaxos", *votes))
+
+    taken = take_from_disk(tmp_path, BytesIO().write, None, taken_unix_ms=0)
+
+    assert (term, 2) == (taken.term, taken.index)

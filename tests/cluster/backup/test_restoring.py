@@ -8,7 +8,7 @@ from zlib import crc32
 
 import pytest
 
-from quorate.cluster.backup.restoring import STEP, restore
+from quorate.cluster.backup.restoring import AFTER_MAX, STEP, restore
 from quorate.cluster.runtime.config import ConfigError, Listener, MemberConfig, NodeConfig
 from quorate.cluster.runtime.group_machine import GroupMachine, found
 from quorate.cluster.runtime.restored import install_restored
@@ -16,8 +16,9 @@ from quorate.cluster.service import commands
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.service.snapshot import digest, renumbered
 from quorate.cluster.storage.backups import FORMAT, MAGIC, START, BackupHeader, BackupReader, BackupWriter, GroupHeader
-from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.directory import OF_BACKUP, DataDirectory
 from quorate.cluster.storage.errors import DamagedBackup, NewerFormat, WrongDirectory
+from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.core import Configuration, Entry, Kind
 from quorate.protocols.sessions import open_session, plain
 
@@ -65,6 +66,49 @@ def test_what_is_restored_begins_anew_after_the_next_step(tmp_path: Path) -> Non
     assert (0, {}) == (len(machine), machine.founded)
     assert isinstance(machine.inner, KeyValueMachine)
     assert (STEP, STEP, 1) == (machine.inner.revision, machine.inner.history.compacted, len(machine.inner.store.records))
+
+
+def two_groups() -> bytes:
+    """The default group was restored once, the other is younger."""
+    file = BytesIO()
+    writer = BackupWriter(file.write, BackupHeader("old", "raft", "n1", "1.0", 0, is_of_disk=False))
+    for group, index in (("default", STEP + 4), ("_young", 4)):
+        writer.begin(GroupHeader(group, "keyvalue", index, 1))
+        writer.add(b"".join(GroupMachine(KeyValueMachine()).freeze()()))
+        writer.end()
+    writer.finish()
+    return file.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("after", "steps", "named"),
+    [
+        (0, [2, 1], ""),
+        (STEP - 1, [2, 1], ""),
+        (STEP, [2, 2], f"+{2 * STEP}"),
+        (2 * STEP - 1, [2, 2], f"+{2 * STEP}"),
+        (2 * STEP, [3, 3], f"+{3 * STEP}"),
+        (AFTER_MAX, [8191, 8191], f"+{8191 * STEP}"),
+    ],
+)
+def test_every_group_jumps_beyond_after_and_the_storage_id_says_so(tmp_path: Path, after: int, steps: list[int], named: str) -> None:
+    restored = restore(BytesIO(two_groups()).read, "b", config(tmp_path), after=after)
+
+    given = BackupReader(BytesIO(two_groups()).read, "b")
+    written = BackupReader(BytesIO((tmp_path / "restored.backup").read_bytes()).read, "restored")
+    assert 2 == len([list(given.state()) for _ in given.groups()])
+    assert [step * STEP for step in steps] == [group.index for group in written.groups() if list(written.state())]
+    assert steps[0] * STEP == restored.revision
+    with DataDirectory.open(tmp_path, cluster="new", node="n1", engine="raft") as directory:
+        assert given.fingerprint + named == directory.storage.partition(OF_BACKUP)[2]
+
+
+@pytest.mark.parametrize("after", [-1, AFTER_MAX + 1])
+def test_an_after_out_of_bounds_touches_nothing(tmp_path: Path, after: int) -> None:
+    with pytest.raises(BadRequest, match="--after takes a revision from 0 to"):
+        restore(BytesIO(backup()).read, "b", config(tmp_path / "data"), after=after)
+
+    assert [] == os.listdir(tmp_path)
 
 
 def test_renumbering_the_bytes_gives_the_state_that_begins_anew() -> None:
