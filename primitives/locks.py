@@ -33,6 +33,7 @@ class Grant:
         self.name = wanted.name
         self.hold = hold
         self.wanted = wanted
+        self.is_released = False
 
     def __repr__(self) -> str:
         return f"<Grant {self.wanted} token={self.hold.token}{' lost' if not self.hold.is_certain else ''}>"
@@ -56,6 +57,7 @@ class Grant:
 
     async def release(self) -> None:
         """Let the next one in. A repetition does nothing."""
+        self.is_released = True
         await self.hold.release()
 
 
@@ -95,6 +97,8 @@ class Admission(AsyncContextDecorator):
     async def acquire(self) -> Grant:
         """Get in without a block, and `release` the grant yourself. Nothing is cancelled when it is lost: look at `lost` and `token`."""
         if self._owner is not None:
+            if self._owner.is_released:
+                raise LockLost(f"{self._wanted} was released by its owner; take it anew, without `owner`")
             _ = self._owner.token  # raises LockLost
             return self._owner
         return self.grant(self._wanted, await self._place.enter(self._wanted))

@@ -1,5 +1,5 @@
-"""What the primitives add to the `quorate` command, and to the nodes: the leader decides about limits in its memory. All else lives in the
-keys of the key-value service."""
+"""What the primitives add to the `quorate` command, and to the nodes: in its memory the leader decides about limits, and tells who
+is next in a lock. All else lives in the keys of the key-value service."""
 
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
@@ -9,6 +9,7 @@ from quorate.cluster.runtime.services import Fact, HostingNode, Service
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.wire.rpc import Method
 from quorate.primitives.limiting.owner import METHOD, OwnedLimits
+from quorate.primitives.queue_heads import LockMethods
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -21,9 +22,10 @@ class PrimitivesService(Service):
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
         self._limits = OwnedLimits(node)
+        self._locks = LockMethods(node)
 
     def methods(self) -> Mapping[str, Method]:
-        return {METHOD: self._limits.method()}
+        return {METHOD: self._limits.method(), **self._locks.methods()}
 
     def facts(self) -> Iterable[Fact]:
         from quorate.primitives.survey import fact

@@ -73,7 +73,7 @@ def fact(machine: KeyValueMachine) -> Fact:
     how = f"{len(lines):,}{' or more' if found.more else ''} held" if lines else "none is held"
     if waiting_count:
         longest = max(lines, key=lambda line: len(line.waiting))
-        how += f", {waiting_count:,} wait, most for {longest.name}, held by {longest.holders[0].who}"
+        how += f", {waiting_count:,} waiting, most for {longest.name}, held by {longest.holders[0].who}"
     return Fact("Locks", how)
 
 

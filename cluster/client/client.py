@@ -441,6 +441,11 @@ class Client:
             return await self._requests.to_leader(method, params, self._deadline_ms(timeout))
         return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), first="find out whether it was")
 
+    def notify(self, method: str, *params: object) -> None:
+        """Call a method of a service at this group's leader without waiting for its answer. Nobody is told if it does not arrive."""
+        if self._leader.connection is not None:
+            self._leader.connection.notify(method, params)
+
     async def ask(self, node: str, method: str, *params: object, timeout: float | None = None, keep_connection: bool = False) -> object:
         """Call a method of a service at the node with that name or address, once. Unavailable if it gives no answer: it may have been
         carried out all the same. `keep_connection`: wait for a silent node until the timeout, and not only for a second."""

@@ -157,9 +157,11 @@ class Watch:
         if self._waiter is not None:
             raise BadRequest("two tasks iterate over one watch; give each its own")
         self._waiter = asyncio.get_running_loop().create_future()
+        self._watches.awaited.add(self)
         try:
             await self._waiter
         finally:
+            self._watches.awaited.discard(self)
             self._waiter = None
 
     async def _subscribe(self) -> None:
@@ -196,6 +198,8 @@ class Watches:
         self._network = requests.network
         # Weak: a watch that its caller has dropped without closing it ends.
         self._active: WeakValueDictionary[tuple[Connection, int], Watch] = WeakValueDictionary()
+        self.awaited: set[Watch] = set()
+        """Nothing else may refer to the task that waits for one of these, and the garbage collector would destroy it."""
         self._is_checking = False
         self._unready: dict[Connection, int] = {}
         self._network.on_notification.append(self._on_notification)
@@ -308,4 +312,5 @@ class Watches:
         if self._unready[connection] >= UNREADY_COUNT_MAX and len(self._network.open_connections()) > 1:
             self._unready[connection] = 0
             self._network.avoid(connection)
+            self._requests.leader.refused(connection)  # else those that want the leader would come back to it
             self._resume_elsewhere(connection)

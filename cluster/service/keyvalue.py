@@ -146,7 +146,7 @@ class KeyValueMachine:
     def _adopt(self, store: Store) -> None:
         self.store = store
         self.deadlines = Deadlines(store.leases)
-        self._queues = queues.Queues(store)
+        self.queues = queues.Queues(store)
         self._put = store.put
         self._prepared = store.locks.branches
 
@@ -166,7 +166,7 @@ class KeyValueMachine:
         match command:
             case [commands.TXN, comparisons, then, otherwise]:
                 has_queues = in_force is None or in_force >= queues.VERSION
-                return transact(self.store, self._queues if has_queues else None, comparisons, then, otherwise)
+                return transact(self.store, self.queues if has_queues else None, comparisons, then, otherwise)
             case [commands.PREPARE, id, began, reads, ranges, writes]:
                 result = prepare(self.store, id, began, reads, ranges, writes)
                 if self.on_prepared is not None:

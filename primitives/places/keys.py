@@ -4,20 +4,20 @@ Each contender has one key on a lease: `_quorate/KIND/NAME`, a NUL, and an ID. T
 token: the oldest key holds the lock, or the oldest `permits` keys. So to release the lock and to let the next one in is one and the same
 write; and a dead process loses its locks and its places when its lease ends.
 
-Who has to wait watches the `permits` keys before its own: one of these has to go before its turn comes. So a release wakes one waiter, or
-as many as there are permits. Older contenders never come back: so the leader's own word about them, without asking the others, is enough to
-go in.
+Who has to wait watches the `permits` keys before its own, and reads the queue again when one of them goes. So a release wakes one waiter,
+or as many as there are permits. Older contenders never come back: so the leader's own word about them, without asking the others, is enough
+to go in.
 
-Where one is in at a time and some wait, even that need not be asked. A holder that had to wait itself empties its key instead of deleting
-it. Only a holder does that, so whoever sees the key before its own emptied is the oldest that is left, and is in. Its own release deletes
-that key; the last one of a queue is deleted a little later.
+For a plain lock on a cluster the leader does that work, and tells the waiter when its key is first (queue_heads.py). A holder that had to
+wait announces its release to the leader, and the next one goes in without waiting for the commit. That is safe because the next one's key
+is committed and the holder never comes back; until the key is deleted, it only keeps others waiting.
 
-Such a contender needs to know only who is right before it, so it asks for the ends of the queue and not for all of it. Where that one is a
-task of the same client, the answer to its release says as much as a watch would, and its key is deleted at once.
+A key with an empty value has left its queue: clients of the older release leave so.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from functools import cached_property
 from operator import attrgetter
 
@@ -30,6 +30,7 @@ from quorate.cluster.service import commands
 from quorate.cluster.service.commands import KeyValue, Operation, RangeResult, TxnResult
 from quorate.cluster.wire.errors import BadRequest, Compacted, LeaseNotFound, Overloaded, QuorateError, Uncertain
 from quorate.primitives.errors import LockLost
+from quorate.primitives.places.head_subscription import HeadSubscription
 from quorate.primitives.places.place import Contender, Hold, Place, Wanted
 from quorate.primitives.places.sessions import Joined, Session, Sessions
 from quorate.primitives.places.store import Store
@@ -55,14 +56,6 @@ class Rules:
         """Who stops waiting takes its key away."""
         return True
 
-    def asks_who_is_left(self) -> bool:
-        """A key that is deleted, not emptied, may be that of one who only waited: then others may be in still."""
-        return True
-
-    def knows_who_is_before(self) -> bool:
-        """The ends of a queue do not tell that if the last one has left in the very entry that read them."""
-        return True
-
     def counts_time(self) -> bool:
         """Who cannot renew its lease is out by its own clock, before the cluster lets the next one in."""
         return True
@@ -79,8 +72,6 @@ class KeyPlace(Place):
         self.id = f"{store.rng.getrandbits(32):08x}"
         """Distinguishes the tasks of this process from those of others."""
         self.sessions = Sessions(store)
-        self.successors: dict[bytes, asyncio.Future[bool] | None] = {}
-        """The keys of contenders here that have had to wait, each with what wakes the task that waits behind it."""
         self.kept: dict[object, object] = {}
         """What others keep for as long as there is this place, each by a key of its own."""
 
@@ -89,12 +80,6 @@ class KeyPlace(Place):
 
     async def enter(self, wanted: Wanted) -> Hold:
         return await KeyWaiter(self, wanted).enter()
-
-    def wake_successor(self, key: bytes, *, is_in: bool = False) -> None:
-        """Of a contender here. One that is not in asks the cluster from then on."""
-        woken = self.successors.pop(key, None)
-        if woken is not None and not woken.done():
-            woken.set_result(is_in)
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         return [contender for _, contender in queue_of(await self.store.range(prefix=prefix_of(kind, name)))]
@@ -132,9 +117,9 @@ class KeyWaiter(Waiter):
         """As last seen."""
         self._unseen_count = 0
         """Older ones between the ends of the queue."""
+        self._heads: HeadSubscription | None = None
+        """Where the leader is to tell of its turn."""
         self.has_waited = False
-        self.left_before: list[bytes] = []
-        """The emptied key of the holder that this one followed."""
 
     async def _line_up(self) -> Hold:
         store, wanted = self.place.store, self.wanted
@@ -142,34 +127,49 @@ class KeyWaiter(Waiter):
             self._older = in_order(await store.range(prefix=self.prefix))
             if self._blocking():
                 raise self.why_not()
-        before = await self._write()
+        try:
+            before = await self._write()
+            is_free = not before.total and not wanted.delay  # as nearly always
+            token = before.revision if is_free else await self._wait_behind(before)
+        finally:
+            self._forget_heads()
         assert self._session is not None, self
-        if not before.total and not wanted.delay:  # as nearly always: nobody else is there
-            return KeyHold(self, self._session, before.revision)
-        found: RangeResult | None = await self._queue_after(before)
-        while found is not None:
+        if self.has_waited:
+            self.entered_ms = unix_ms()
+        return KeyHold(self, self._session, token)
+
+    async def _wait_behind(self, before: RangeResult) -> int:
+        """Until its turn; gives its token."""
+        assert self._session is not None, self
+        if self._heads is None or before.more:
+            return await self._watch_queue(self._queue_after(before))
+        self._older, self._unseen_count = in_order(before), before.total - len(before.items)
+        self.has_waited = True
+        if not self.place.rules.waits_for_older() or (await self._heads.until_first(self.key) and self._session.lease.left_ms > 0):
+            return before.revision
+        return await self._watch_queue(await self._queue_since(before.revision))
+
+    async def _watch_queue(self, found: RangeResult) -> int:
+        """The same without the leader's help. `found`: the whole queue."""
+        wanted = self.wanted
+        while True:
             if found.more:
                 raise Overloaded(f"{wanted}: {found.total} wait for it already, more than there may be")
-            self._unseen_count = found.total - len(found.items)
             queue = in_order(found)
             place = next((place for place in reversed(range(len(queue))) if queue[place].key == self.key), None)
             if place is None:
                 raise LockLost(f"{wanted}: somebody has removed this process from the queue")
-            token, self._older = queue[place].create_revision, queue[:place]
+            self._older, self._unseen_count = queue[:place], 0
             blocking = self._blocking()
             if not blocking or not self.place.rules.waits_for_older():
                 break
             if wanted.timeout == 0:
                 raise self.why_not()
             self.has_waited = True
-            self.place.successors.setdefault(self.key)
             found = await self._wait_for_one_of(blocking, found.revision)
         if wanted.delay:
-            assert found is not None, self
             await self._wait_after_death(found)
-        if self.has_waited:
-            self.entered_ms = unix_ms()
-        return KeyHold(self, self._session, token)
+        return queue[place].create_revision
 
     def _blocking(self) -> set[bytes]:
         """As `ahead`. Only a reader has to know who the others are, which takes long where many wait."""
@@ -180,13 +180,17 @@ class KeyWaiter(Waiter):
 
     async def _write(self) -> RangeResult:
         """Into the queue; who was in it, with the revision of this write. The same key if it has to be repeated: it is one place."""
-        others = commands.queue_ends(self.prefix) if self.is_alone else commands.range(prefix=self.prefix)
+        asks_leader = self.is_plain_lock and self.wanted.timeout != 0
         while True:
             session = await self.place.sessions.get(self.wanted.ttl)
             if self._session is not None:
                 self._session.dependents.pop(self, None)
             self._session = session
             session.dependents[self] = None
+            if asks_leader and session.heads is not None:
+                self._heads = session.heads
+                self._heads.expect(self.key)
+            others = commands.range(prefix=self.prefix) if self._heads is None else commands.queue_ends(self.prefix)
             put = commands.put(self.key, self.description(), lease=session.lease.id)
             try:
                 # Others are looked for first: nearly always there are none, and to find that costs each node little.
@@ -196,65 +200,46 @@ class KeyWaiter(Waiter):
                 session.dependents.pop(self)
                 session.forget()
             except Uncertain:
-                others = commands.range(prefix=self.prefix)  # its key may be anywhere in the queue by now
+                asks_leader = False  # its key may be anywhere in the queue by now, and its token with it
             else:
                 found = result.results[0]
                 assert isinstance(found, RangeResult), found
                 return found
+            self._forget_heads()
 
-    async def _queue_after(self, before: RangeResult) -> RangeResult:
-        """All that are in it since `_write`, or at least the one right before this."""
+    def _forget_heads(self) -> None:
+        if self._heads is not None:
+            self._heads.forget(self.key)
+            self._heads = None
+
+    def _queue_after(self, before: RangeResult) -> RangeResult:
+        """All that are in it since `_write`."""
         assert self._session is not None and self._writing is not None, self
         if before.more:
             return before
         # A release is joined under the name of its key. These have left in the same entry, after its reads: no watch would tell of it.
-        released, revision = self._writing.names, before.revision
-        unseen_count = before.total - len(before.items)
-        if unseen_count and before.items[-1].key in released and self.place.rules.knows_who_is_before():
-            return await self._queue_since(revision)
-        items = [item for item in before.items if item.key not in released]
+        items, revision = [item for item in before.items if item.key not in self._writing.names], before.revision
         if self.key not in map(attrgetter("key"), items):  # else the first try succeeded
             items.append(KeyValue(self.key, self.description().encode(), revision, revision, 1, self._session.lease.id))
-        return RangeResult(revision, len(items) + unseen_count, False, tuple(items))
+        return RangeResult(revision, len(items), False, tuple(items))
 
     @property
-    def is_alone(self) -> bool:
-        """Nobody else is in with it, and the next one may follow at once."""
-        return self.wanted.permits == 1 and not self.wanted.is_shared and not self.wanted.delay
+    def is_plain_lock(self) -> bool:
+        """Nobody else is in with it, and the next one may follow at once. Not an election, whose observers must see who leads."""
+        return self.wanted.kind == "lock" and not self.wanted.is_shared and not self.wanted.delay
 
-    async def _wait_for_one_of(self, keys: set[bytes], revision: int) -> RangeResult | None:
-        """Until one of them has gone since `revision`; what there is then, or None if its turn has come."""
-        assert self._session is not None, self
-        store, lease = self.place.store, self._session.lease
-        if self.is_alone and (before := min(keys)) in self.place.successors:
-            is_in = await self._follow(before) and lease.left_ms > 0
-            return None if is_in else await self._queue_since(revision)
+    async def _wait_for_one_of(self, keys: set[bytes], revision: int) -> RangeResult:
+        """Until one of them has gone since `revision`; what there is then."""
+        store = self.place.store
         try:
             async with store.watch(start=min(keys), end=max(keys) + b"\0", from_revision=revision + 1, from_leader=True) as changes:
                 async for event in changes:
-                    if event.key not in keys or not has_left(event.current):
-                        continue
-                    was_in = event.current is not None or not self.place.rules.asks_who_is_left()
-                    if was_in and self.is_alone and lease.left_ms > 0:
-                        self.left_before = [event.key]
-                        return None
-                    revision = event.revision
-                    break
+                    if event.key in keys and has_left(event.current):
+                        revision = event.revision
+                        break
         except Compacted:
             return await store.range(prefix=self.prefix)
         return await self._queue_since(revision)
-
-    async def _follow(self, before: bytes) -> bool:
-        """Whether that contender of the same client passes the lock on soon. A longer wait needs a watch: an operator may remove it."""
-        place = self.place
-        place.wake_successor(before)  # an earlier successor still waits if an operator has removed its key
-        woken: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        place.successors[before] = woken
-        timer = place.store.timing.call_later(place.settled_ms, lambda: place.wake_successor(before))
-        try:
-            return await woken
-        finally:
-            timer.cancel()
 
     async def _queue_since(self, revision: int) -> RangeResult:
         store = self.place.store
@@ -269,7 +254,6 @@ class KeyWaiter(Waiter):
 
     def _leave(self) -> None:
         """Whatever has become of the request that wrote the key."""
-        self.place.wake_successor(self.key)
         if self._session is not None:
             self._session.dependents.pop(self, None)
             if self.place.rules.leaves():
@@ -291,6 +275,7 @@ class KeyHold(Hold):
         session.dependents.pop(waiter)
         session.dependents[self] = None
         self._is_released = False
+        self._is_contended = waiter.has_waited and waiter.is_plain_lock
         self._settling = None if waiter.wanted.is_idle else self._place.store.timing.call_later(self._place.settled_ms, self._settle)
         self._looking: asyncio.Task[None] | None = None
 
@@ -308,10 +293,6 @@ class KeyHold(Hold):
     def is_certain(self) -> bool:
         return self.left_ms > 0 or not self._place.rules.counts_time()
 
-    def lose(self, why: str) -> None:
-        super().lose(why)
-        self._place.wake_successor(self._waiter.key)
-
     def cut_off(self) -> None:
         if self._place.rules.counts_time():
             self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s")
@@ -320,14 +301,10 @@ class KeyHold(Hold):
     def removal(self) -> list[Operation]:
         """Releases it as a part of the holder's own transaction, after which the holder calls `end`."""
         waiter = self._waiter
-        keys = [waiter.key, *waiter.left_before, *([waiter.prefix + MARK] if waiter.wanted.delay else [])]
+        keys = [waiter.key, *([waiter.prefix + MARK] if waiter.wanted.delay else [])]
         return [commands.delete(key) for key in keys]
 
     def end(self) -> None:
-        self._stop_holding()
-        self._place.wake_successor(self._waiter.key)
-
-    def _stop_holding(self) -> None:
         self._is_released = True
         self._session.dependents.pop(self, None)
         if self._settling is not None:
@@ -338,13 +315,13 @@ class KeyHold(Hold):
     async def release(self) -> None:
         if self._is_released:
             return
-        self._stop_holding()
+        self.end()
         try:
             if self.lost.is_set():
                 return  # its key has gone, or goes with the lease; a cluster that cannot be reached is not waited for
-            if self._waiter.has_waited and self._waiter.is_alone:
-                await self._pass_on()
-            elif self._waiter.wanted.delay:
+            if self._is_contended and self._session.heads is not None:
+                self._session.heads.announce(self._waiter.key)
+            if self._waiter.wanted.delay:
                 await self._place.store.transaction([], self.removal)
             else:
                 answer, _ = self._session.join(self._waiter.key, (commands.delete(self._waiter.key),))
@@ -355,22 +332,6 @@ class KeyHold(Hold):
             self._session.write_later([], self.removal)
             if not isinstance(error, QuorateError):
                 raise
-        finally:
-            self._place.wake_successor(self._waiter.key)
-
-    async def _pass_on(self) -> None:
-        """Others wait, most likely: the next one is in as soon as it sees this.
-
-        A key that an operator has deleted comes back empty, which lets nobody in: whoever watched it has seen the deletion first."""
-        key = self._waiter.key
-        is_watched = self._place.successors.get(key) is None
-        leaving = commands.put(key, b"", lease=self._session.lease.id) if is_watched else commands.delete(key)
-        answer, _ = self._session.join(key, (leaving, *map(commands.delete, self._waiter.left_before)), (commands.get(key),))
-        before = (await answer).results[0]
-        assert isinstance(before, commands.GetResult), before
-        self._place.wake_successor(key, is_in=before.item is not None)  # else an operator was here, and others may be in
-        if is_watched:
-            self._session.delete_later(key)
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note
@@ -387,12 +348,22 @@ class KeyHold(Hold):
     def _settle(self) -> None:
         self._looking = self._place.store.background.start(self._look())
 
+    async def _delete_older(self) -> None:
+        """Keys whose release was announced and then lost would pass for the holder's until their leases end."""
+        store = self._place.store
+        with suppress(QuorateError):
+            for item in in_order(await store.range(prefix=self._waiter.prefix)):
+                if item.create_revision < self.token:
+                    await store.delete(item.key)
+
     async def _look(self) -> None:
         """Whether the key is still there. It can only go with the lease, or by an operator's hand."""
         store, key = self._place.store, self._waiter.key
         try:
             result = await self._note(is_known=not self._waiter.entered_ms)
             if result.succeeded:
+                if self._is_contended:
+                    await self._delete_older()
                 async with store.watch(start=key, end=key + b"\0", from_revision=result.revision + 1) as changes:
                     async for event in changes:
                         if event.current is None:

@@ -6,17 +6,15 @@ from contextlib import suppress
 from copy import copy
 from typing import NamedTuple, Protocol
 
+from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import sleep
-from quorate.cluster.service.commands import Comparison, LimitReached, Operation, TxnResult, delete
+from quorate.cluster.service.commands import Comparison, LimitReached, Operation, TxnResult
 from quorate.cluster.wire.errors import Forbidden, QuorateError, TooLarge, Uncertain
+from quorate.primitives.places.head_subscription import HeadSubscription
 from quorate.primitives.places.store import Store, StoreLease
 
 WRITE_AGAIN_MS = 200
 """What could not be written is tried again for as long as its lease lives."""
-DELETE_MS = 500
-"""Keys that nobody waits for are deleted together, so long after the first of them."""
-DELETED_MAX = 256
-"""Keys that one transaction deletes."""
 JOINED_MAX = 64
 """Locks of one entry: it is applied without a pause, in less than a millisecond."""
 
@@ -59,8 +57,10 @@ class Session:
     def __init__(self, store: Store, lease: StoreLease) -> None:
         self.lease = lease
         self.dependents: dict[Dependent, None] = {}
+        self.heads = HeadSubscription(store, lease.id) if isinstance(store, Client) else None
+        """None where there is no leader to ask."""
         self._store = store
-        self._to_delete: list[bytes] = []
+        self._loop = asyncio.get_running_loop()  # to ask for it is a system call
         self._joined = Joined()
         store.background.start(self._watch())
 
@@ -76,7 +76,7 @@ class Session:
         if not joined.names or name in joined.names or len(joined.names) >= JOINED_MAX:
             joined = self._joined = Joined()
             self._store.background.start(self._write_joined(joined))
-        future: asyncio.Future[TxnResult] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[TxnResult] = self._loop.create_future()
         joined.names.add(name)
         joined.reads += reads
         joined.writes += writes
@@ -139,18 +139,6 @@ class Session:
             await self.write(comparisons, then, otherwise)
 
         self._store.background.start(write())
-
-    def delete_later(self, key: bytes) -> None:
-        """With others, unless somebody else has deleted it by then."""
-        self._to_delete.append(key)
-        if len(self._to_delete) == 1:
-            self._store.background.start(self._delete())
-
-    async def _delete(self) -> None:
-        await sleep(self._store.timing, DELETE_MS)
-        keys, self._to_delete = self._to_delete, []
-        for first in range(0, len(keys), DELETED_MAX):
-            await self.write([], [delete(key) for key in keys[first : first + DELETED_MAX]])
 
     async def _watch(self) -> None:
         await self.lease.lost.wait()

@@ -116,14 +116,13 @@ class Waiter(ABC):
         )
 
 
+@cache
 def this_process() -> str:
     """For people."""
-    return _process(os.getpid())
+    return f"{socket.gethostname()} (pid {os.getpid()})"
 
 
-@cache
-def _process(pid: int) -> str:
-    return f"{socket.gethostname()} (pid {pid})"
+os.register_at_fork(after_in_child=this_process.cache_clear)
 
 
 def contender_of(description: str | bytes, token: int) -> Contender:

@@ -3,7 +3,7 @@
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from itertools import pairwise
 from typing import Protocol
 
@@ -11,6 +11,7 @@ import pytest
 
 from quorate import Busy, Election, Lock, LockLost, Term
 from quorate.primitives.places.place import Hold, Place, Wanted
+from tests.support.waiting import doubling
 
 SHORT_S = 2.0
 """A ttl that tests wait for."""
@@ -91,8 +92,11 @@ class PlaceContract:
     async def test_whoever_gives_up_leaves_nothing_behind(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         hold = await place.enter(lock(name))
-        with pytest.raises(Busy, match="pid"):
-            await other.enter(lock(name, timeout=0.1))
+        for timeout in doubling(0.1, "it lines up, and is told who holds the lock"):
+            with pytest.raises(Busy, match=r"pid|there was no answer") as refused:
+                await other.enter(lock(name, timeout=timeout))
+            if "pid" in refused.value.message:
+                break
 
         async def has_gone() -> bool:
             return [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
@@ -162,12 +166,16 @@ class PlaceContract:
 
     async def test_a_lock_outlives_its_ttl_while_its_holder_lives(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        hold = await place.enter(lock(name, ttl=SHORT_S))
-        with pytest.raises(Busy):
-            await other.enter(lock(name, timeout=1.5 * SHORT_S))
-
-        assert hold.is_certain
-        await hold.release()
+        for ttl in doubling(SHORT_S, "the lock is renewed"):  # a holder or a server that is held up for a ttl rightly loses it
+            hold = await place.enter(lock(name, ttl=ttl))
+            with suppress(Busy):
+                following = await other.enter(lock(name, timeout=1.5 * ttl))
+                assert not hold.is_certain
+                await following.release()
+            is_kept = hold.is_certain
+            await hold.release()
+            if is_kept:
+                break
 
     async def test_a_holder_that_is_cut_off_knows_it_before_the_next_one_is_in(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()

@@ -8,6 +8,7 @@ from quorate.cluster.service.commands import Relation, Target
 from quorate.cluster.verify.verdict import Answer
 from quorate.primitives.queue import CLAIM
 from tests.primitives.simulated_coordination import Holds, World, run_barrier, run_counter, run_queue
+from tests.support.seeds import campaign_seeds
 
 RUNS: dict[str, Callable[[int, int], World]] = {"queue": run_queue, "barrier": run_barrier, "counter": run_counter}
 
@@ -48,7 +49,7 @@ def test_a_counter_is_linearizable() -> None:
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("kind", RUNS)
-@pytest.mark.parametrize("seed", range(100, 120))
+@pytest.mark.parametrize("seed", campaign_seeds(range(100, 120)))
 def test_they_do_in_long_runs_too(seed: int, kind: str) -> None:
     assert RUNS[kind](seed, 40).done_count > 30
 

@@ -8,25 +8,28 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.runtime.clock import BootClock
-from quorate.primitives.held_command import Ended, Signals, run_held
-from tests.support.waiting import until
+from quorate.primitives.held_command import TO_END_SHARE, Ended, Signals, run_held
+from tests.support.waiting import doubling, until
 
-TTL_S = 1.0
+TTL_S = 120.0
+TOLD_AFTER_S = 0.75
+"""For the shell to set its traps."""
 NOTES_SIGTERM = "trap 'echo told >> notes; exit 0' TERM; sleep 60 & wait"
 IGNORES_SIGTERM = "(trap '' TERM; exec sleep 60) & echo $! > child; trap 'echo told >> notes' TERM; wait; wait"
 
 
 class Held:
-    """Renewed for as long as it says; then it lives for another ttl."""
+    """Renewed for as long as it says; otherwise its command is due to be told soon."""
 
-    def __init__(self, *, is_renewed: bool) -> None:
+    def __init__(self, *, is_renewed: bool, ttl_s: float = TTL_S) -> None:
+        self.ttl_s = ttl_s
         self._is_renewed = is_renewed
         self._clock = BootClock()
-        self._ends_ms = self._clock.now_ms() + round(TTL_S * 1000)
+        self._ends_ms = self._clock.now_ms() + round((TOLD_AFTER_S + ttl_s * TO_END_SHARE) * 1000)
 
     @property
     def left_ms(self) -> int:
-        return round(TTL_S * 1000) if self._is_renewed else max(0, self._ends_ms - self._clock.now_ms())
+        return round(self.ttl_s * 1000) if self._is_renewed else max(0, self._ends_ms - self._clock.now_ms())
 
     @property
     def is_certain(self) -> bool:
@@ -35,7 +38,7 @@ class Held:
 
 async def run(folder: Path, script: str, held: Held) -> Ended:
     with Signals() as signals:
-        return await run_held(["sh", "-c", f"cd {folder}; {script}"], held, ttl=TTL_S, environment=os.environ, signals=signals)
+        return await run_held(["sh", "-c", f"cd {folder}; {script}"], held, ttl=held.ttl_s, environment=os.environ, signals=signals)
 
 
 def is_alive(pid: int) -> bool:
@@ -64,8 +67,10 @@ async def test_it_is_told_while_the_lease_still_lives(tmp_path: Path) -> None:
 
 
 async def test_one_that_does_not_listen_is_killed_with_its_children_when_the_lease_ends(tmp_path: Path) -> None:
-    held = Held(is_renewed=False)
-    ended = await run(tmp_path, IGNORES_SIGTERM, held)
+    for ttl_s in doubling(1.0, "it is told before it is killed"):
+        ended = await run(tmp_path, IGNORES_SIGTERM, Held(is_renewed=False, ttl_s=ttl_s))
+        if (tmp_path / "notes").exists():
+            break
 
     assert Ended(128 + signal.SIGKILL, is_lost=True) == ended
     assert "told\n" == (tmp_path / "notes").read_text()

@@ -16,6 +16,7 @@ from quorate.cluster.simulation.loop import Process
 from quorate.cluster.simulation.settings import QUIET, RunSettings
 from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
 from tests.primitives.failing_processes import FailingProcesses
+from tests.support.seeds import campaign_seeds
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "scripts" / "primitives"))
 limits = importlib.import_module("limits")
@@ -117,7 +118,7 @@ def test_keys_of_the_mode_owner_may_be_spread_over_the_leaders_of_groups() -> No
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("seed", range(100, 120))
+@pytest.mark.parametrize("seed", campaign_seeds(range(100, 120)))
 def test_it_is_not_in_long_runs_either(seed: int) -> None:
     assert most_in_a_second(run(seed, faults=60).used_ns) <= COUNT
 

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from quorate import Busy, Lock, LockLost, ReadWriteLock, TooLarge, TxnResult
-from quorate.cluster.service.commands import Comparison, Operation, delete_range
-from quorate.primitives.places.keys import Rules, in_order, prefix_of
+from quorate import Lock, LockLost, ReadWriteLock, TooLarge, TxnResult
+from quorate.cluster.service.commands import Comparison, Operation, delete_range, put
+from quorate.primitives.places.keys import in_order, prefix_of
 from tests.primitives.log_entries import CountingPlace
 
 
@@ -70,41 +70,6 @@ async def queue_up(place: CountingPlace, count: int) -> list[asyncio.Task]:
     return tasks
 
 
-async def test_tasks_of_one_client_follow_each_other_without_a_watch_or_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = CountingPlace()
-    tasks = await queue_up(place, 6)
-    assert 0 == len(place.store._hub)
-    monkeypatch.setattr(place.store, "range", None)
-    for number, task in enumerate(tasks):
-        assert tasks[: number + 1] == [each for each in tasks if each.done()]
-        await task.result().release()
-        await settle()
-
-    assert not place.successors
-
-
-async def test_a_task_that_comes_while_the_release_is_under_way_follows_without_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = CountingPlace()
-    (holder,) = await queue_up(place, 1)
-    has_joined, write = asyncio.Event(), place.store.transaction
-
-    async def late(*arguments: list) -> TxnResult:
-        monkeypatch.setattr(place.store, "transaction", write)
-        await has_joined.wait()
-        return await write(*arguments)
-
-    monkeypatch.setattr(place.store, "transaction", late)
-    monkeypatch.setattr(place.store, "range", None)
-    release = asyncio.create_task(holder.result().release())
-    await settle()
-    successor = asyncio.create_task(take(place, "one"))
-    await settle()
-    has_joined.set()
-    await release
-
-    assert holder.result().token < await successor
-
-
 async def test_a_task_that_gives_up_does_not_let_the_one_behind_it_in() -> None:
     place = CountingPlace()
     holder, leaving, last = await queue_up(place, 3)
@@ -127,29 +92,25 @@ async def test_tasks_do_not_follow_each_other_once_an_operator_has_cleared_their
         await successor
 
 
-async def test_who_has_seen_the_ends_of_the_queue_is_told_how_many_wait() -> None:
+async def test_a_key_that_a_client_of_the_older_release_has_emptied_is_not_waited_for() -> None:
     place = CountingPlace()
-    await queue_up(place, 6)
-    late = asyncio.create_task(Lock("one", on=place, timeout=0.5).acquire())
+    _, successor = await queue_up(place, 2)
+    key = in_order(await place.store.range(prefix=prefix_of("lock", "one")))[0].key
+    await place.store.transaction([], [put(key, b"", keep_lease=True)])
     await settle()
-    place.store.timing.advance(0.5)
 
-    with pytest.raises(Busy, match="; 5 wait before you"):
-        await late
+    assert successor.done()
 
 
-@pytest.mark.parametrize("has_rule", [True, False])
-async def test_a_writer_waits_for_the_reader_between_two_that_leave_as_it_comes(has_rule: bool) -> None:
+async def test_a_writer_waits_for_the_reader_between_two_that_leave_as_it_comes() -> None:
     place = CountingPlace()
-    if not has_rule:
-        place.rules = type("Without", (Rules,), {"knows_who_is_before": lambda self: False})()
     lock = ReadWriteLock("one", on=place)
     first, between, last = [await lock.read().acquire() for _ in range(3)]
     writer = asyncio.create_task(lock.write().acquire())
     await asyncio.gather(first.release(), last.release())
     await settle()
 
-    assert has_rule != writer.done()
+    assert not writer.done()
     await between.release()
     await writer
 

@@ -6,6 +6,7 @@ from quorate import Lock
 from quorate.cluster.simulation.cluster import quiet_cluster
 from quorate.primitives.places.keys import Rules
 from tests.primitives.simulated_locks import run_locks
+from tests.support.seeds import campaign_seeds
 
 
 @pytest.mark.parametrize(("seed", "permits"), [(1, 1), (2, 1), (3, 2), (4, 3)])
@@ -22,19 +23,19 @@ def test_nor_where_tasks_of_one_client_follow_each_other(seed: int) -> None:
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("permits", [1, 3])
-@pytest.mark.parametrize("seed", range(100, 130))
+@pytest.mark.parametrize("seed", campaign_seeds(range(100, 130)))
 def test_they_are_not_in_long_runs_either(seed: int, permits: int) -> None:
     assert run_locks(seed, permits, faults=60).entered_count > 10
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("engine", ["zab", "kraft", "multipaxos", "fastpaxos"])
-@pytest.mark.parametrize("seed", range(200, 205))
+@pytest.mark.parametrize("seed", campaign_seeds(range(200, 205), 1))
 def test_they_are_not_on_other_engines(seed: int, engine: str) -> None:
     assert run_locks(seed, 1, faults=20, engine=engine).entered_count > 10
 
 
-@pytest.mark.parametrize("rule", ["waits_for_older", "leaves", "asks_who_is_left", pytest.param("counts_time", marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("rule", ["waits_for_older", "leaves", pytest.param("counts_time", marks=pytest.mark.campaign)])
 def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
     without = type("Without", (Rules,), {rule: lambda self: False})
     for seed in range(17, 50):  # begins at one that finds the rarest of them

@@ -163,6 +163,45 @@ async def test_the_owner_enters_again_with_the_same_token(here: Here) -> None:
     assert tokens[0] == tokens[1]
 
 
+async def test_a_released_grant_does_not_enter_again(here: Here) -> None:
+    async with Lock("x", on=here) as grant:
+        pass
+
+    with pytest.raises(LockLost, match="was released"):
+        await Lock("x", on=here, owner=grant).acquire()
+
+
+async def test_a_delay_follows_a_dead_holder_and_no_release() -> None:
+    clock = ManualClock()
+    here = Here(clock=clock)
+    lock = Lock("x", on=here, delay=5)
+    await (await lock.acquire()).release()
+    await lock.acquire()
+    here.cut_off()
+    following = asyncio.create_task(lock.acquire())
+    for seconds, is_in in ((0, False), (4.9, False), (0.1, True)):
+        clock.advance(seconds)
+        await turns()
+        assert is_in == following.done()
+
+
+async def test_locks_that_are_named_in_opposite_orders_do_not_wait_for_each_other(here: Here) -> None:
+    async def take(*names: str) -> list[str]:
+        async with Lock.all(*names, on=here, timeout=5) as grants:
+            return [grant.name for grant in grants]
+
+    assert [["a", "b"], ["b", "a"]] == await asyncio.gather(take("a", "b"), take("b", "a"))
+
+
+async def test_who_does_not_get_all_locks_keeps_none(here: Here) -> None:
+    await Lock("b", on=here).acquire()
+    with pytest.raises(Busy):
+        async with Lock.all("a", "b", on=here, timeout=0):
+            pass
+
+    assert [] == await here.contenders("lock", "a")
+
+
 async def test_who_waits_too_long_says_who_holds_it(here: Here) -> None:
     clock = ManualClock()
     here = Here(clock=clock)

@@ -123,6 +123,10 @@ async def test_a_client_that_decodes_answers_will_do(redis_server: Server, name:
         await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
 
 
+async def test_a_lock_says_what_redis_does_not_promise(world: RedisWorld, name: str) -> None:
+    assert "after a failover two may hold it" in repr(Lock(name, on=await world.place()))
+
+
 async def test_what_redis_cannot_do_is_refused_with_a_reason(world: RedisWorld, name: str) -> None:
     place = await world.place()
     with pytest.raises(BadRequest, match="Quorate cluster"):
