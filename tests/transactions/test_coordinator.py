@@ -13,6 +13,7 @@ from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.coordinator import Coordinator
 from quorate.transactions.errors import Outcome, RolledBack
 from quorate.transactions.participants import Participants
+from tests.support.seeds import campaign_seeds
 from tests.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 from tests.transactions.simulated_bank import run_bank
 
@@ -158,6 +159,6 @@ def test_money_is_neither_lost_nor_made_and_nothing_stays_open_whatever_fails(se
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("seed", range(3, 23))
+@pytest.mark.parametrize("seed", campaign_seeds(range(3, 23)))
 def test_nor_with_many_seeds(seed: int) -> None:
     run_bank(seed)

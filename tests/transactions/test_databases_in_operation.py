@@ -113,10 +113,12 @@ async def test_the_worker_finishes_what_a_dead_process_has_left(bank: Bank, node
     environment = os.environ | {"QUORATE_ENDPOINTS": bank.endpoints, "BANK": bank.account.url}
     worker = await asyncio.create_subprocess_exec(*command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     try:
+        assert worker.stdout is not None
+        assert b"finishing branches in bank; Ctrl-C ends it\n" == await worker.stdout.readline()
         await nodes[0].finished(gid)
     finally:
         worker.send_signal(signal.SIGINT)
         said, complaints = await worker.communicate()
 
     assert 5 == await bank.read()
-    assert (0, b"finishing branches in bank; Ctrl-C ends it\n", b"") == (worker.returncode, said, complaints)
+    assert (0, b"", b"") == (worker.returncode, said, complaints)

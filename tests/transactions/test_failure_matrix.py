@@ -204,8 +204,11 @@ async def test_a_transaction_goes_on_when_the_leader_dies_during_the_votes(bank:
 
 @pytest.mark.process
 @pytest.mark.parametrize("survives", [True, False])
-async def test_a_decision_that_only_the_dead_leader_had_is_what_the_next_leader_makes_of_it(bank: Bank, survives: bool) -> None:
+async def test_a_decision_that_only_the_dead_leader_had_is_what_the_next_leader_makes_of_it(
+    bank: Bank, survives: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nobody is told of it before. If the next leader does not have it, the caller asks again."""
+    monkeypatch.setattr("quorate.transactions.transaction.DECIDE_S", LASTS_S)  # two nodes may take longer to start than it would ask
     leader = await bank.leader()
     others = [name for name in bank.cluster.names if name != leader]
 
@@ -214,7 +217,7 @@ async def test_a_decision_that_only_the_dead_leader_had_is_what_the_next_leader_
 
     def is_proposed() -> bool:
         """Or can no longer be, on a machine that took longer than an election for it."""
-        group = bank.cluster.status(leader).groups[GROUP]
+        group = bank.cluster.status(leader, timeout_s=PATIENCE_S).groups[GROUP]
         return group.last > group.commit or group.role != "leader"
 
     bank.faults[f"{SECOND} votes"] = leave_alone

@@ -10,6 +10,7 @@ from quorate.cluster.verify.verdict import Answer
 from quorate.protocols.simulation.schedule import MICROSECOND, SECOND
 from quorate.transactions.coordinator import Coordinator
 from quorate.transactions.records import State
+from tests.support.seeds import campaign_seeds
 from tests.transactions.simulated_groups import GROUPS, World, run_transactions
 
 POLL_NS = 50 * MICROSECOND
@@ -26,7 +27,7 @@ def test_transactions_are_strictly_serializable_and_nothing_stays_locked_whateve
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("model", ["bank", "list-append"])
-@pytest.mark.parametrize("seed", range(100, 105))
+@pytest.mark.parametrize("seed", campaign_seeds(range(100, 105), 1))
 def test_they_are_in_long_runs_too(seed: int, model: str) -> None:
     _, verdict = run_transactions(seed, model, faults=40)
 

@@ -9,6 +9,7 @@ from aiohttp import web
 
 from quorate.transactions.coordinator import Coordinator
 from quorate.transactions.errors import Outcome
+from tests.support.waiting import doubling
 from tests.transactions.conftest import Node, World
 from tests.transactions.web_service import WebService, listening
 
@@ -84,8 +85,10 @@ async def test_a_request_that_is_repeated_does_nothing_twice(nodes: list[Node], 
 
 
 async def test_what_nobody_decides_is_cancelled_after_its_deadline(nodes: list[Node], stock: WebService) -> None:
-    gid = await nodes[1].begin(timeout=0.3)
-    await nodes[1].post(f"/transactions/{gid}/branches", RESERVE)
+    for timeout in doubling(0.3, "a branch is registered before the deadline"):
+        gid = await nodes[1].begin(timeout=timeout)
+        if (await nodes[1].post(f"/transactions/{gid}/branches", RESERVE)).status == 201:
+            break
     told = await nodes[1].finished(gid)
 
     assert "rolled back" == told["outcome"]
@@ -172,7 +175,7 @@ async def test_without_a_leader_a_node_shows_what_it_has_itself(world: World, no
 
 
 async def test_browsers_get_a_page_and_programs_get_json(nodes: list[Node]) -> None:
-    gid = await nodes[0].begin(timeout=5)
+    gid = await nodes[0].begin()
     listed = [await node.get("/transactions") for node in nodes]
     page = await nodes[1].page()
     await nodes[0].post(f"/transactions/{gid}/rollback")

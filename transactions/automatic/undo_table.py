@@ -45,24 +45,15 @@ class UndoTable:
 
     async def open(self, connection: AsyncConnection) -> None:
         """Make it if it is not there."""
-        for attempt in range(3):
-            try:
-                if attempt == 1:
-                    await connection.exec_driver_sql(self.create)
-                await connection.execute(text(f"SELECT gid FROM {self.name} WHERE gid = ''"))
-                await connection.commit()
-                return
-            except SQLAlchemyError as error:
-                await connection.rollback()
-                failure = self._dialect.failure(error)
-                if failure is Failure.FORBIDDEN:
-                    grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._user}"
-                    raise BadRequest(
-                        f"{self._user} may not create or use the table that is needed. As an administrator, run: {self.create}; {grant};"
-                    ) from None
-                # Of two processes that create a table at once, PostgreSQL fails one, which then finds it made.
-                if attempt == 2 or (attempt == 0 and failure is not Failure.MISSING):
-                    raise
+        try:
+            await self._dialect.ensure_table(connection, self.name, self.create)
+        except SQLAlchemyError as error:
+            if self._dialect.failure(error) is not Failure.FORBIDDEN:
+                raise
+            grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._user}"
+            raise BadRequest(
+                f"{self._user} may not create or use the table that is needed. As an administrator, run: {self.create}; {grant};"
+            ) from None
 
     def adding(self, branch: BranchId, place: int, changes: bytes) -> str:
         """The last statement of the transaction that it undoes. Fails if there is a tombstone."""

@@ -79,7 +79,7 @@ class Books(ABC):
 
     @abstractmethod
     async def locked(self) -> str:
-        """Why an account cannot be written now; empty if all can."""
+        """Which lock keeps an account from being written; empty if none does. QuorateError if that cannot be found out now."""
 
     @abstractmethod
     async def close(self) -> None: ...

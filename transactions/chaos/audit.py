@@ -5,6 +5,7 @@ The rule: no evidence is taken from the coordinator alone. Where a transfer has 
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from msgpack import packb, unpackb
@@ -99,9 +100,10 @@ class Audit:
         return ""
 
     async def check(self, transfers: Sequence[Transfer]) -> list[str]:
-        """What is wrong, as sentences. The history learns how the open transfers ended."""
+        """What is wrong, as sentences. The history learns how the open transfers ended. After a QuorateError it can be repeated."""
         receipts = {books.name: await books.receipts() for books in self._books}
         balances = {books.name: await books.balances() for books in self._books}
+        locks = [why for books in self._books if (why := await books.locked())]
         problems = []
         for transfer in transfers:
             places = [place for place in transfer.places if transfer.number in receipts[place]]
@@ -112,10 +114,10 @@ class Audit:
         total, expected = sum(sum(each.values()) for each in balances.values()), ACCOUNT_COUNT * OPENING_BALANCE * len(self._books)
         if total != expected:
             problems.append(f"the accounts hold {total:,} together, and must hold {expected:,}")
+        problems += [f"an account is locked although every transaction has ended: {why}" for why in locks]
         for books in self._books:
-            if why := await books.locked():
-                problems.append(f"an account is locked although every transaction has ended: {why}")
-            await books.forget(receipts[books.name])
+            with suppress(QuorateError):  # the next audit finds them again
+                await books.forget(receipts[books.name])
         return problems
 
     async def disagreement(self, groups: Sequence[str]) -> list[str]:

@@ -8,12 +8,13 @@ import structlog
 from sqlalchemy import CursorResult, bindparam, text
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.cluster.wire.errors import QuorateError, Refused
 from quorate.transactions.chaos.accounts import OPENING_BALANCE, Accounts, Books, Overdrawn, account_names
 from quorate.transactions.database import Database
 from quorate.transactions.databases.database import SqlDatabase
+from quorate.transactions.databases.dialect import Failure
 
 FORGOTTEN_MAX = 1_000
 """Rows that one statement names."""
@@ -106,15 +107,13 @@ class DatabaseBooks(Books):
 
     async def locked(self) -> str:
         async with self._database.connections.control() as connection:
-            return await _locked(connection)
+            try:
+                await connection.execute(text("SELECT name FROM account FOR UPDATE NOWAIT"))
+            except SQLAlchemyError as error:
+                if self._database.dialect.failure(error) is not Failure.BLOCKED:
+                    raise
+                return str(error).partition("\n")[0]
+        return ""
 
     async def close(self) -> None:
         await self._database.close()
-
-
-async def _locked(connection: AsyncConnection) -> str:
-    try:
-        await connection.execute(text("SELECT name FROM account FOR UPDATE NOWAIT"))
-    except SQLAlchemyError as error:
-        return str(error).partition("\n")[0]
-    return ""

@@ -1,14 +1,17 @@
 """Accounts and lists that are keys of a group."""
 
+import asyncio
 from collections.abc import Collection
 
 from quorate.cluster.client import Client
-from quorate.cluster.wire.errors import QuorateError
+from quorate.cluster.service import commands
 from quorate.transactions.chaos.accounts import OPENING_BALANCE, Accounts, Books, Overdrawn, account_names
 from quorate.transactions.keys import GroupKeys, Keys
 
 WRITE_S = 2.0
-"""For a plain write to an account: the client repeats one that meets a lock."""
+"""For a plain write to an account."""
+LOCKED_TRIES, LOCKED_PAUSE_S = 10, 0.2
+"""An account counts as locked if so many writes in a row meet a lock."""
 
 
 def account_key(prefix: str, account: str) -> str:
@@ -86,11 +89,20 @@ class GroupBooks(Books):
 
     async def locked(self) -> str:
         for account, balance in (await self.balances()).items():
-            try:
-                await self._client.put(account_key(self._prefix, account), str(balance), timeout=WRITE_S)
-            except QuorateError as error:
-                return f"{account}: {error.message}"
+            if why := await self._lock_on(account, str(balance)):
+                return f"{account}: {why}"
         return ""
+
+    async def _lock_on(self, account: str, balance: str) -> str:
+        """By a swap, not a put: one that got no answer may still be made after the next transfer."""
+        swap = commands.encode(commands.compare_and_swap(account_key(self._prefix, account), balance, balance))
+        for _ in range(LOCKED_TRIES):
+            refusal = commands.error_of(await self._client.propose(swap, timeout=WRITE_S))
+            if not isinstance(refusal, commands.KeyLocked):
+                return ""
+            await asyncio.sleep(LOCKED_PAUSE_S)
+        assert refusal is not None
+        return refusal.message
 
     async def close(self) -> None:
         """The client belongs to the run."""

@@ -17,7 +17,6 @@ MONEY = text("SELECT balance + held FROM account WHERE id = 0")
 ALL_MONEY = text("SELECT sum(balance + held) FROM account")
 LOCK = text("SELECT id FROM account WHERE id = 0 FOR UPDATE NOWAIT")
 LOCK_ALL = text("SELECT id FROM account FOR UPDATE NOWAIT")
-MOVED = text(f"SELECT count(*) FROM account WHERE balance <> {OPENING_CENTS}")
 HELD = text("SELECT sum(held) FROM account")
 PREPARED = text("SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()")
 LOAD_S = 1.0
@@ -94,9 +93,11 @@ class Observer:
     async def after_crash_ms(self, endpoints: str, kind: str) -> tuple[float | None, int]:
         """Kill a process that transfers, while another that declares the same databases lives. The time until all is as it was before the
         load, None for never; and the cents that are wrong in the end."""
-        working, other = [await _start([endpoints, kind, *self.urls, works]) for works in (True, False)]
+        at_shop = await _number(self._engines[1], ALL_MONEY)
+        # In this order the load lasts LOAD_S, however long a start takes.
+        other, working = [await _start([endpoints, kind, *self.urls, works]) for works in (False, True)]
         try:
-            while not await _number(self._engines[1], MOVED):  # noqa: ASYNC110  # another process changes it
+            while at_shop == await _number(self._engines[1], ALL_MONEY):  # noqa: ASYNC110  # another process changes it
                 await asyncio.sleep(POLL_S)
             await asyncio.sleep(LOAD_S)
             working.kill()

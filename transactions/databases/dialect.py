@@ -118,6 +118,22 @@ class Dialect(ABC):
         """Names of prepared branches, of ours and of others."""
         return []
 
+    async def ensure_table(self, connection: AsyncConnection, name: str, create: str) -> None:
+        """Run `create` if the table is missing. It needs `control_options`: in a transaction PostgreSQL refuses all after an error."""
+        look = f"SELECT 1 FROM {name} WHERE 1 = 0"
+        try:
+            await connection.exec_driver_sql(look)
+        except DBAPIError as error:
+            if self.failure(error) is not Failure.MISSING:
+                raise
+            try:
+                await connection.exec_driver_sql(create)
+            except DBAPIError as refusal:
+                try:
+                    await connection.exec_driver_sql(look)  # of two processes that create a table at once, PostgreSQL fails one
+                except DBAPIError:
+                    raise refusal from None
+
     async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
         """False if there is a row with this key already. Waits for a transaction that has written one and not ended."""
         return (await connection.execute(text(f"{statement} ON CONFLICT DO NOTHING"), parameters)).rowcount == 1

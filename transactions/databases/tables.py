@@ -77,24 +77,16 @@ class Tables:
 
     async def open(self, connection: AsyncConnection, coordinator: str) -> str:
         """Make the tables if they are not there. Gives the id of the coordinator that was here first."""
-        for attempt in range(3):
-            try:
-                if attempt == 1:
-                    for statement in self.create():
-                        await connection.exec_driver_sql(statement)
-                known = await self._remember(connection, coordinator)
-                await scalar(connection, f"SELECT gid FROM {self.branches} WHERE gid = ''")
-                await connection.commit()
-                return known
-            except SQLAlchemyError as error:
-                await connection.rollback()
-                failure = self._dialect.failure(error)
-                if failure is Failure.FORBIDDEN:
-                    raise self._without_rights() from None
-                # Of two processes that create a table at once, PostgreSQL fails one, which then finds it made.
-                if attempt == 2 or (attempt == 0 and failure is not Failure.MISSING):
-                    raise
-        raise AssertionError("unreachable")
+        try:
+            for name, create in zip((self.coordinator, self.branches), self.create(), strict=True):
+                await self._dialect.ensure_table(connection, name, create)
+            known = await self._remember(connection, coordinator)
+            await connection.commit()
+            return known
+        except SQLAlchemyError as error:
+            if self._dialect.failure(error) is Failure.FORBIDDEN:
+                raise self._without_rights() from None
+            raise
 
     async def coordinator_id(self, connection: AsyncConnection) -> str:
         """Of the coordinator that works with this database; empty if none does yet."""

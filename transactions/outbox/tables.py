@@ -99,7 +99,7 @@ async def create(connection: AsyncConnection, dialect: Dialect, *tables: Table) 
     statements = {table: str(CreateTable(table, if_not_exists=True).compile(dialect=connection.dialect)).strip() for table in tables}
     try:
         for table, statement in statements.items():
-            await _create(connection, dialect, table, statement)
+            await dialect.ensure_table(connection, table.name, statement)
     except SQLAlchemyError as error:
         if dialect.failure(error) is not Failure.FORBIDDEN:
             raise
@@ -107,18 +107,3 @@ async def create(connection: AsyncConnection, dialect: Dialect, *tables: Table) 
         grants = [f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table.name} TO {user}" for table in tables]
         mend = "; ".join([*statements.values(), *grants])
         raise BadRequest(f"{user} may not create or use the tables of messages. As an administrator, run: {mend};") from None
-
-
-async def _create(connection: AsyncConnection, dialect: Dialect, table: Table, statement: str) -> None:
-    look = f"SELECT 1 FROM {table.name} LIMIT 1"
-    try:
-        await connection.exec_driver_sql(look)
-    except SQLAlchemyError as error:
-        if dialect.failure(error) is not Failure.MISSING:
-            raise
-        try:
-            await connection.exec_driver_sql(statement)
-        except SQLAlchemyError as refused:
-            if dialect.failure(refused) is Failure.FORBIDDEN:
-                raise
-            await connection.exec_driver_sql(look)  # of two processes that create a table at once, PostgreSQL fails one

@@ -92,6 +92,25 @@ async def test_processes_that_start_at_once_all_open_it(account: Account) -> Non
     await asyncio.gather(*(account.manager() for _ in range(8)))
 
 
+async def test_it_opens_while_another_process_has_made_only_the_first_table(postgresql: Server) -> None:
+    """PostgreSQL lets the second CREATE TABLE IF NOT EXISTS wait for the first, and then fails it."""
+    async with new_account(postgresql) as account:
+        other = SqlDatabase("bank", account.url)
+        async with other.engine.begin() as creating:
+            await creating.exec_driver_sql((await other.connections.tables(creating)).create()[0])
+            opening = asyncio.create_task(account.manager())
+            is_waited_for = text("SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))")
+            async with asyncio.timeout(PATIENCE_S):
+                while not await creating.scalar(is_waited_for):  # noqa: ASYNC110  (the event is in a database)
+                    await asyncio.sleep(0.01)
+        await other.close()
+        database = await opening
+        work = await database.begin(branch := new_branch(), timeout=PATIENCE_S)
+        await work.prepare()
+
+        assert Finished.COMMITTED == await database.finish(branch, commit=True, details=work.details)
+
+
 @pytest.fixture
 def unprepared() -> Iterator[Server]:
     class Unprepared(PostgreSQL):
