@@ -64,7 +64,7 @@ services:
     <<: *image
     command: ["proxy", "/etc/quorate/proxy.toml"]
     healthcheck:
-      test: ["CMD", "python", "-c", "from urllib.request import urlopen; urlopen('http://127.0.0.1:8474/ports', timeout=2)"]
+      test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/8474; printf "GET /ports HTTP/1.0\r\n\r\n" >&3; grep -q "200 OK" <&3']
       interval: 2s
       timeout: 3s
       start_period: 10s

@@ -28,6 +28,8 @@ NODE = "node:"
 """With it begins the name of a node that comes as a client. No user's name has a colon."""
 LOGIN_S_MAX = 10.0
 """A connection without a user is closed after this. A password may wait for all others that are being checked."""
+COUNTED_APART = {"keep_alive": "renewals of leases", "locks_announce": "announcements"}
+"""Methods with a rate of their own: other requests must not crowd out a lock's renewal, nor an announcement the release behind it."""
 NO_USER = (
     f"this cluster serves only its users: give --certificate FILE (one with the URI {USER_URI}NAME), --token-file FILE, "
     "or --user NAME with --password-file FILE"
@@ -56,7 +58,7 @@ class Principal:
         self.grants = grants
         self.rights = Rights(grants, self.owner)
         self.connection_count = 0
-        self._due_ms = 0.0
+        self._due_ms = dict.fromkeys(("requests", *COUNTED_APART.values()), 0.0)
 
     def update(self, user: User, grants: list[Grant]) -> bool:
         """False if it has lost a right, or has more connections than it may now."""
@@ -65,13 +67,14 @@ class Principal:
             self.grants, self.rights = grants, Rights(grants, self.owner)
         return not 0 < user.connections_max < self.connection_count and (self.rights is before or self.rights.include(before))
 
-    def count_request(self, now_ms: int) -> None:
+    def count_request(self, now_ms: int, method: str = "") -> None:
         """Overloaded beyond its rate; those of one second may come at once (GCRA)."""
         rate = self.user.rate_max
-        due_ms = max(self._due_ms, now_ms)
+        kind = COUNTED_APART.get(method, "requests")
+        due_ms = max(self._due_ms[kind], now_ms)
         if (early_ms := due_ms - now_ms - 1000) >= 0:
-            raise Overloaded(f"user {self.name} is over its limit of {rate} requests a second", retry_after=(early_ms + 1) / 1000)
-        self._due_ms = due_ms + 1000 / rate
+            raise Overloaded(f"user {self.name} is over its limit of {rate} {kind} a second", retry_after=(early_ms + 1) / 1000)
+        self._due_ms[kind] = due_ms + 1000 / rate
 
 
 class AccessControl:
@@ -97,7 +100,8 @@ class AccessControl:
         self._is_node = is_node
         self._accounts: Accounts | None = None
         self._principals: dict[str, Principal] = {}
-        self._callers: set[ConnectedCaller] = set()
+        self._callers: dict[ConnectedCaller, None] = {}
+        """Ordered, so that a simulation closes them in the same order in each run."""
         self._passwords = PasswordChecker()
 
     @property
@@ -113,8 +117,8 @@ class AccessControl:
     def guard(self, connection: ServerConnection) -> None:
         """Judge all requests of this new connection."""
         caller = connection.caller = ConnectedCaller(self, connection)
-        self._callers.add(caller)
-        connection.at_end.append(lambda: self._callers.discard(caller))
+        self._callers[caller] = None
+        connection.at_end.append(lambda: self._callers.pop(caller, None))
 
     # Who it is
 
@@ -245,7 +249,7 @@ class ConnectedCaller:
         if not (written and principal and principal.rights.allow_writing(*written)):
             params = self._judged(name, method, asked if isinstance(asked, tuple) else tuple(asked(*params)), params)
         if principal and principal.user.rate_max and asked is not ANY_USER:  # else a client at its limit would not find the leader
-            principal.count_request(control.now_ms())
+            principal.count_request(control.now_ms(), name)
         return params
 
     def _judged(self, name: str, method: Method, needs: tuple[Need, ...], params: list[object]) -> list[object]:

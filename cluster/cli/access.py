@@ -16,6 +16,7 @@ from quorate.cluster.cli.exits import Exit, ExitWith, UsageError
 from quorate.cluster.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
 from quorate.cluster.cli.output import Column, Json
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.wire.errors import Forbidden
 from quorate.cluster.wire.needs import Need, Verb
 
 if TYPE_CHECKING:
@@ -75,7 +76,12 @@ class _Cluster:
         from quorate.cluster.client.access import AccessAdministration
 
         async def working(client: "Client") -> T:
-            return await work(await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=self.timeout))
+            try:
+                access = await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=self.timeout)
+            except Forbidden as refusal:
+                # The first request needs only `operate`, which would not be enough for those that follow.
+                raise Forbidden(refusal.message.replace(f"may not {Verb.OPERATE}", f"may not {Verb.ADMINISTER}")) from None
+            return await work(access)
 
         return invocation.with_client(self.context, self.endpoints, self.data, self.timeout, working)
 

@@ -194,7 +194,8 @@ class Leader:
         if status.cluster != self.cluster:
             self._network.reject(endpoint, f"belongs to the cluster {status.cluster}, not to {self.cluster}")
             return
-        if not self._network.admits(endpoint, status.cluster_id):
+        group = status.groups.get(self._group)
+        if not self._network.admits(endpoint, status.cluster_id, knows_leader=bool(group and group.leader)):
             return
         if self._cluster_id not in ("", self._network.cluster_id):
             self.term = self._leading_term = 0
@@ -202,7 +203,6 @@ class Leader:
         self._network.identify(endpoint, status.node)
         if endpoint.answers:
             self._node_waiters.resolve(None)
-        group = status.groups.get(self._group)
         self._absences[status.node] = status.ready_detail if group is None else ""
         if group is None or group.term < self.term:
             return

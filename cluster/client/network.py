@@ -27,6 +27,7 @@ CONNECT_MS_MAX = 1000
 """A host that answers neither yes nor no to a connection is given up after this, and tried again later."""
 LOGIN_MS_MAX = 5000
 """More for the TLS handshake and the login: in a crowd they wait their turn, and who gave up early would only add to it."""
+OTHER_CLUSTER = "belongs to another cluster of this name: its id is {}, not {}"
 AVOID_MS = 1000
 """A node that is cut off from the others is tried again so often with reads that any node can answer."""
 REOPEN_SWEEPS = 40
@@ -86,6 +87,8 @@ class Network:
         """Whether it may ask other nodes than the given ones."""
         self.cluster_id = ""
         """Of the nodes that answer."""
+        self._has_known_leader = False
+        """In that cluster."""
         self.keeps_all = False
         """Several groups share these connections: what one of them has no member at, another may."""
         self.watch_ids = count(1)
@@ -200,13 +203,19 @@ class Network:
             if endpoint.connection is not None:
                 endpoint.connection.close("no longer a member")
 
-    def admits(self, endpoint: Endpoint, cluster_id: str) -> bool:
-        """A cluster and one that was restored from it may have one name. The client uses one at a time, and goes over to the other only
-        when none of its nodes answers any more."""
-        if cluster_id and self.cluster_id not in ("", cluster_id) and any(each.answers for each in self.endpoints if each is not endpoint):
-            self.reject(endpoint, f"belongs to another cluster of this name: its id is {cluster_id}, not {self.cluster_id}")
-            return False
+    def admits(self, endpoint: Endpoint, cluster_id: str, *, knows_leader: bool) -> bool:
+        """A cluster and one that was restored from it may have one name. The client uses one at a time. It goes over to the other only
+        when none of its nodes answers any more, or for the first leader that it hears of: a node that is left over may answer first."""
+        if cluster_id and self.cluster_id not in ("", cluster_id):
+            others = [each for each in self.endpoints if each.answers and each is not endpoint]
+            if others and (self._has_known_leader or not knows_leader):
+                self.reject(endpoint, OTHER_CLUSTER.format(cluster_id, self.cluster_id))
+                return False
+            for other in others:
+                self.reject(other, OTHER_CLUSTER.format(self.cluster_id, cluster_id))
+            self._has_known_leader = False
         self.cluster_id = cluster_id or self.cluster_id
+        self._has_known_leader |= knows_leader
         return True
 
     def reject(self, endpoint: Endpoint, problem: str) -> None:

@@ -73,6 +73,15 @@ def counters(cluster: LocalCluster) -> dict[str, float]:
     return sums
 
 
+def figures(times: LoadTimes, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
+    """Of one load, with the counters before and after it. These count the warm-up too, so its operations share the cost."""
+    measured = times.measured
+    operations = len(measured.took_ms) + len(times.others.took_ms)
+    costs = {key: (after[key] - before[key]) / operations for key in before}
+    rate = len(measured.took_ms) / (times.ends - times.begins)
+    return {"rate": rate, "p50": measured.quantile(0.5), "p99": measured.quantile(0.99), **costs}
+
+
 def longest_gap_ms(ended: list[float], killed: float, until: float) -> float:
     """The longest time without a success that ended after the kill."""
     times = [*(at for at in sorted(ended) if at < until), until]
@@ -143,15 +152,10 @@ class LiveMeasurement:
         before = counters(cluster)
         times = self._load(cluster, in_flight, seconds)
         after = counters(cluster)
-        measured = times.measured
-        if not measured.took_ms:
+        if not times.measured.took_ms:
             raise QuorateError(f"not one operation in {seconds:g} s with {in_flight} in flight")
-        operations = len(measured.took_ms) + len(times.others.took_ms)
-        self._add_sample(f"{self._rows}.rate.{in_flight}", engine, len(measured.took_ms) / seconds)
-        self._add_sample(f"{self._rows}.p50.{in_flight}", engine, measured.quantile(0.5))
-        self._add_sample(f"{self._rows}.p99.{in_flight}", engine, measured.quantile(0.99))
-        for key in COUNTERS:
-            self._add_sample(f"{self._rows}.{key}.{in_flight}", engine, (after[key] - before[key]) / operations)
+        for key, figure in figures(times, before, after).items():
+            self._add_sample(f"{self._rows}.{key}.{in_flight}", engine, figure)
 
     def _load(self, cluster: LocalCluster, in_flight: int, seconds: float, meanwhile: Callable[[], None] = lambda: None) -> LoadTimes:
         addresses, workload = {name: cluster.client_address(name) for name in cluster.names}, self._plan.workload

@@ -77,6 +77,8 @@ class Welcome:
     node: NodeId = ""
     address: str = ""
     client_address: str = ""
+    connected: dict[NodeId, str] = dataclasses.field(default_factory=dict)
+    """The addresses that the peers of the answering node have announced: by them, nodes that have moved at once find each other."""
 
 
 T = TypeVar("T", Hello, Welcome)
@@ -85,16 +87,20 @@ T = TypeVar("T", Hello, Welcome)
 def to_row(message: Hello | Welcome) -> list[object]:
     """The fields that its version has."""
     is_older = message.protocol == OLDER_PROTOCOL_VERSION
-    return [getattr(message, field.name) for field in dataclasses.fields(message) if not is_older or field.default is dataclasses.MISSING]
+    return [getattr(message, field.name) for field in dataclasses.fields(message) if not is_older or _is_required(field)]
 
 
 def from_row(kind: type[T], row: list[object]) -> T:
     """ProtocolError if a field is missing or of another type."""
     fields = dataclasses.fields(kind)
-    is_whole = all(field.default is not dataclasses.MISSING for field in fields[len(row) :])
+    is_whole = not any(map(_is_required, fields[len(row) :]))
     if not is_whole or any(type(value) is not (get_origin(field.type) or field.type) for field, value in zip(fields, row)):
         raise ProtocolError(f"not a {kind.__name__.lower()}: {row!r:.100}")
     return kind(*row[: len(fields)])  # type: ignore[arg-type]  # each was checked against its field just now
+
+
+def _is_required(field: dataclasses.Field[object]) -> bool:
+    return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
 
 
 def demands_older(refusal: QuorateError) -> bool:

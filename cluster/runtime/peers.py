@@ -10,6 +10,7 @@ A link tries each address that its peer may have, in turn. Any is safe, because 
 import asyncio
 import zlib
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from random import Random
 
 from quorate.cluster.runtime.dialling import HELLO_S_MAX, PEER_SILENT_S, PeerOutbound, say_hello
@@ -126,7 +127,7 @@ class PeerInbound(Stream):
         except BadRequest as refusal:
             self._network.on_refused(hello.source, refusal.message)
             raise
-        self.send(pack((RESPONSE, request_id, None, to_row(welcome))))
+        self.send(pack((RESPONSE, request_id, None, to_row(replace(welcome, connected=self._network.announced())))))
         if hello.destination == ANY_NODE:
             self.close("only asked")
             return
@@ -216,6 +217,7 @@ class PeerLink:
             self.refusal = ""
             self._stream, self.protocol = stream, welcome.protocol
             self._network.on_link(self.peer, True)
+            self._network.on_told(welcome.connected)
             await stream.ended
         finally:
             was_up, self._stream = self._stream is not None, None
@@ -262,6 +264,8 @@ class PeerNetwork:
         self._listed: Mapping[NodeId, str] = {}
         self._last_hellos: dict[NodeId, Hello] = {}
         """Of the peers that have links."""
+        self._told: dict[NodeId, str] = {}
+        """Where other nodes have last said that these peers are."""
         self.on_heard: Callable[[], None] = lambda: None
         """Called after each hello."""
         self.corrupt_count = 0
@@ -318,10 +322,20 @@ class PeerNetwork:
         """The newest of each peer that is connected."""
         return {connection.hello.source: connection.hello for connection in self.inbound if connection.hello is not None}
 
+    def announced(self) -> dict[NodeId, str]:
+        """Where the connected peers listen. Those behind a proxy announce nothing: their own addresses would bypass it."""
+        return {name: hello.address for name, hello in self.hellos().items() if hello.client_address}
+
+    def on_told(self, addresses: Mapping[NodeId, object]) -> None:
+        for peer, address in addresses.items():
+            if peer in self.links and isinstance(address, str):
+                self._told[peer] = address
+                self._update_link(peer)
+
     def _addresses_of(self, peer: NodeId) -> list[str]:
         if peer in self._routes:
             return [self._routes[peer]]  # and no other: a proxy that refuses connections must not be bypassed
-        addresses = [known[peer] for known in (self._wanted, self._listed) if peer in known]
+        addresses = [known[peer] for known in (self._wanted, self._listed, self._told) if peer in known]
         if (hello := self._last_hellos.get(peer)) is not None:
             is_first = hello.client_address or peer not in self._wanted
             addresses.insert(0 if is_first else len(addresses), hello.address)
@@ -341,6 +355,7 @@ class PeerNetwork:
     def _forget(self, peer: NodeId) -> None:
         self.links.pop(peer).task.cancel()
         self._last_hellos.pop(peer, None)
+        self._told.pop(peer, None)
 
     def groups_known(self) -> None:
         """The further groups are loaded: find out whose messages they accept, and say hello again where that was done before."""

@@ -75,7 +75,8 @@ class Upgrade:
 
     def _check_members(self, replica: Replica) -> None:
         """Learners too: whoever gets the log must be able to read it."""
-        hellos = self._network.hellos()
+        # The connection from a member that lost its power stays open for some seconds, also when the link to it is known to be down.
+        hellos = {name: hello for name, hello in self._network.hellos().items() if self._network.is_up(name)}
         obstacles = [
             f"{name} runs the older release" if name in hellos else f"{name} is not connected to the leader"
             for name in replica.core.configuration.names

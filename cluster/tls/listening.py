@@ -1,7 +1,8 @@
 """A port that speaks TLS: it accepts a connection, looks at its first byte, and shakes hands with the context of that moment.
 
-The rule: only a few handshakes begin at a time. Each takes the event loop some milliseconds, and a crowd that reconnects after a failover
-would hold up heartbeats for longer than an election timeout. Each port counts for itself, so peers never wait behind clients.
+The rule: only a few handshakes go on at a time. Each takes the event loop some milliseconds, and a crowd that reconnects after a failover
+would hold up heartbeats for longer than an election timeout. A slow caller gives its place to the next one, and what it sends from then on
+is read in turns: else answers that arrive together are handled together. Each port counts for itself, so peers never wait behind clients.
 """
 
 import asyncio
@@ -9,15 +10,20 @@ import select
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import NamedTuple, cast
 
 from quorate.cluster.tls.contexts import reason_of
 from quorate.cluster.wire.rpc import TLS_RECORD
 
 HANDSHAKES_MAX = 4
-"""At once, at one port."""
+"""At once, at one port; and as many again of slow callers."""
 PLACE_S_MAX = 0.05
 """A handshake that takes longer waits for the network and not for this process, so the next one begins: silent callers block nobody."""
+TURN_S = 0.001
+"""Of a slow caller: the shortest sleep, in which the event loop reads once."""
+HELD_BYTES = 32_768
+"""More than a caller sends in a handshake, and too few for the kernel to enlarge the socket's buffer."""
 SILENT_S_MAX = 2.0
 """For the first byte, and again for the handshake."""
 BACKLOG = 1_024
@@ -55,6 +61,7 @@ class TlsListener:
         self._on_failed = on_failed
         self._loop = asyncio.get_running_loop()
         self._places = asyncio.Semaphore(HANDSHAKES_MAX)
+        self._turns = asyncio.Semaphore(HANDSHAKES_MAX)
         self._tasks: set[asyncio.Task[None]] = set()
         self.sockets = sockets
         for listening in self.sockets:
@@ -120,23 +127,37 @@ class TlsListener:
 
     async def _shake_hands(self, accepted: socket.socket) -> None:
         await self._places.acquire()
+        if _has_left(accepted):
+            self._places.release()
+            return  # in a long queue, handshakes for those who gave up would make the others give up too
+        taken = _detached(accepted)
         place: asyncio.Future[None] = self._loop.create_future()
         place.add_done_callback(lambda _: self._places.release())
-        timer = self._loop.call_later(PLACE_S_MAX, place.cancel)
+        pacing = self._loop.create_task(self._pace(taken, place))
         try:
-            if _has_left(accepted):
-                return  # in a long queue, handshakes for those who gave up would make the others give up too
             transport, _ = await self._loop.connect_accepted_socket(
                 self._port.make_protocol,
-                _detached(accepted),
+                taken,
                 ssl=self._context(),
                 ssl_handshake_timeout=SILENT_S_MAX,
                 ssl_shutdown_timeout=SILENT_S_MAX,
             )
         finally:
-            timer.cancel()
+            pacing.cancel()
             place.cancel()
+            _set_low_water_mark(taken, 1)
         self._on_connected(transport)
+
+    async def _pace(self, shaking: socket.socket, place: asyncio.Future[None]) -> None:
+        """Until it is cancelled, at the end of the handshake."""
+        await asyncio.sleep(PLACE_S_MAX)
+        place.cancel()
+        while True:
+            _set_low_water_mark(shaking, HELD_BYTES)
+            await asyncio.sleep(PLACE_S_MAX)
+            async with self._turns:
+                _set_low_water_mark(shaking, 1)
+                await asyncio.sleep(TURN_S)
 
     async def _serve_plain(self, accepted: socket.socket, host: str) -> None:
         answer = self._port.answer_to_plain
@@ -159,6 +180,12 @@ class _Answering(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._transport.write(self._answer)
         self._transport.close()
+
+
+def _set_low_water_mark(connection: socket.socket, byte_count: int) -> None:
+    """The event loop is told of data only once so much has arrived. During a handshake it gives no transport that could be paused."""
+    with suppress(OSError):  # it is closed
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, byte_count)
 
 
 def _has_left(accepted: socket.socket) -> bool:

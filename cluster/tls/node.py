@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 import structlog
 
@@ -74,6 +75,7 @@ class NodeTls:
         self._hosts_of = hosts_of
         self._failed = failed or FailedHandshakes()
         self._unix_s = unix_s
+        self._origins: WeakKeyDictionary[ssl.SSLContext, _Origin] = WeakKeyDictionary()
         self._reloading = Reloading(files, self._load)
         self._in_use = self._reloading.current()
         self._connections: list[_Connection] = []
@@ -86,9 +88,7 @@ class NodeTls:
         before, self._in_use = self._in_use, self._reloading.current()
         if self._in_use is not before:
             self._log.info("certificates loaded", ends=time.strftime("%F", time.gmtime(self._in_use.own.ends_unix_s)))
-            if dropped := {each.subject for each in before.authorities - self._in_use.authorities}:
-                trusted = {each.subject for each in self._in_use.authorities} - dropped
-                self._end(lambda connection: connection.issuer is not None and connection.issuer not in trusted)
+            self._end(lambda connection: _has_lost_trust(connection.issuer, before.authorities, self._in_use.authorities))
         return self._in_use
 
     def listen(self, port: Port, sockets: Sequence[socket.socket]) -> TlsListener:
@@ -141,10 +141,18 @@ class NodeTls:
         self._end(lambda connection: connection.ends_unix_s < now_s)
 
     def _keep(self, transport: asyncio.Transport) -> None:
-        if not transport.is_closing():
-            own, shown = self._in_use.own, certificate_of(transport)
-            ends_unix_s = min(own.ends_unix_s, (shown or own).ends_unix_s)
-            self._connections.append(_Connection(transport, ends_unix_s, shown.issuer if shown else None))
+        if transport.is_closing():
+            return
+        (own, authorities), shown = self._origin_of(transport), certificate_of(transport)
+        connection = _Connection(transport, min(own.ends_unix_s, (shown or own).ends_unix_s), shown.issuer if shown else None)
+        if _has_lost_trust(connection.issuer, authorities, self._in_use.authorities):
+            transport.abort()
+        else:
+            self._connections.append(connection)
+
+    def _origin_of(self, transport: asyncio.Transport) -> "_Origin":
+        """Other files may have come into use during the handshake."""
+        return self._origins[transport.get_extra_info("sslcontext")]
 
     def _end(self, is_over: "Callable[[_Connection], bool]") -> None:
         self._connections = [connection for connection in self._connections if not connection.transport.is_closing()]
@@ -160,7 +168,16 @@ class NodeTls:
         if not own.names_node(self._node, self._hosts_of(self._node)):
             raise BadRequest(f"{files.certificate} is {own}; {self._node} needs the URI {NODE_URI}{self._node}, or its peer address's host")
         for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
-        return Contexts(dialling, for_peers, for_clients, own, frozenset(map(Certificate.decode, dialling.get_ca_certs())))
+        origin = _Origin(own, frozenset(map(Certificate.decode, dialling.get_ca_certs())))
+        self._origins.update(dict.fromkeys((dialling, for_peers, for_clients), origin))
+        return Contexts(dialling, for_peers, for_clients, *origin)
+
+
+class _Origin(NamedTuple):
+    """The certificates that a context was made of."""
+
+    own: Certificate
+    authorities: frozenset[Certificate]
 
 
 class _Connection(NamedTuple):
@@ -176,6 +193,12 @@ async def listen(port: Port, hosts: Sequence[str], number: int, *, tls: NodeTls 
         families = {host: socket.AF_INET6 if ":" in host else socket.AF_INET for host in hosts}
         return tls.listen(port, [socket.create_server((host, number), family=family) for host, family in families.items()])
     return await asyncio.get_running_loop().create_server(port.make_protocol, hosts, number, backlog=backlog)
+
+
+def _has_lost_trust(issuer: str | None, before: frozenset[Certificate], now: frozenset[Certificate]) -> bool:
+    """An issuer that is not among the authorities is an intermediate one, which any of those that were dropped may have signed."""
+    dropped = {each.subject for each in before - now}
+    return bool(dropped) and issuer is not None and issuer not in {each.subject for each in now} - dropped
 
 
 def _shake_hands(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> Certificate:

@@ -2,8 +2,13 @@
 FROM python:3.11-slim-bookworm
 RUN useradd --system --uid 10001 --home-dir /data shop && mkdir /data && chown shop:shop /data
 WORKDIR /build
+# The dependencies have a layer of their own: it stays while only the source changes.
+COPY pyproject.toml ./
+RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; extras = project['optional-dependencies']; \
+print(*project['dependencies'], *extras['transactions'], *extras['rabbitmq'], sep='\n')" >requirements.txt \
+ && pip install --no-cache-dir -r requirements.txt fastapi httpx uvicorn
 COPY . ./
-RUN pip install --no-cache-dir ".[transactions,rabbitmq]" fastapi httpx uvicorn && rm -rf /build/*
+RUN pip install --no-cache-dir --no-deps . && rm -rf /build/*
 USER shop
 WORKDIR /shop
 VOLUME /data

@@ -14,7 +14,10 @@ ROOT = Path(__file__).parent.parent.parent
 NODES = ("n1", "n2", "n3")
 HEALTHY_S = 90.0
 """Two cores shared with a whole test run; a quiet machine needs five seconds."""
-POLL_S = 0.25
+POLL_S = 1.0
+"""Each look starts two programs for each container."""
+TEST_S = 900
+"""For a test that may have to build the image first."""
 
 
 def compose_command() -> list[str] | None:
@@ -100,6 +103,12 @@ class Compose:
 
     def up(self) -> None:
         self.run("up", "--detach", "--no-build")
+        self.wait_healthy()
+
+    def replace(self, name: str, image: str) -> None:
+        """One node goes on with its volume in a container of that image."""
+        self._environment["QUORATE_IMAGE"] = image
+        self.run("up", "--detach", "--no-build", name)
         self.wait_healthy()
 
     def build(self, *services: str) -> None:

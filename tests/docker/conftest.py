@@ -1,10 +1,11 @@
 """One image for all tests of a session: to build it takes longer than most of what they do with it."""
 
+import fcntl
 from collections.abc import Iterator
 
 import pytest
 
-from tests.docker.compose import Compose, remove_image
+from tests.docker.compose import ROOT, Compose, remove_image
 
 
 @pytest.fixture(scope="session")
@@ -12,7 +13,9 @@ def image() -> Iterator[str]:
     """Its tag; built from the checkout as it is, and gone with the session."""
     compose = Compose()
     try:
-        compose.build()
+        with (ROOT / "Dockerfile").open() as lock:  # one worker builds the layers, and the others find them cached
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            compose.build()
         yield compose.image
     finally:
         remove_image(compose.image)

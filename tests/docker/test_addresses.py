@@ -7,10 +7,15 @@ from uuid import uuid4
 
 import pytest
 
-from tests.docker.compose import NODES, missing
+from tests.docker.compose import NODES, TEST_S, missing
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.docker, pytest.mark.campaign, pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}")]
+pytestmark = [
+    pytest.mark.docker,
+    pytest.mark.timeout(TEST_S),
+    pytest.mark.campaign,
+    pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}"),
+]
 
 
 def docker(*words: str) -> str:

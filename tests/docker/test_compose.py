@@ -13,13 +13,13 @@ import pytest
 
 from quorate.cluster.client import Client, connect
 from quorate.cluster.wire.errors import QuorateError
-from tests.docker.compose import NODES, Compose, exit_code, missing
+from tests.docker.compose import NODES, TEST_S, Compose, exit_code, missing
 
 WRITES = 50
 """Acknowledged writes that each phase waits for: enough for many batches, few enough for a busy machine."""
 PHASE_S = 60.0
 
-pytestmark = [pytest.mark.docker, pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}")]
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(TEST_S), pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}")]
 
 
 @pytest.fixture

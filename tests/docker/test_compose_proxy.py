@@ -10,10 +10,10 @@ import aiohttp
 import pytest
 
 from quorate.cluster.client import connect
-from tests.docker.compose import NODES, Compose, missing
+from tests.docker.compose import NODES, TEST_S, Compose, missing
 from tests.support.workload import Workload
 
-pytestmark = [pytest.mark.docker, pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}")]
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(TEST_S), pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}")]
 
 PROXY = "proxy"
 DIALS = """

@@ -10,14 +10,14 @@ from shutil import which
 
 import pytest
 
-from tests.docker.compose import missing
+from tests.docker.compose import TEST_S, missing
 
 ROOT = Path(__file__).parent.parent.parent
-BLOCK_S = 300
-"""Building the image where nothing is cached takes a minute."""
+BLOCK_S = 600
+"""Building the image where nothing is cached takes a minute, and four on a slow and busy machine."""
 
 reason = missing() or ("" if which("docker-compose") else "docker-compose is not here, only its successor")
-pytestmark = [pytest.mark.docker, pytest.mark.skipif(bool(reason), reason=f"docker: {reason}")]
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(TEST_S), pytest.mark.skipif(bool(reason), reason=f"docker: {reason}")]
 
 
 def test_the_docker_commands_of_the_page_do_what_it_says() -> None:

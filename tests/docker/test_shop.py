@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.docker.compose import Compose, missing
+from tests.docker.compose import TEST_S, Compose, missing
 
 PARTS = ("shop", "warehouse", "bank", "postgresql", "mariadb", "rabbitmq", "n1")
 PATIENCE_S = 90.0
@@ -17,7 +17,7 @@ PATIENCE_S = 90.0
 pytestmark = [
     pytest.mark.docker,
     pytest.mark.campaign,
-    pytest.mark.timeout(900),
+    pytest.mark.timeout(TEST_S),
     pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}"),
 ]
 
@@ -65,6 +65,7 @@ def test_each_order_happens_everywhere_or_nowhere_whichever_part_is_killed(compo
         compose.kill(part)
         compose.run("start", part)
         wait_for_orders(compose)
+    compose.wait_healthy()  # orders go on without the broker, but their messages can only arrive once it is back
     docker("kill", "--signal", "INT", customers)
     code = docker("wait", customers)
     table = docker("logs", customers)

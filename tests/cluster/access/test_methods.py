@@ -50,6 +50,8 @@ TABLE = [
     (USERS, ("status_of", "default")),
     (USERS, ("access_catch_up",)),
     (USERS, ("keep_alive", "default", 1)),  # of no lease: whose a lease is, see test_users.py
+    (USERS, ("locks_subscribe", 1, "default", 1)),
+    (USERS, ("locks_unsubscribe", 1)),
     (USERS, ("unwatch", "default", 1)),
     (USERS, ("watch_progress", "default", 1)),
     (USERS, ("topics_leave", 1)),
@@ -86,6 +88,7 @@ TABLE = [
     ({"consumer"}, ("query", "_topics", 0, packb((3, "mail", "g", 0, 1)))),
     ({"elsewhere"}, ("query", "orders", 0, c.encode(c.get("app/x")))),
     (READERS, watch(b"app/", b"app0")),
+    (WRITERS, ("locks_announce", "default", b"app/x")),
     (NONE, watch(b"app/", b"")),
     (READERS, read(c.get("app/x", revision=1))),
     (READERS, read(c.range(prefix="app/"))),

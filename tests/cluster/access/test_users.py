@@ -133,6 +133,8 @@ async def test_a_lease_is_its_users_also_after_a_snapshot_and_a_restart(tmp_path
         for attempt in (other.keep_alive(id), other.put("app/a", "", lease=id), other.revoke_lease(id), other.propose(forged, timeout=5)):
             with pytest.raises(Forbidden):
                 await attempt
+        with pytest.raises(Forbidden):
+            await other.call("locks_subscribe", 1, "default", id)
         await shop.put("app/a", "", lease=id)
         await shop.put("app/b", "", lease=id)
         for attempt in (other.revoke_lease(id), other.lease_info(id, keys=True)):
@@ -229,6 +231,22 @@ async def test_a_user_at_its_limits_is_told_so_and_others_are_served(tmp_path):
             for _ in range(1_000):
                 await call("query", "default", 0, commands.encode(commands.get("app/x")))
         assert None is await other.get("app/x")
+
+
+async def test_a_user_at_its_rate_still_renews_its_leases_up_to_the_same_rate(tmp_path):
+    async with secured(tmp_path) as n1:
+        shop = await n1.add("shop", APP)
+        lease, call = await (await n1.client(shop)).lease(ttl=600), await n1.line(shop)
+        await n1.change(Change.LIMIT, "shop", 0, 2)
+        with pytest.raises(Overloaded, match="limit of 2 requests"):
+            for _ in range(1_000):
+                await call("query", "default", 0, commands.encode(commands.get("app/x")))
+
+        assert [600_000] * 2 == [await call("keep_alive", "default", lease.id) for _ in range(2)]
+        with pytest.raises(Overloaded, match="limit of 2 renewals of leases"):
+            for _ in range(1_000):
+                await call("keep_alive", "default", lease.id)
+        assert None is await call("locks_announce", "default", b"app/x")
 
 
 async def test_observing_refuses_only_changes_of_users_and_lists_the_rest(tmp_path):

@@ -70,6 +70,20 @@ def test_one_member_moves_and_then_all_at_once(engine: str) -> None:
         assert 1 == len(set(cluster.states().values()))
 
 
+def test_two_members_that_move_at_once_find_each_other_through_the_third() -> None:
+    """The third is behind, so one of them leads, and gets no hello from the other unless they do."""
+    with settled() as cluster:
+        client, _ = cluster.client("c1")
+        *moving, staying = cluster.hosts.values()
+        staying.crash(power_loss=False)
+        do(cluster, client.put("x", "1", timeout=20))
+        for host in moving:
+            listen_at(host, 8000)
+        restart(cluster)
+
+        assert cluster.run_until(lambda: all(is_at(cluster, host.name, 8000) for host in moving) and is_quiet(cluster), LIMIT)
+
+
 def test_a_move_by_hand_reaches_all_groups_and_holds_until_the_member_starts_again() -> None:
     with settled() as cluster:
         client, _ = cluster.client("c1")

@@ -2,10 +2,12 @@
 
 import asyncio
 import gc
+import select
 import shutil
 import socket
+import ssl
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
 from itertools import product
 
@@ -22,12 +24,12 @@ from quorate.cluster.runtime.security import check_start, exposure
 from quorate.cluster.tls import authority
 from quorate.cluster.tls.connecting import Connector
 from quorate.cluster.tls.contexts import TlsFiles
-from quorate.cluster.tls.listening import HANDSHAKES_MAX, Port
+from quorate.cluster.tls.listening import HANDSHAKES_MAX, PLACE_S_MAX, Port, TlsListener
 from quorate.cluster.tls.names import Certificate, certificate_of
 from quorate.cluster.tls.node import FailedHandshakes, NodeTls
 from quorate.cluster.wire.tcp import resolve
 from quorate.protocols.core import Configuration
-from tests.cluster.runtime.test_node import alone, running
+from tests.cluster.runtime.test_node import WAIT_S, alone, running
 from tests.support.secured import eventually, secure_settings, secured
 
 DAY = timedelta(days=1)
@@ -64,6 +66,15 @@ class Server:
             shutil.copy(directory / name, self.path / "new")
             (self.path / "new").replace(self.path / name)
         self.tls.check()
+
+
+class ManualLoop(asyncio.SelectorEventLoop):
+    """Real sockets, and a time that only the test advances."""
+
+    now_s = 0.0
+
+    def time(self):
+        return self.now_s
 
 
 async def works(line):
@@ -143,6 +154,30 @@ async def test_a_connection_ends_with_its_certificate(server):
     assert [False, True] == [await works(line) for line in lines]
 
 
+@pytest.mark.parametrize("change", ["authority", "certificate"])
+async def test_a_connection_ends_with_its_first_files_if_they_change_during_its_handshake(server, tmp_path, monkeypatch, change):
+    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", WAIT_S)
+    authority.create(tmp_path / "brief", nodes={"n1": []}, life=DAY, signed_by=server.path)
+    server.install(tmp_path / "brief", "n1.pem", "n1.key")
+    authority.create(tmp_path / "next", nodes={"n1": []}, signed_by=server.path if change == "certificate" else None)
+    context = TlsFiles.in_directory(server.path, "ada").context(is_server=False)
+    with context.wrap_socket(socket.create_connection(server.address), do_handshake_on_connect=False) as caller:
+        caller.setblocking(False)
+        with suppress(ssl.SSLWantReadError):
+            caller.do_handshake()
+        await eventually(lambda: select.select([caller], [], [], 0)[0])
+        server.install(tmp_path / "next", *(path.name for path in (tmp_path / "next").iterdir()))
+        caller.settimeout(WAIT_S)
+        caller.do_handshake()
+        await eventually(lambda: not server.listener.pending_count)
+        server.now_s += 2 * DAY.total_seconds() if change == "certificate" else 0
+        server.tls.check()
+
+        with suppress(ConnectionError, ssl.SSLEOFError):
+            caller.send(b"?")
+            assert b"" == await asyncio.to_thread(caller.recv, 1)
+
+
 async def test_silent_callers_are_counted_block_nobody_and_are_closed(server):
     silent = [await asyncio.open_connection(*server.address) for _ in range(HANDSHAKES_MAX + 1)]
     for _, writer in silent[1:]:
@@ -153,6 +188,81 @@ async def test_silent_callers_are_counted_block_nobody_and_are_closed(server):
     assert 0 == server.failed.count
     await eventually(lambda: (0, len(silent)) == (server.listener.pending_count, server.failed.count))
     assert not any([await works(line) for line in silent])
+
+
+def test_of_a_crowd_only_a_few_shake_hands_at_once_and_the_next_begins_when_one_ends_or_is_slow(tmp_path):
+    authority.create(tmp_path, nodes={"n1": ["127.0.0.1"]})
+    context, begun = TlsFiles.in_directory(tmp_path, "n1").context(is_server=True), []
+    listening = socket.create_server(("127.0.0.1", 0))
+    address = listening.getsockname()
+
+    def begin():
+        begun.append(context)
+        return context
+
+    async def expect_begun(count):
+        """A caller without TLS does not queue: once it has an answer, the listener has looked at all who came before it."""
+        deadline, is_last = time.monotonic() + WAIT_S, False
+        while not is_last:
+            is_last = len(begun) >= count or time.monotonic() > deadline
+            line = await asyncio.open_connection(*address)
+            with closing(line[1]):
+                assert await works(line)
+        assert count == len(begun)
+
+    async def let_a_crowd_in():
+        listener = TlsListener(Port(Echo, lambda _: ""), [listening], context=begin, on_connected=pytest.fail, on_failed=lambda *_: None)
+        with closing(listener), ExitStack() as stack:
+            crowd = [stack.enter_context(socket.create_connection(address)) for _ in range(40)]
+            for caller in crowd:
+                caller.send(b"\x16")  # a handshake begins, and waits for the rest
+            await expect_begun(HANDSHAKES_MAX)
+            crowd[0].close()
+            await expect_begun(HANDSHAKES_MAX + 1)
+            asyncio.get_running_loop().now_s += PLACE_S_MAX
+            await expect_begun(2 * HANDSHAKES_MAX + 1)
+
+    with asyncio.Runner(loop_factory=ManualLoop) as runner:
+        runner.run(let_a_crowd_in())
+
+
+@pytest.mark.parametrize("make_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
+def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_then_served(tmp_path, monkeypatch, make_loop):
+    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", WAIT_S)
+    authority.create(tmp_path, nodes={"n1": ["127.0.0.1"]})
+    accepting, dialling = (TlsFiles.in_directory(tmp_path, "n1").context(is_server=is_server) for is_server in (True, False))
+    listening, served = socket.create_server(("127.0.0.1", 0)), []
+
+    def begin():
+        caller = dialling.wrap_socket(socket.create_connection(listening.getsockname()), do_handshake_on_connect=False)
+        caller.setblocking(False)
+        with suppress(ssl.SSLWantReadError):
+            caller.do_handshake()
+        return caller
+
+    def all_have_an_answer(crowd):
+        return len(crowd) == len(select.select(crowd, [], [], 0)[0])
+
+    async def let_a_crowd_in():
+        port = Port(Echo, lambda _: "")
+        listener = TlsListener(port, [listening], context=lambda: accepting, on_connected=served.append, on_failed=pytest.fail)
+        with closing(listener), ExitStack() as stack:
+            crowd = [stack.enter_context(begin()) for _ in range(8 * HANDSHAKES_MAX)]
+            await eventually(lambda: all_have_an_answer(crowd))
+            for caller in crowd:
+                caller.do_handshake()
+            while (before := len(served)) < len(crowd):
+                await asyncio.sleep(0)
+                assert len(served) - before <= 2 * HANDSHAKES_MAX
+
+            for caller, transport in zip(crowd, served):
+                stack.callback(transport.abort)
+                caller.send(b"?")
+            await eventually(lambda: all_have_an_answer(crowd))
+            assert {b"?"} == {caller.recv(1) for caller in crowd}
+
+    with asyncio.Runner(loop_factory=make_loop) as runner:
+        runner.run(let_a_crowd_in())
 
 
 async def test_nothing_is_sent_to_another_node_than_the_one_that_is_looked_for(server):
