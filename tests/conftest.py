@@ -25,16 +25,15 @@ _restore_default_signals()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--engine", help="what the nodes of process tests run: an engine, or all; raft if not given")
-    parser.addoption("--all", action="store_true", help="also long campaigns, and on each engine what matters most")
+    parser.addoption("--all", action="store_true", help="also long campaigns, and on a second engine what matters most")
+    parser.addoption("--exhaustive", action="store_true", help="with --all: every seed of the campaigns, and every engine")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("--all"):
-        return
-    campaigns = [item for item in items if item.get_closest_marker("campaign")]
-    if campaigns:
-        items[:] = [item for item in items if item not in campaigns]
-        config.hook.pytest_deselected(items=campaigns)
+    for option, marker in (("--all", "campaign"), ("--exhaustive", "exhaustive")):
+        if not config.getoption(option):
+            config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(marker)])
+            items[:] = [item for item in items if not item.get_closest_marker(marker)]
 
 
 @pytest.hookimpl(tryfirst=True)

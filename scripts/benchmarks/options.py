@@ -11,7 +11,9 @@ from quorate.protocols.engines import ENGINES
 PEERS = ("etcd", "zookeeper", "redis")
 KINDS = ("native", "python")
 OPS = ("write", "read", "failover")
-LOCK_OPS = ("lock", "handover", "task-handover")
+QUORATE_OPS = ("held-handover", "task-handover")
+"""Not measured on peers."""
+LOCK_OPS = ("lock", "handover", *QUORATE_OPS)
 LOCK_CLIENTS = ("etcd", "zookeeper-python", "redis-python")
 """Clients that have locks and are driven here."""
 IN_FLIGHT_MAX = 4096
@@ -111,7 +113,7 @@ def parse(words: list[str]) -> Options:
         "--ops",
         type=_names((*OPS, *LOCK_OPS)),
         metavar="LIST",
-        help="write,read,failover (all three; none with --state or --soak),lock,handover,task-handover",
+        help="write,read,failover (all three; none with --state or --soak),lock,handover,held-handover,task-handover",
     )
     add("--in-flight", type=_counts, default=[1, 16, 64, 256], metavar="LIST", help="requests in flight (1,16,64,256)")
     add("--secs", type=_positive, metavar="N", help="measured seconds of a cell, after two of warm-up (10; --quick: 2)")
@@ -137,7 +139,7 @@ def parse(words: list[str]) -> Options:
     if given.data is not None and not given.data.is_dir():
         parser.error(f"--data: {given.data} is not an existing folder")
     if given.locks and given.ops:
-        parser.error("--locks is --ops write,lock,handover,task-handover: give one of the two")
+        parser.error("--locks is --ops write,lock,handover,held-handover,task-handover: give one of the two")
     if given.locks:
         ops = ["write", *LOCK_OPS]
     else:

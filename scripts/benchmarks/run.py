@@ -19,7 +19,7 @@ from benchmarks import machine, peers
 from benchmarks.cluster import Cluster, Row, System, cell, failover, fill
 from benchmarks.endurance import measure_state, soak
 from benchmarks.local import running as local
-from benchmarks.options import LOCK_CLIENTS, LOCK_OPS, Options
+from benchmarks.options import LOCK_CLIENTS, LOCK_OPS, QUORATE_OPS, Options
 from benchmarks.processes import BenchError, Children, LoadGenerator
 from benchmarks.quorate_cluster import CLIENT, Quorate, environment, system_name
 from benchmarks.report import Report
@@ -98,7 +98,7 @@ class Run:
             systems = self._systems[turn:] + self._systems[:turn]
             for op, in_flight in cells if round_ < options.rounds else []:
                 for system in systems:
-                    if op == "task-handover" and not isinstance(system.cluster, Quorate):
+                    if op in QUORATE_OPS and not isinstance(system.cluster, Quorate):
                         continue
                     progress(f"round {round_ + 1}: {op} at {in_flight} in flight, {system.name}")
                     self._take(system, self._facts(system, op, round_), partial(cell, system, op, in_flight, options.pace))

@@ -76,7 +76,7 @@ def _locks(results: Results) -> Iterator[Target]:
         if ratio := results.ratio("ops_per_s", "lock", peer, 64):
             yield _compare(f"locks at 64: at least {least} x {peer}", ratio, ge, least)
     put = results.median("p50_ms", op="write", system="quorate", in_flight=1)
-    for op, contenders in (("handover", "clients"), ("task-handover", "tasks")):
+    for op, contenders in (("handover", "clients"), ("held-handover", "clients that hold it 5 ms"), ("task-handover", "tasks")):
         for in_flight in results.in_flight(op):
             handed = results.median("p50_ms", op=op, system="quorate", in_flight=in_flight)
             if put and handed and in_flight > 1:

@@ -4,6 +4,7 @@ In each round every system takes its turn with the same work, one UPDATE by key 
 
     quorate    two branches by XA, decided by a cluster of three
     memory     the same branches, decided by a coordinator in memory: the most that the databases can do
+    one-put    as memory, with one plain write in place of the decision: what the log costs without a coordinator
     local      two unrelated local commits, side by side: what is paid for atomicity
     keys       one key in each of two groups of the cluster, no database
     decisions  the cluster alone: transactions registered and decided, no database
@@ -20,6 +21,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from itertools import pairwise
 from operator import ge, le
 from pathlib import Path
@@ -38,6 +40,7 @@ from benchmarks.processes import BenchError, Children
 from benchmarks.quorate_cluster import Quorate
 from quorate import QuorateError, connect
 from quorate.cluster.client import Client
+from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.transactions import Coordinator, Database, Outcome, RolledBack
 from quorate.transactions.databases import servers
 from quorate.transactions.databases.dialect import CONNECTIONS_MAX
@@ -49,7 +52,7 @@ ACCOUNTS = 10_000
 """So many that two transactions hardly ever want the same row."""
 UPDATE = text("UPDATE account SET balance = balance + :by WHERE id = :id")
 IMAGE = text("SELECT id, balance FROM account WHERE id = :id FOR UPDATE")
-SYSTEMS = "quorate", "memory", "local", "keys", "decisions", "puts", "update", "images", "at"
+SYSTEMS = "quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at"
 TARGETS = (
     ("quorate", "memory", 16, 0.9),
     ("quorate", "memory", 64, 0.9),
@@ -78,21 +81,29 @@ class MemoryLog(CoordinatorLog):
     def finished(self, gid: str, branch: str, state: BranchState, note: str = "") -> None: ...
 
 
+class OnePutLog(MemoryLog):
+    """Registers nothing, and waits for one plain write before each decision."""
+
+    async def decide(self, gid: str, *, commit: bool, timeout: float, **more: object) -> tuple[Outcome, str]:
+        await self._client.group(DEFAULT_GROUP).put("bench/decision", gid)
+        return await super().decide(gid, commit=commit, timeout=timeout)
+
+
 class MemoryCoordinator(Coordinator):
-    """Works as ever, and then asks nobody."""
+    """Works as ever, but with another log."""
 
     memory: MemoryLog | None = None
 
     def _opened(self) -> CoordinatorLog:
         log = super()._opened()
         if self.memory is None:
-            self.memory = MemoryLog(self._client_of_log)
+            self.memory = self._make_log()
             self.memory.id, self.memory._ahead_ms = log.id, log._ahead_ms
         return self.memory
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, log: type[MemoryLog]) -> None:
         super().__init__(client)
-        self._client_of_log = client
+        self._make_log = partial(log, client)
 
 
 class Load:
@@ -100,9 +111,9 @@ class Load:
 
     def __init__(self, client: Client, urls: Sequence[str]) -> None:
         self._client = client
-        self._tx, self._memory_tx = Coordinator(client), MemoryCoordinator(client)
+        self._tx = Coordinator(client)
+        self._memory_tx, self._one_put_tx = MemoryCoordinator(client, MemoryLog), MemoryCoordinator(client, OnePutLog)
         self._databases = [self._tx.database(f"db{number}", url, mode="xa") for number, url in enumerate(urls)]
-        self._in_memory = [self._memory_tx.database(database.name, database.engine, mode="xa") for database in self._databases]
         self._automatic = self._tx.database("automatic", urls[0], mode="at")
         self._plain = create_async_engine(urls[0], pool_size=CONNECTIONS_MAX, max_overflow=0)
         """Without the listeners that a Coordinator puts on an engine."""
@@ -112,7 +123,8 @@ class Load:
         self._rng = Random(7)
         self.works: dict[str, Callable[[], Awaitable[object]]] = {
             "quorate": self.quorate,
-            "memory": self._memory,
+            "memory": self._decided_by(self._memory_tx),
+            "one-put": self._decided_by(self._one_put_tx),
             "local": self._local,
             "keys": self._keys,
             "decisions": self._decisions,
@@ -130,6 +142,7 @@ class Load:
         running.push_async_callback(self._plain.dispose)
         await running.enter_async_context(self._tx)
         await running.enter_async_context(self._memory_tx)
+        await running.enter_async_context(self._one_put_tx)
 
     async def _move(self, databases: Sequence[Database]) -> None:
         async def update(database: Database, by: int) -> None:
@@ -145,9 +158,14 @@ class Load:
         async with self._tx.begin():
             await self._move(self._databases)
 
-    async def _memory(self) -> None:
-        async with self._memory_tx.begin():
-            await self._move(self._in_memory)
+    def _decided_by(self, tx: Coordinator) -> Callable[[], Awaitable[None]]:
+        databases = [tx.database(database.name, database.engine, mode="xa") for database in self._databases]
+
+        async def work() -> None:
+            async with tx.begin():
+                await self._move(databases)
+
+        return work
 
     async def _local(self) -> None:
         async def update(database: Database, by: int) -> None:
@@ -297,6 +315,10 @@ def measure(options: Options, data: Path, children: Children, emit: Callable[[Ro
         raise BenchError(str(error)) from None
 
 
+def _spread(figures: Sequence[float]) -> tuple[str, str]:
+    return f"{median(figures):.3f}", f"{min(figures):.3f} to {max(figures):.3f}"
+
+
 def report(rows: Sequence[Row]) -> None:
     """Medians over rounds, and ratios within each round."""
     console = Console()
@@ -322,15 +344,22 @@ def report(rows: Sequence[Row]) -> None:
         table.add_section()
     console.print(table)
 
-    ours, memory, puts = (values(system, 1, "p50_ms") for system in ("quorate", "memory", "puts"))
-    slower = [(ours[round_] - memory[round_]) / put for round_, put in puts.items()]
-    judged = [("quorate - memory at 1, in lone writes: at most 2", slower, le, 2.0)]
+    def lone_writes_slower(system: str) -> list[float]:
+        ours, memory, puts = (values(each, 1, "p50_ms") for each in (system, "memory", "puts"))
+        return [(ours[round_] - memory[round_]) / put for round_, put in puts.items()]
+
+    judged = [("quorate - memory at 1, in lone writes: at most 2", lone_writes_slower("quorate"), le, 2.0)]
     judged += [(f"{one} / {other} at {n}: at least {least:.2f}", ratio_of(one, other, n), ge, least) for one, other, n, least in TARGETS]
     targets = Table("target", "median", "rounds", "", title="Targets")
     for wanted, figures, is_good, bound in judged:
         if figures:
             verdict = "met" if is_good(median(figures), bound) else "missed"
-            targets.add_row(wanted, f"{median(figures):.3f}", f"{min(figures):.3f} to {max(figures):.3f}", verdict)
+            targets.add_row(wanted, *_spread(figures), verdict)
+    if figures := lone_writes_slower("one-put"):
+        targets.add_row("for comparison: one-put - memory at 1, in lone writes", *_spread(figures))
+    for in_flight in (16, 64):
+        if figures := ratio_of("one-put", "memory", in_flight):
+            targets.add_row(f"for comparison: one-put / memory at {in_flight}", *_spread(figures))
     console.print(targets)
     gaps = [float(str(row["gap_ms"])) for row in rows if row["op"] == "transactions-failover"]
     if gaps:

@@ -1,21 +1,26 @@
-"""A page opened in Chromium without a window, and what it was like there."""
+"""Chromium without a window: a page opened once and what it was like there, or a tab that stays open on the screen of a phone."""
 
 import json
 import os
 import re
+import signal
 import subprocess
 from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager
 from hashlib import sha256
 from html import unescape
 from pathlib import Path
 from shutil import which
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 OPEN_S = 120
 """Far more than it takes on a busy machine."""
 TOUCH_PX = 1.0
 """Boxes of text may share their edges."""
+PHONE = {"width": 360, "height": 780, "deviceScaleFactor": 2, "mobile": True}
+"""The screen is emulated, because Chromium makes no window narrower than 500 px."""
 
 EARLY = """
 window.probe = {errors: [], violations: []};
@@ -81,6 +86,61 @@ class Opened(NamedTuple):
     tags: list[str]
 
 
+class Phone:
+    """One tab, driven by the DevTools protocol: JSON messages on two pipes, each ended by a zero byte."""
+
+    def __init__(self, chromium: "subprocess.Popen[bytes]") -> None:
+        self._chromium = chromium
+        self._last_id = 0
+        self._session: dict[str, str] = {}
+        target = self.call("Target.createTarget", url="about:blank")
+        self._session = self.call("Target.attachToTarget", **target, flatten=True)
+        self.call("Emulation.setDeviceMetricsOverride", **PHONE)
+        self.call("Page.enable")
+        self.call("Page.addScriptToEvaluateOnNewDocument", source=EARLY)
+
+    def call(self, method: str, **params: object) -> Any:
+        assert self._chromium.stdin is not None
+        self._last_id += 1
+        self._chromium.stdin.write(json.dumps({"id": self._last_id, "method": method, "params": params, **self._session}).encode() + b"\0")
+        self._chromium.stdin.flush()
+        while (message := self._receive()).get("id") != self._last_id:
+            pass  # an event
+        assert "result" in message, message
+        return message["result"]
+
+    def _receive(self) -> Any:
+        assert self._chromium.stdout is not None
+        message = bytearray()
+        while (byte := self._chromium.stdout.read(1)) != b"\0":
+            assert byte, "Chromium has ended"
+            message += byte
+        return json.loads(message)
+
+    def open(self, url: str) -> None:
+        """Unchanged, so under its own policy."""
+        answer = self.call("Page.navigate", url=url)
+        assert "errorText" not in answer, answer
+        self.evaluate('new Promise((done) => document.readyState === "complete" ? done() : addEventListener("load", () => done()))')
+
+    def evaluate(self, script: str) -> Any:
+        answer = self.call("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
+        assert "exceptionDetails" not in answer, answer
+        return answer["result"].get("value")
+
+    def text(self) -> str:
+        """Without what is hidden."""
+        return str(self.evaluate("document.body.innerText"))
+
+    def problems(self) -> list[str]:
+        """Errors of scripts, violations of the policy, and the elements that are wider than the screen or scroll sideways."""
+        found: list[str] = self.evaluate(f"""[...probe.errors, ...probe.violations, ...[...document.querySelectorAll("html, body *")]
+          .filter((each) => each.getBoundingClientRect().right > {PHONE["width"]} + {TOUCH_PX}
+            || each.clientWidth && each.scrollWidth > each.clientWidth + {TOUCH_PX})
+          .map((each) => `too wide: ${{each.cloneNode().outerHTML}}`)]""")
+        return found
+
+
 def missing() -> str:
     """Why no page can be opened, or nothing."""
     return "" if _executable() else f"none of {', '.join(NAMES)} is installed; on Debian: apt-get install chromium"
@@ -88,6 +148,33 @@ def missing() -> str:
 
 def _executable() -> str | None:
     return next((path for name in NAMES if (path := which(name))), None)
+
+
+def _command(folder: Path) -> list[str]:
+    executable = _executable()
+    assert executable is not None
+    return [
+        executable,
+        "--headless=new",
+        "--no-sandbox",
+        "--disable-gpu",
+        "--disable-dev-shm-usage",
+        f"--user-data-dir={folder / 'profile'}",
+    ]
+
+
+@contextmanager
+def phone(folder: Path) -> Iterator[Phone]:
+    """It reaches only files and 127.0.0.1."""
+    only_loopback = ["--no-proxy-server", "--disable-background-networking", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+    # Chromium expects the pipes as the descriptors 3 and 4.
+    command = ["sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >&2', "sh", *_command(folder), *only_loopback, "--remote-debugging-pipe"]
+    environment = {**os.environ, "HOME": str(folder)}
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, process_group=0) as chromium:
+        try:
+            yield Phone(chromium)
+        finally:
+            os.killpg(chromium.pid, signal.SIGKILL)
 
 
 def opened(page: str, folder: Path, *, width: int = 1280, dark: bool = False, at: str = "") -> Opened:
@@ -100,15 +187,8 @@ def opened(page: str, folder: Path, *, width: int = 1280, dark: bool = False, at
     head, _, tail = probed.rpartition("</body>")
     file = folder / "page.html"
     file.write_text(f"{head}<script>{LATE}</script></body>{tail}", "utf-8")
-    executable = _executable()
-    assert executable is not None
     command = [
-        executable,
-        "--headless=new",
-        "--no-sandbox",
-        "--disable-gpu",
-        "--disable-dev-shm-usage",
-        f"--user-data-dir={folder / 'profile'}",
+        *_command(folder),
         f"--window-size={width},1600",
         *(["--blink-settings=preferredColorScheme=0"] if dark else []),
         "--dump-dom",

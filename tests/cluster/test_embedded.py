@@ -34,12 +34,15 @@ async def main():
 asyncio.run(main())
 """
 NEVER_CLOSES = """
-import asyncio
+import asyncio, gc
 from quorate import embedded
 
 async def main():
     client = await embedded("data")
     asyncio.create_task(anext(client.watch("k")))
+    await client.put("other", "")
+    await client.put("other", "")
+    gc.collect()
     await client.put("k", "kept")
 
 asyncio.run(main())

@@ -23,15 +23,17 @@ tests:
       - {series: 'quorate_access_refusals_total{job="q", instance="n1"}', values: "0+0.1x400"}
       - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="n1"}', values: "1x400"}
       - {series: 'quorate_transactions_awaited_branches{job="q", instance="n1"}', values: "5x400"}
+      - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="nobody is awaited"}', values: "0+10x400"}
+      - {series: 'quorate_transactions_heuristic_branches{job="q", instance="n1"}', values: "0x400"}
     promql_expr_test:
-      - {expr: ALERTS, eval_time: 1h, exp_samples: []}
+      - {expr: 'count_over_time(ALERTS[2h])', eval_time: 1h, exp_samples: []}
 
   - interval: 10s
     name: everything is wrong
     input_series:
       - {series: 'quorate_has_leader{job="q", instance="n1", group="default"}', values: "0x400"}
       - {series: 'quorate_spare_voters{job="q", instance="n1", group="default"}', values: "0x400"}
-      - {series: 'quorate_leader_changes_total{job="q", instance="n1", group="default"}', values: "0+0.1x400"}
+      - {series: 'quorate_leader_changes_total{job="q", instance="n1", group="default"}', values: "0x9 1x9 2x9 3x370"}
       - {series: 'quorate_commit_index{job="q", instance="n1", group="default"}', values: "5000x400"}
       - {series: 'quorate_applied_index{job="q", instance="n2", group="default"}', values: "10x400"}
       - {series: 'quorate_disk_free_bytes{job="q", instance="n1"}', values: "10x400"}
@@ -46,28 +48,31 @@ tests:
       - {series: 'quorate_last_backup_timestamp_seconds{job="q", instance="n1"}', values: "-93600x400"}
       - {series: 'quorate_certificate_expiry_timestamp_seconds{job="q", instance="n1"}', values: "1123200x400"}
       - {series: 'quorate_tls_files_unusable{job="q", instance="n1"}', values: "1x400"}
-      - {series: 'quorate_tls_handshakes_failed_total{job="q", instance="n1"}', values: "0+5x400"}
-      - {series: 'quorate_access_refusals_total{job="q", instance="n1"}', values: "0+5x400"}
+      - {series: 'quorate_tls_handshakes_failed_total{job="q", instance="n1"}', values: "0+4x400"}
+      - {series: 'quorate_access_refusals_total{job="q", instance="n1"}', values: "0+4x400"}
       - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="n1"}', values: "0+10x400"}
       - {series: 'quorate_transactions_awaited_branches{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_transactions_heuristic_branches{job="heuristic", instance="n1"}', values: "1x400"}
     promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+      # Of the alerts that fire after an hour, the second at which each first fired: at no evaluation before it did.
+      - expr: min by (alertname, job) (min_over_time(timestamp(ALERTS{alertstate="firing"})[2h:10s]) and ALERTS)
         eval_time: 1h
         exp_samples:
-          - {labels: '{alertname="QuorateAllNodesDown"}', value: 1}
-          - {labels: '{alertname="QuorateBehind"}', value: 1}
-          - {labels: '{alertname="QuorateCertificateEnds"}', value: 1}
-          - {labels: '{alertname="QuorateCorruptFrames"}', value: 1}
-          - {labels: '{alertname="QuorateDiskFull"}', value: 1}
-          - {labels: '{alertname="QuorateHandshakesFail"}', value: 1}
-          - {labels: '{alertname="QuorateLowOnDisk"}', value: 1}
-          - {labels: '{alertname="QuorateManyLeaders"}', value: 1}
-          - {labels: '{alertname="QuorateNoBackup"}', value: 1}
-          - {labels: '{alertname="QuorateNoLeader"}', value: 1}
-          - {labels: '{alertname="QuorateNodeDown"}', value: 1}
-          - {labels: '{alertname="QuorateNoneMayFail"}', value: 1}
-          - {labels: '{alertname="QuorateRequestsRefused"}', value: 1}
-          - {labels: '{alertname="QuorateSlowDisk"}', value: 1}
-          - {labels: '{alertname="QuorateTlsFilesUnusable"}', value: 1}
-          - {labels: '{alertname="QuorateTransactionsStuck"}', value: 1}
-          - {labels: '{alertname="QuorateWritesRefused"}', value: 1}
+          - {labels: '{alertname="QuorateAllNodesDown", job="quorate"}', value: 10}
+          - {labels: '{alertname="QuorateBehind", job="q"}', value: 120}  # the offset of 1m, then 1m
+          - {labels: '{alertname="QuorateCertificateEnds", job="q"}', value: 0}
+          - {labels: '{alertname="QuorateCorruptFrames", job="q"}', value: 10}  # the first increase
+          - {labels: '{alertname="QuorateDiskFull", job="q"}', value: 300}
+          - {labels: '{alertname="QuorateHandshakesFail", job="q"}', value: 680}  # over 30 in 5m at 80 s, then 10m
+          - {labels: '{alertname="QuorateLowOnDisk", job="q"}', value: 60}
+          - {labels: '{alertname="QuorateManyLeaders", job="q"}', value: 300}  # the third change
+          - {labels: '{alertname="QuorateNoBackup", job="q"}', value: 610}  # over 26 hours at 10 s, then 10m
+          - {labels: '{alertname="QuorateNoLeader", job="q"}', value: 10}
+          - {labels: '{alertname="QuorateNodeDown", job="quorate"}', value: 60}
+          - {labels: '{alertname="QuorateNoneMayFail", job="q"}', value: 300}
+          - {labels: '{alertname="QuorateRequestsRefused", job="q"}', value: 680}  # over 30 in 5m at 80 s, then 10m
+          - {labels: '{alertname="QuorateSlowDisk", job="q"}', value: 310}  # the first rate at 10 s, then 5m
+          - {labels: '{alertname="QuorateTlsFilesUnusable", job="q"}', value: 300}
+          - {labels: '{alertname="QuorateTransactionsStuck", job="heuristic"}', value: 600}
+          - {labels: '{alertname="QuorateTransactionsStuck", job="q"}', value: 1210}  # over 600 s old at 610 s, then 10m
+          - {labels: '{alertname="QuorateWritesRefused", job="q"}', value: 0}

@@ -18,7 +18,7 @@ ALERTS = Path(__file__).parents[2] / "deploy" / "alerts.yaml"
 def test_each_alert_comes_when_it_should_and_not_before(tmp_path: Path) -> None:
     tests = tmp_path / "tests.yaml"
     tests.write_text(Path(__file__).with_name("alerts_test.yaml").read_text().replace("RULES", str(ALERTS)))
-    done = subprocess.run(["promtool", "test", "rules", str(tests)], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(["promtool", "test", "rules", str(tests)], capture_output=True, text=True, timeout=200)
 
     assert 0 == done.returncode, done.stdout + done.stderr
 

@@ -10,7 +10,7 @@ import pytest
 
 from quorate.cluster.local import LocalCluster
 from tests.support.terminal import Terminal
-from tests.support.waiting import until
+from tests.support.waiting import doubling, until
 
 pytestmark = pytest.mark.process
 
@@ -60,10 +60,13 @@ def test_links_are_cut_looked_at_and_healed_by_their_id(terminal: ChaosTerminal)
 
 
 def test_a_fault_whose_time_is_over_is_no_error_to_heal(terminal: ChaosTerminal) -> None:
-    told = terminal.chaos("delay", "1ms", "--for", "200ms", "--hold")
+    for seconds in doubling(0.2, "frames are delayed"):
+        told = terminal.chaos("delay", "1ms", "--for", f"{seconds}s", "--hold")
+        if told["touched"]["frames delayed"] > 0:
+            break
     late = terminal("chaos", "heal", told["id"])
 
-    assert (True, True) == (told["ended"], told["touched"]["frames delayed"] > 0)
+    assert told["ended"] is True
     assert late.out in (f"{told['id']} had expired already.\n", f"{told['id']} is healed.\n")
 
 

@@ -13,7 +13,7 @@ from quorate.cluster.chaos.vocabulary import parse
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.wire.errors import BadRequest
 from tests.support.chaos import quiet, until_touched, while_it_lasts, write
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, doubling, until
 from tests.support.workload import Workload
 
 pytestmark = pytest.mark.process
@@ -114,12 +114,13 @@ async def test_what_touched_nothing_says_so(cluster: LocalCluster, injector: Fau
 async def test_a_time_to_live_is_kept_by_the_proxy_and_what_was_touched_is_told_afterwards(
     cluster: LocalCluster, injector: FaultInjector
 ) -> None:
-    injection = await injector.begin(parse("delay 1ms"), ttl_s=0.2)
-    await write(cluster)
-    await quiet(injector)
-    await injector.end(injection)
-
-    assert injection.touched["frames delayed"] > 0
+    for ttl_s in doubling(0.2, "frames are delayed"):
+        injection = await injector.begin(parse("delay 1ms"), ttl_s=ttl_s)
+        await write(cluster)
+        await quiet(injector)
+        await injector.end(injection)
+        if injection.touched["frames delayed"] > 0:
+            break
 
 
 async def test_the_newer_of_two_faults_rules_the_link_that_both_name(cluster: LocalCluster, injector: FaultInjector) -> None:
@@ -183,7 +184,7 @@ async def test_a_paused_node_goes_on_when_its_time_is_over_whoever_forgot_it(clu
 async def test_heal_finds_what_others_have_broken(cluster: LocalCluster, injector: FaultInjector) -> None:
     await asyncio.to_thread(cluster.pause, "n1")
     await asyncio.to_thread(cluster.kill, "n2")
-    await asyncio.to_thread(cluster.call, "n3", "fault_clock", 700, 0, 0, "")
+    await asyncio.to_thread(cluster.call, "n3", "fault_clock", 700, 0, 0, "", timeout_s=PATIENCE_S)
     async with FaultInjector(cluster) as others:
         await others.begin(parse("cut --link n1:n3"))
     healed = await injector.heal()
@@ -286,12 +287,12 @@ async def test_a_flipped_bit_is_refused_and_the_member_is_replaced_by_heal(clust
     async with FaultInjector(cluster) as others:
         healed = await others.heal()
 
-    storage = cluster.status(name).storage
+    storage = cluster.status(name, timeout_s=PATIENCE_S).storage
     await injector.end(injection)
 
     assert healed.healed, healed
     assert [name] == healed.replaced
-    assert storage == cluster.status(name).storage  # what is healed already is left alone
+    assert storage == cluster.status(name, timeout_s=PATIENCE_S).storage  # what is healed already is left alone
     assert (cluster.directory.node_path(name) / "data.damaged.2" / "wal").is_dir()
 
 
@@ -299,7 +300,7 @@ async def test_a_node_whose_disk_was_wiped_does_not_vote_until_it_is_replaced(cl
     injection = await injector.begin(parse("wipe-disk one-follower"))
     [name] = injection.nodes
     await until(lambda: cluster.statuses()[name] is not None, f"{name} answers")
-    assert not cluster.status(name).ready
+    assert not cluster.status(name, timeout_s=PATIENCE_S).ready
     await injector.end(injection)
     await asyncio.to_thread(cluster.wait_ready, name)
 
@@ -309,11 +310,11 @@ async def test_a_node_whose_disk_was_wiped_does_not_vote_until_it_is_replaced(cl
 @pytest.mark.parametrize("text", ["wipe-disk n1,n2", "flip-bit n1,n2"])
 async def test_disks_are_not_lost_where_the_others_are_no_quorum(cluster: LocalCluster, injector: FaultInjector, text: str) -> None:
     """And refusing it costs nobody a disk or a process."""
-    before = [(cluster.pid(name), cluster.status(name).storage) for name in cluster.names]
+    before = [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
     with pytest.raises(NotAFault, match="that is no quorum"):
         await injector.begin(parse(text))
 
-    assert before == [(cluster.pid(name), cluster.status(name).storage) for name in cluster.names]
+    assert before == [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
 
 
 async def test_what_cannot_be_killed_is_not_started_either(cluster: LocalCluster, injector: FaultInjector) -> None:

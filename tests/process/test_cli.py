@@ -304,7 +304,7 @@ def test_a_fourth_node_joins_and_a_wiped_one_is_replaced(own: Terminal) -> None:
     assert 0 == own("member", "replace", "n2").code
     wait_until(lambda: voters(own) == ["n1", "n2", "n3", "n4"], "n2 does not vote again")
     assert 0 == own("member", "remove", "n4").code
-    assert ["n1", "n2", "n3"] == voters(own)
+    wait_until(lambda: voters(own) == ["n1", "n2", "n3"], "n4 still votes")
     assert "No member: n4" in own("status").out
     own("kill", "n4")
     assert "All 3 nodes run already.\n" == own("start").out

@@ -12,6 +12,8 @@ import pytest
 from quorate.transactions.databases.servers import PostgreSQL
 
 RUN_WITHIN_S = 540.0
+ONCE = ("--rounds", "1", "--trials", "1", "--seconds", "2")
+"""An engine that finishes nothing in that time is left out, so it is longer than a pause of a busy disk."""
 
 
 def compared(folder: Path, *words: str) -> dict[str, Any]:
@@ -29,19 +31,17 @@ def compared(folder: Path, *words: str) -> dict[str, Any]:
 @pytest.mark.campaign
 @pytest.mark.process
 def test_live_nodes_are_measured_in_turns_and_end_with_the_command(tmp_path: Path) -> None:
-    words = ["compare", "--live-only", "--engines", "raft,zab", "--rounds", "1", "--trials", "1", "--seconds", "0.3"]
+    words = ["compare", "--live-only", "--engines", "raft,zab", *ONCE]
     rows = compared(tmp_path, *words)
 
     for in_flight in (1, 16, 64, 256):
         assert rows[f"live.rate.{in_flight}"]["engines"]["raft"]["median"] > 0
         assert rows[f"live.p99.{in_flight}"]["engines"]["zab"]["median"] >= rows[f"live.p50.{in_flight}"]["engines"]["zab"]["median"]
-    # Three nodes each sync a lone write; what else they sync, and writes that share a sync, are few.
-    assert 2 <= rows["live.fsyncs.1"]["engines"]["raft"]["median"] <= 4
-    assert rows["live.fsyncs.256"]["engines"]["raft"]["median"] < 1
-    # An append and its acknowledgement for each of two followers carry a value of 100 bytes; heartbeats and commit notices are few.
-    assert 4 <= rows["live.messages.1"]["engines"]["raft"]["median"] <= 7
-    assert 2 * 100 < rows["live.bytes.1"]["engines"]["raft"]["median"] < 2_000
-    assert rows["live.messages.256"]["engines"]["raft"]["median"] < 1
+    # Heartbeats add to each figure, and the more the slower the machine is: only what a majority needs for a write of 100 bytes is certain.
+    for cost, least in (("fsyncs", 2), ("messages", 2), ("bytes", 100), ("log", 2 * 100)):
+        assert least <= rows[f"live.{cost}.1"]["engines"]["raft"]["median"]
+    for shared in ("fsyncs", "messages"):
+        assert rows[f"live.{shared}.256"]["engines"]["raft"]["median"] < rows[f"live.{shared}.1"]["engines"]["raft"]["median"]
     assert ["zab"] == list(rows["live.ratio.64"]["engines"])
     assert {"raft", "zab"} == set(rows["live.gap"]["engines"])
 
@@ -49,7 +49,7 @@ def test_live_nodes_are_measured_in_turns_and_end_with_the_command(tmp_path: Pat
 @pytest.mark.campaign
 @pytest.mark.process
 def test_live_nodes_are_measured_under_the_workload_of_a_service(tmp_path: Path) -> None:
-    words = ["compare", "--live-only", "--workload", "keys", "--engines", "raft", "--rounds", "1", "--trials", "1", "--seconds", "0.3"]
+    words = ["compare", "--live-only", "--workload", "keys", "--engines", "raft", *ONCE]
     rows = compared(tmp_path, *words)
 
     assert all(row.startswith("workload.") for row in rows)

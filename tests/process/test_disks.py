@@ -11,7 +11,7 @@ import pytest
 
 from quorate import connect
 from quorate.cluster.local import LocalCluster
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
 pytestmark = pytest.mark.process
@@ -34,7 +34,7 @@ def cluster(shared: LocalCluster) -> Iterator[LocalCluster]:
     shared.wait_ready()
     yield shared
     for name in shared.names:
-        shared.call(name, "fault_heal", True, False, "")
+        shared.call(name, "fault_heal", True, False, "", timeout_s=PATIENCE_S)
 
 
 @pytest.fixture
@@ -102,11 +102,11 @@ async def disk_fails_under_load(cluster: LocalCluster, faults: dict[str, int], w
     async with Workload(cluster.endpoints) as load:
         await load.progress(200)
         leader = await asyncio.to_thread(cluster.wait_leader)
-        cluster.call(leader, "fault_disk", faults, 0, "")
-        await until(lambda: not cluster.status(leader).ready, f"{leader} says that it is not ready")
+        cluster.call(leader, "fault_disk", faults, 0, "", timeout_s=PATIENCE_S)
+        await until(lambda: not cluster.status(leader, timeout_s=PATIENCE_S).ready, f"{leader} says that it is not ready")
         await asyncio.to_thread(cluster.wait_leader, other_than=leader)
         await load.progress(200)
-        status = cluster.status(leader)
+        status = cluster.status(leader, timeout_s=PATIENCE_S)
         await load.stop()
 
         assert "failed" == status.groups["default"].role
@@ -134,7 +134,7 @@ async def test_a_slow_disk_delays_and_loses_nothing(cluster: LocalCluster) -> No
     async with Workload(cluster.endpoints) as load:
         await load.progress(100)
         for name in cluster.names:
-            cluster.call(name, "fault_disk", {"sync_delay_ms": 50}, 0, "")
+            cluster.call(name, "fault_disk", {"sync_delay_ms": 50}, 0, "", timeout_s=PATIENCE_S)
         await load.progress(100)
         await load.stop()
 
@@ -168,10 +168,10 @@ async def test_a_full_disk_makes_the_node_step_down_and_the_others_serve(small_d
             filler = b"x" * 500_000
             for number in range(3 * TMPFS_MIB):
                 await client.put(f"filler-{number}", filler)
-            await until(lambda: not cluster.status("n1").ready, "n1 says that it is not ready")
+            await until(lambda: not cluster.status("n1", timeout_s=PATIENCE_S).ready, "n1 says that it is not ready")
             await asyncio.to_thread(cluster.wait_leader, other_than="n1")
             await load.progress(100)
-            status = cluster.status("n1")
+            status = cluster.status("n1", timeout_s=PATIENCE_S)
             await load.stop()
 
             assert "No space left" in status.ready_detail, status.ready_detail

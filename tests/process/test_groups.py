@@ -18,7 +18,7 @@ from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency
 from quorate.cluster.wire.errors import BadRequest, Unavailable
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.process
 
@@ -45,7 +45,7 @@ def configured(said: NodeStatus | None) -> dict[str, GroupStatus]:
 def leaders(cluster: LocalCluster) -> dict[str, str]:
     """By group: who says that it leads, in the highest term."""
     found: dict[str, tuple[int, str]] = {}
-    for name, said in cluster.statuses().items():
+    for name, said in cluster.statuses(timeout_s=PATIENCE_S).items():
         for group, status in configured(said).items():
             if status.role == "leader":
                 found[group] = max(found.get(group, (0, "")), (status.term, name))
@@ -89,8 +89,8 @@ async def test_all_that_jraft_is_liked_for_works_together(cluster: LocalCluster)
             await join_as_learner(client.group(group), cluster, name)
         await until(lambda: learns_all(cluster, name), "the learner has applied what the leaders committed in every group")
 
-        # Transfer: n1 takes two more groups, and leads most of them now.
-        for group in ("users", "stock"):
+        # Transfer: n1 takes two more groups, and any that it has lost under the load; it leads most of them now.
+        for group in FAVOURITES:
             await client.group(group).transfer_leadership(to="n1")
         assert {"n1"} == {leader for group, leader in leaders(cluster).items() if group != "default"}
         await write_everywhere(client, 2)
@@ -113,7 +113,7 @@ async def join_as_learner(client: Client, cluster: LocalCluster, name: str) -> N
 
 
 def learns_all(cluster: LocalCluster, name: str) -> bool:
-    said, leading = cluster.statuses(), leaders(cluster)
+    said, leading = cluster.statuses(timeout_s=PATIENCE_S), leaders(cluster)
     status = said[name]
     if set(leading) != set(GROUPS) or set(configured(status)) != set(GROUPS):
         return False
@@ -159,22 +159,22 @@ async def test_a_group_that_no_node_hosts_and_one_that_only_some_nodes_name_are_
         with pytest.raises(Unavailable, match="no leader"):
             await client.group("orderz").put("x", "1", timeout=0.5)
     with pytest.raises(BadRequest, match="no group 'stock' here; there are: default, orders, users"):
-        small.call("n3", "query", "stock", 0, b"")
+        small.call("n3", "query", "stock", 0, b"", timeout_s=PATIENCE_S)
     await until(lambda: "stock" in small.log_path("n3").read_text(), "n3 heard of it")
     lines = [json.loads(line) for line in small.log_path("n3").read_text().splitlines()]
     [told] = [line for line in lines if line["event"] == "a peer speaks of a group that is not hosted here"]
     assert "name it under `groups`" in told["remedy"]
-    assert ("stock",) == small.status("n3").unknown_groups
+    assert ("stock",) == small.status("n3", timeout_s=PATIENCE_S).unknown_groups
 
     small.configure("n3", {"groups": {"stock": {}}})
     small.restart("n3")
     await asyncio.to_thread(small.wait_ready, "n3")
-    assert "stock" in small.status("n3").groups
+    assert "stock" in small.status("n3", timeout_s=PATIENCE_S).groups
 
 
 def disks(cluster: LocalCluster, name: str) -> dict[str, tuple[str, bool]]:
     """By group: the disk that its leader knows that member by, and whether it votes."""
-    said = cluster.statuses()
+    said = cluster.statuses(timeout_s=PATIENCE_S)
     found = {}
     for group, leader in leaders(cluster).items():
         status = said[leader]
@@ -202,7 +202,7 @@ def test_members_are_replaced_removed_and_added_in_every_group_and_what_was_done
         cluster.kill("n2")
         cluster.wipe("n2")
         cluster.start("n2")
-        asyncio.run(until(lambda: cluster.statuses()["n2"] is not None, "n2 answers"))
+        asyncio.run(until(lambda: cluster.statuses(timeout_s=PATIENCE_S)["n2"] is not None, "n2 answers"))
         quorate("--group", "users", "member", "replace", "n2")  # as if an attempt had ended here
         quorate("member", "replace", "n2")
         cluster.wait_ready("n2")

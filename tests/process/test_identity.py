@@ -13,7 +13,7 @@ from quorate import QuorateError, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.runtime.hello import PROTOCOL_VERSION as SPOKEN
 from quorate.cluster.storage.directory import FORMAT
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.process
 
@@ -37,7 +37,7 @@ def unharmed(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[
 
 def detail(cluster: LocalCluster, name: str) -> str:
     try:
-        return cluster.status(name).ready_detail
+        return cluster.status(name, timeout_s=PATIENCE_S).ready_detail
     except QuorateError:
         return ""
 
@@ -79,7 +79,7 @@ async def test_a_wiped_node_does_not_vote_and_comes_back_by_replacement(cluster:
         cluster.kill("n1")
         with pytest.raises(QuorateError):
             await client.put("x", "by a vote that must not count", timeout=4)
-        assert "leader" != cluster.status("n3").groups["default"].role
+        assert "leader" != cluster.status("n3", timeout_s=PATIENCE_S).groups["default"].role
 
         cluster.start("n1")
         await asyncio.to_thread(cluster.wait_ready, "n1", "n3")
@@ -96,7 +96,7 @@ async def test_a_wiped_node_does_not_vote_and_comes_back_by_replacement(cluster:
 
 
 def _is_voter(cluster: LocalCluster, name: str) -> bool:
-    members = cluster.status("n3").groups["default"].members
+    members = cluster.status("n3", timeout_s=PATIENCE_S).groups["default"].members
     return any(member.name == name and member.voter for member in members)
 
 
@@ -127,7 +127,7 @@ async def test_an_empty_directory_does_not_bootstrap_a_second_cluster(cluster: L
         cluster.start(name)
     await until(lambda: all("waiting for n3" in detail(cluster, name) for name in ("n1", "n2")), "both wait for n3")
 
-    assert {"groups": {}} == {"groups": dict(cluster.status("n1").groups)}
+    assert {"groups": {}} == {"groups": dict(cluster.status("n1", timeout_s=PATIENCE_S).groups)}
 
 
 async def test_a_newer_data_format_is_refused_naming_both_versions(cluster: LocalCluster) -> None:
@@ -181,7 +181,7 @@ async def test_a_strange_peer_is_refused_with_both_sides_named(
     answer = await peer_says(unharmed.record.nodes["n1"].peer, [0, 1, "hello", fields])
 
     assert all(filled(word) in str(answer) for word in words), answer
-    assert unharmed.status("n1").ready
+    assert unharmed.status("n1", timeout_s=PATIENCE_S).ready
 
 
 @pytest.mark.failover

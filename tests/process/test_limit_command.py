@@ -2,36 +2,50 @@
 
 import subprocess
 import sys
-from bisect import bisect_left
+import time
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import NamedTuple, TextIO
 
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.terminal import RUN_S, Terminal
+from tests.support.terminal import Terminal
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
-USE = """
-import asyncio, sys, time
-from quorate import SharedLimiter, connect
+RATE = 60
+"""In a second: less than three processes ask for, also where each write is slow."""
+USE = f"""
+import asyncio, os, sys, time
+from contextlib import suppress
+from quorate import QuorateError, SharedLimiter, connect
 
 async def main():
-    async with connect(sys.argv[1]) as client:
-        limiter = SharedLimiter("their-api", rate="200/s", on=client, mode=sys.argv[2], timeout=5)
-        await limiter.take()
-        print("begun", flush=True)
-        until = time.monotonic() + 4
-        while time.monotonic() < until:
-            if (await limiter.take()).allowed:
-                print(time.monotonic())
-            else:
-                await asyncio.sleep(0.002)
-        print(limiter.most, file=sys.stderr)
+    async with connect(sys.argv[1], timeout=30) as client:
+        limiter = SharedLimiter("their-api", rate="{RATE}/s", on=client, mode=sys.argv[2], timeout=30, fallback=False)
+        while True:
+            asked = time.monotonic()
+            with suppress(QuorateError):
+                if (await limiter.take()).allowed:
+                    os.write(1, b"%d %f %f %d\\n" % (os.getpid(), asked, time.monotonic(), limiter.most))
+                    continue
+            await asyncio.sleep(0.002)
 
 asyncio.run(main())
 """
+"""Prints a Use in one write, which no other process can split. No fallback: `most` does not cover what a process allows by itself."""
+
+
+class Use(NamedTuple):
+    """It was allowed at some moment between `asked_s` and `answered_s`."""
+
+    pid: float
+    asked_s: float
+    answered_s: float
+    most: float
 
 
 @pytest.fixture(scope="module")
@@ -60,20 +74,32 @@ def test_it_waits_for_its_turn_and_tells_what_cannot_be_run(shell: Terminal) -> 
     assert 2 == shell("limit", "other", "--rate", "often").code
 
 
+@contextmanager
+def using(cluster: LocalCluster, mode: str, file: TextIO) -> Iterator[None]:
+    with subprocess.Popen([sys.executable, "-c", USE, cluster.endpoints, mode], stdout=file) as user:
+        try:
+            yield
+            assert user.poll() is None
+        finally:
+            user.kill()
+
+
 @pytest.mark.parametrize("mode", ["quota", "strict"])
-def test_no_more_gets_through_than_promised_while_the_leader_is_killed(mode: str, tmp_path: Path) -> None:
-    with LocalCluster.create(tmp_path / "cluster") as cluster:
+async def test_no_more_gets_through_than_promised_while_the_leader_is_killed(mode: str, tmp_path: Path) -> None:
+    def uses(since_s: float = 0) -> list[Use]:
+        whole_lines = (tmp_path / "uses").read_text().split("\n")[:-1]
+        return [use for line in whole_lines if (use := Use(*map(float, line.split()))).asked_s >= since_s]
+
+    with LocalCluster.create(tmp_path / "cluster") as cluster, (tmp_path / "uses").open("a") as file, ExitStack() as users:
         cluster.start()
         cluster.wait_ready()
-        command = [sys.executable, "-c", USE, cluster.endpoints, mode]
-        users = [subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) for _ in range(3)]
-        assert ["begun\n"] * 3 == [user.stdout.readline() for user in users if user.stdout]
-        assert users[0].stdout is not None
-        first = [users[0].stdout.readline() for _ in range(100)]
+        for _ in range(3):
+            users.enter_context(using(cluster, mode, file))
+        await until(lambda: len({use.pid for use in uses()}) == 3 and len(uses()) > 1.5 * RATE, "all three get through")
         cluster.kill(cluster.wait_leader())
-        said = [user.communicate(timeout=RUN_S) for user in users]
-    times = sorted(float(line) for out in ("".join(first), *(out for out, _ in said)) for line in out.splitlines())
-    most = max(bisect_left(times, begin + 1) - first for first, begin in enumerate(times))
+        killed_s = time.monotonic()
+        await until(lambda: len(uses(killed_s)) > 1.5 * RATE, "more get through under the next leader")
+    found = uses()
+    most = max(sum(first.asked_s <= use.asked_s and use.answered_s < first.asked_s + 1 for use in found) for first in found)
 
-    assert most <= max(int(errors) for _, errors in said)
-    assert len(times) > 400
+    assert most <= max(use.most for use in found)

@@ -155,13 +155,15 @@ def test_scripts_that_wait_for_each_other_are_shown(shell: Terminal, tmp_path: P
 
 
 def test_the_next_one_leads_when_the_leader_dies(shell: Terminal) -> None:
-    first = Holder(shell, "elect", "scheduler", "--ttl", "1")
-    assert first.fence
-    waiting = shell.begin("elect", "scheduler", "--", "sh", "-c", "echo in $QUORATE_FENCE; exit 5")
     watching = shell.begin("elect", "scheduler", "--watch")
     assert watching.stdout is not None
-    assert str(first.fence) == watching.stdout.readline().split()[0]
+    assert "nobody leads\n" == watching.stdout.readline()
+    first = Holder(shell, "elect", "scheduler", "--ttl", "1")
     child = first.child
+    assert str(first.fence) == watching.stdout.readline().split()[0]
+
+    # Nothing here waits for a process to start: the first one need not keep so short a lease meanwhile.
+    waiting = shell.begin("elect", "scheduler", "--", "sh", "-c", "echo in $QUORATE_FENCE; exit 5")
     first.process.kill()
     out, _ = waiting.communicate(timeout=RUN_S)
 

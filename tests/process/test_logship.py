@@ -24,7 +24,7 @@ from quorate.cluster.verify.recorder import Recorder
 from quorate.cluster.verify.verdict import Answer
 from quorate.cluster.wire.errors import QuorateError
 from quorate.protocols.core import PromoteByHand
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
 pytestmark = pytest.mark.process
@@ -46,7 +46,7 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalClu
 def values(cluster: LocalCluster, name: str, prefix: bytes) -> dict[str, str]:
     """What that very node has applied."""
     query = commands.encode(commands.range(*commands.prefix(prefix)))
-    answer = cluster.call(name, "query", "default", int(Consistency.LOCAL), query)
+    answer = cluster.call(name, "query", "default", int(Consistency.LOCAL), query, timeout_s=PATIENCE_S)
     assert isinstance(answer, bytes)
     return {item.key.decode(): item.value.decode() for item in decode_range(answer).items}
 
@@ -161,7 +161,7 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
                 shipped = len(acknowledged) + CLIENTS
                 await until(lambda: len(acknowledged) >= shipped + AFTER_THE_CUT, "writes are acknowledged by the primary alone")
                 if frozen:
-                    await asyncio.to_thread(cluster.call, primary, "snapshot", "default")
+                    await asyncio.to_thread(cluster.call, primary, "snapshot", "default", timeout_s=PATIENCE_S)
                     # What is acknowledged now lies behind the snapshot's mark in the log.
                     marked = len(acknowledged) + 2 * CLIENTS
                     await until(lambda: len(acknowledged) > marked, "writes are acknowledged after the snapshot")

@@ -8,7 +8,7 @@ import pytest
 from quorate import Overloaded, connect
 from quorate.cluster.local import LocalCluster
 from tests.process.test_backups import QUORATE, shell
-from tests.process.test_dashboard import metrics
+from tests.process.test_dashboard import fetch
 from tests.support.tmpfs import tmpfs
 from tests.support.waiting import until
 
@@ -30,7 +30,7 @@ async def test_writes_are_refused_before_the_disks_are_full_and_go_on_once_there
 
             await until(lambda: cluster.leader() == "n3", "the node that has room leads")
             assert f"MiB are free for {disks[1]}.\nA majority is low" in shell(cluster, f"{QUORATE} status").stdout
-            assert "quorate_disk_low 1.0" in metrics(cluster, "n1")
+            assert "quorate_disk_low 1.0" in fetch(cluster, "n1", "/metrics")
             assert 0 == shell(cluster, f"{QUORATE} del k0").returncode
             (disks[0] / "ballast").unlink()
             await client.put("again", "there is room")

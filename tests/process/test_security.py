@@ -2,8 +2,10 @@
 
 import asyncio
 import shutil
+import socket
+import ssl
 import subprocess
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
 from itertools import count
@@ -15,9 +17,11 @@ import pytest
 from quorate import Credentials, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.tls import authority
-from quorate.cluster.wire.rpc import pack
+from quorate.cluster.wire.rpc import TLS_RECORD, pack
+from quorate.cluster.wire.tcp import split_address
+from quorate.primitives.places.keys import PREFIX
 from tests.support.terminal import Terminal
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.process
 PASSWORD = "a password of some length"
@@ -70,6 +74,11 @@ def strangers(cluster, tmp_path):
 
 def tool(name):
     return shutil.which(name) or pytest.skip(f"needs {name}")
+
+
+def with_descendants(pid):
+    children = subprocess.run([tool("ps"), "-o", "pid=", "--ppid", str(pid)], capture_output=True, timeout=60).stdout.split()
+    return [pid, *(each for child in children for each in with_descendants(int(child)))]
 
 
 @asynccontextmanager
@@ -165,13 +174,40 @@ def test_users_are_managed_by_commands_and_no_secret_is_kept_anywhere(terminal, 
 
     assert [False, True] == ["_access" in told for told in backups]
     assert [5, 5] == [terminal("--token-file", str(token), *words).code for words in (["status"], ["user", "list"])]
+    assert "user shop may not administer" in terminal("--token-file", str(token), "user", "list").err
     assert [0, 1] == [terminal("access", "check", "shop", "write", key).code for key in ("app/x", "x")]
     assert "user shop may not operate" in done(terminal, "access refused")
     assert "shop app yes 1 100 5000" in " ".join(done(terminal, "user list").split())
-    processes = [Path(f"/proc/{cluster.pid(name)}/{file}") for name in cluster.names for file in ("cmdline", "environ")]
-    for file in [*filter(Path.is_file, terminal.directory.rglob("*")), *processes]:
+    for file in filter(Path.is_file, terminal.directory.rglob("*")):
         content = file.read_bytes()
         assert PASSWORD.encode() not in content and token.read_bytes().strip() not in content, file
+
+
+@pytest.mark.failover
+def test_no_secret_is_in_the_process_list_while_commands_that_logged_in_with_one_run(terminal, cluster, tmp_path):
+    """`quorate lock` starts further processes after it has read the secret, so it could pass that on to them."""
+    done(terminal, f"role allow locking read,write --prefix {PREFIX}lock/")
+    done(terminal, "user add script --role locking")
+    done(terminal, "user password script", PASSWORD.encode() + b"\n")
+    (token := tmp_path / "token").write_text(done(terminal, "user token script"))
+    (password := tmp_path / "password").write_text(PASSWORD)
+    logins = {"by-token": ["--token-file", str(token)], "by-password": ["--user", "script", "--password-file", str(password)]}
+    pids = [cluster.pid(name) for name in cluster.names]
+    with ExitStack() as stack:
+        for name, login in logins.items():
+            command = stack.enter_context(terminal.begin(*login, "lock", name, "--ttl", "300", "--", "sh", "-c", "echo $$; exec sleep 300"))
+            stack.callback(command.terminate)
+            child = command.stdout.readline()
+            assert child, command.stderr.read()
+            pids += with_descendants(command.pid)
+            assert int(child) in pids
+        shown = {file: file.read_bytes() for pid in pids for file in (Path(f"/proc/{pid}/cmdline"), Path(f"/proc/{pid}/environ"))}
+
+    def files_with(text):
+        return [file for file, content in shown.items() if text.encode() in content]
+
+    assert files_with(str(token)) and files_with(str(password))
+    assert ([], []) == (files_with(token.read_text().strip()), files_with(PASSWORD))
 
 
 @pytest.mark.failover
@@ -196,13 +232,26 @@ def test_rights_hold_without_a_quorum_and_a_node_that_missed_a_removal_is_named_
     assert 3 == reads(goes, "n3")
 
 
+def begin_handshakes(address, count):
+    """All at once, and at almost no cost to this process. Gives the first bytes of the answers."""
+    outgoing = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost").do_handshake()
+    hello, callers = outgoing.read(), []
+    with ExitStack() as stack:
+        for _ in range(count):
+            callers.append(stack.enter_context(socket.create_connection(split_address(address), timeout=60)))
+            callers[-1].sendall(hello)
+        return {caller.recv(1) for caller in callers}
+
+
 @pytest.mark.failover
 @pytest.mark.campaign
 async def test_certificates_are_renewed_again_and_again_and_a_crowd_comes_without_a_failure_or_an_election(cluster, tmp_path):
     directory, credentials, endpoints = cluster.record.certificates, cluster.credentials, cluster.endpoints
     async with load(cluster, credentials) as more, AsyncExitStack() as crowd:
         await more()
-        term = cluster.status(cluster.wait_leader()).groups["default"].term
+        term = cluster.status(cluster.wait_leader(), timeout_s=PATIENCE_S).groups["default"].term
         for days in range(400, 405):
             for file in authority.create(
                 tmp_path, nodes={name: ["127.0.0.1"] for name in cluster.names}, life=timedelta(days), signed_by=directory
@@ -211,7 +260,9 @@ async def test_certificates_are_renewed_again_and_again_and_a_crowd_comes_withou
                 async with connect(endpoints, credentials=credentials, timeout=30) as client:
                     await client.get("x")
         leader = cluster.client_address(cluster.wait_leader())
-        await asyncio.gather(*(crowd.enter_async_context(connect(leader, credentials=credentials, timeout=60)) for _ in range(400)))
+        assert {TLS_RECORD[:1]} == await asyncio.to_thread(begin_handshakes, leader, 400)
+        for _ in range(20):  # on a busy machine this process could not serve 400 handshakes of its own in time
+            await asyncio.gather(*(crowd.enter_async_context(connect(leader, credentials=credentials, timeout=60)) for _ in range(20)))
 
         [(_, ends)] = authority.read(directory / "n1.pem")
         assert ends.timestamp() == cluster.call("n1", "security", timeout_s=10)["ends_unix_s"]["certificate"]

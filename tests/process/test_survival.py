@@ -12,6 +12,7 @@ import pytest
 
 from quorate import LeaseNotFound, connect
 from quorate.cluster.local import LocalCluster
+from tests.support.waiting import PATIENCE_S
 from tests.support.workload import Workload
 
 pytestmark = pytest.mark.process
@@ -39,7 +40,7 @@ def sound(shared: LocalCluster) -> Iterator[LocalCluster]:
     shared.wait_ready()
     yield shared
     for name in shared.names:
-        shared.call(name, "fault_heal", False, True, "")
+        shared.call(name, "fault_heal", False, True, "", timeout_s=PATIENCE_S)
 
 
 @pytest.fixture
@@ -104,7 +105,7 @@ async def test_without_fdatasync_killing_all_loses_acknowledged_writes(tmp_path:
         async with Workload(cluster.endpoints) as load:
             await load.progress(100)
             for name in cluster.names:
-                cluster.call(name, "fault_disk", {"skip_sync": True}, 0, "")
+                cluster.call(name, "fault_disk", {"skip_sync": True}, 0, "", timeout_s=PATIENCE_S)
             await load.progress(300)
             cluster.kill()
             await load.stop()
@@ -141,7 +142,7 @@ async def test_clocks_that_jump_break_neither_order_nor_reads(sound: LocalCluste
     async with Workload(sound.endpoints) as load:
         for name, jump_ms, drift_ppm in [("n1", 5_000, 0), ("n2", -5_000, 50_000), ("n3", 60_000, -50_000), ("n1", -60_000, 0)]:
             await load.progress(150)
-            await asyncio.to_thread(sound.call, name, "fault_clock", jump_ms, drift_ppm, 0, "")
+            await asyncio.to_thread(sound.call, name, "fault_clock", jump_ms, drift_ppm, 0, "", timeout_s=PATIENCE_S)
         await load.progress(150)
         await load.stop()
 
@@ -158,7 +159,7 @@ async def test_a_leaders_clock_that_jumps_moves_the_end_of_a_lease_by_the_jump_a
         kept = await client.lease(ttl=60)
         put = await client.put("kept", "x", lease=kept)
         await kept.keep_alive()  # now the leader has set its deadline, by the clock as it is
-        await asyncio.to_thread(sound.call, sound.wait_leader(), "fault_clock", 120_000, 0, 0, "")
+        await asyncio.to_thread(sound.call, sound.wait_leader(), "fault_clock", 120_000, 0, 0, "", timeout_s=PATIENCE_S)
         async with asyncio.timeout(20), client.watch("kept", from_revision=put.revision) as changes:
             async for change in changes:
                 if change.current is None:
@@ -170,7 +171,7 @@ async def test_a_leaders_clock_that_jumps_moves_the_end_of_a_lease_by_the_jump_a
         abandoned = await connect(sound.endpoints, timeout=20)
         put = await abandoned.put("abandoned", "x", lease=await abandoned.lease(ttl=2))
         await abandoned.close()
-        await asyncio.to_thread(sound.call, sound.wait_leader(), "fault_clock", 117_000, 0, 0, "")
+        await asyncio.to_thread(sound.call, sound.wait_leader(), "fault_clock", 117_000, 0, 0, "", timeout_s=PATIENCE_S)
         async with asyncio.timeout(20), client.watch("abandoned", from_revision=put.revision) as changes:
             async for change in changes:
                 if change.current is None:

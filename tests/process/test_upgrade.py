@@ -10,7 +10,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDER_OWN_GROUPS
 from tests.support.older_release import install_older_release
 from tests.support.terminal import Terminal
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
 pytestmark = [pytest.mark.process, pytest.mark.campaign, pytest.mark.failover, pytest.mark.timeout(300)]
@@ -39,7 +39,7 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
     quorate = Terminal(tmp_path)
 
     async def restart(name: str, release: dict[str, str] | None = None) -> None:
-        for group in cluster.status(name).groups:
+        for group in cluster.status(name, timeout_s=PATIENCE_S).groups:
             await client.group(group).snapshot(cluster.client_address(name))
         await asyncio.to_thread(cluster.stop, name)
         cluster.start(name, environment=release)

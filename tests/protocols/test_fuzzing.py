@@ -17,6 +17,7 @@ def test_messages_that_make_no_sense_stop_no_node(engine: str) -> None:
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("engine", ENGINES)
-def test_nor_do_those_of_many_seeds(engine: str) -> None:
-    for seed in range(4, 100):
+@pytest.mark.parametrize("seeds", [range(4, 16), pytest.param(range(16, 100), marks=pytest.mark.exhaustive)], ids=["some", "many"])
+def test_nor_do_those_of_many_seeds(engine: str, seeds: range) -> None:
+    for seed in seeds:
         fuzz(load(engine), seed)

@@ -12,12 +12,18 @@ COMMIT = "512c06d"
 PARTS = ("pyproject.toml", "quorate", "cluster", "primitives", "protocols", "transactions")
 
 
-def install_older_release(folder: Path) -> dict[str, str]:
-    """The environment in which Python finds it before this one."""
-    archive = subprocess.run(["git", "archive", COMMIT, *PARTS], cwd=Path(__file__).parents[2], capture_output=True)
+def extract_older_release(folder: Path, *parts: str) -> None:
+    """All of it, unless parts are named."""
+    archive = subprocess.run(["git", "archive", COMMIT, *parts], cwd=Path(__file__).parents[2], capture_output=True)
     if archive.returncode:
         pytest.skip(f"needs a clone with the commit {COMMIT}: {archive.stderr.decode()}")
+    folder.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+
+
+def install_older_release(folder: Path) -> dict[str, str]:
+    """The environment in which Python finds it before this one."""
+    extract_older_release(folder, *PARTS)
     project = tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))["project"]
     describe(folder, project["name"], project["version"], project["entry-points"])
     return {"PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": ""}

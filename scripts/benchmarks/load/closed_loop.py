@@ -19,6 +19,8 @@ KEY_COUNT = 10_000
 VALUE = b"v" * 100
 CONNECTIONS_MAX = 8
 LOCKS_OF_A_LOOP = 100
+HELD_S = 0.005
+"""Long enough for the last holder to join the queue again. Of two with empty blocks, one is still joining when the other releases."""
 # Each loop walks a fixed random walk of this length again and again: picking a key costs nothing while measuring.
 WALK_LENGTH = 4_096
 
@@ -123,21 +125,24 @@ async def take_own_locks(cell: Cell, lock: Lock, loop_number: int) -> None:
         note((begin, perf_counter()))
 
 
-async def hand_over(cell: Cell, lock: Lock, released: list[float]) -> None:
+async def hand_over(cell: Cell, lock: Lock, released: list[float], held_s: float) -> None:
     """`released`: when the last one began to release the lock."""
     while not cell.stopped:
         async with lock("one"):
             now = perf_counter()
             cell.spans.append((released[0], now))
+            if held_s:
+                await asyncio.sleep(held_s)
             released[0] = perf_counter()
 
 
 async def lock_loops(op: str, locks: list[Lock], in_flight: int, warm_s: float, measured_s: float) -> None:
-    """`lock` or `handover`, spread over `locks` (one per connection), measured and reported."""
+    """`lock` or a hand-over, spread over `locks` (one per connection), measured and reported."""
     cell, released = Cell(warm_s, measured_s), [perf_counter()]
+    held_s = HELD_S if op == "held-handover" else 0.0
     chosen = [locks[number % len(locks)] for number in range(in_flight)]
     loops = [
-        asyncio.create_task(take_own_locks(cell, lock, number) if op == "lock" else hand_over(cell, lock, released))
+        asyncio.create_task(take_own_locks(cell, lock, number) if op == "lock" else hand_over(cell, lock, released, held_s))
         for number, lock in enumerate(chosen)
     ]
     await cell.run()

@@ -5,6 +5,7 @@ With "spread", linearizable reads go to all nodes in turn instead of the leader.
 Requests, one a line on standard input, are those of closed_loop and
   failover WRITERS KILL_AT_S SECONDS TIMELINE    prints @kill and a JSON row; the times (us) of successful writes go to TIMELINE
   task-handover IN_FLIGHT WARM_S SECONDS         as handover, where each contender has a client, but among the tasks of one
+  held-handover IN_FLIGHT WARM_S SECONDS         as handover, but each holds the lock for 5 ms
   grow KEYS                                      write so many small keys
   snapshot IN_FLIGHT                             have each node take a snapshot under load; the longest request beside that of quiet time
   verify                                         read every written key back and judge it by the ledger
@@ -147,7 +148,8 @@ class Load:
 
     async def lock(self, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
         async with AsyncExitStack() as opened:
-            clients = [await opened.enter_async_context(connect(self._endpoints)) for _ in range(in_flight if op == "handover" else 1)]
+            count = in_flight if op in ("handover", "held-handover") else 1
+            clients = [await opened.enter_async_context(connect(self._endpoints)) for _ in range(count)]
             await lock_loops(op, [partial(Lock, on=client) for client in clients], in_flight, warm_s, measured_s)
 
     async def fill(self) -> None:
@@ -251,7 +253,7 @@ def main() -> None:
                 uvloop.run(load.write(int(in_flight), float(warm_s), float(measured_s)))
             case ["read", in_flight, warm_s, measured_s]:
                 uvloop.run(load.read(int(in_flight), float(warm_s), float(measured_s)))
-            case [("lock" | "handover" | "task-handover") as op, in_flight, warm_s, measured_s]:
+            case [("lock" | "handover" | "held-handover" | "task-handover") as op, in_flight, warm_s, measured_s]:
                 uvloop.run(load.lock(op, int(in_flight), float(warm_s), float(measured_s)))
             case ["failover", writers, kill_at_s, seconds, timeline]:
                 Path(timeline).write_text(uvloop.run(load.failover(int(writers), float(kill_at_s), float(seconds))))

@@ -4,7 +4,6 @@ import msgpack
 import pytest
 
 from quorate.cluster.compare.engines import UnknownEngine, check, defaults, paxos_bytes, subject, wire_bytes
-from quorate.cluster.compare.live import longest_gap_ms
 from quorate.cluster.compare.results import LAGS, LIVE, SECTIONS, Results
 from quorate.cluster.compare.simulated import MANUAL_FAILOVER, Effort, Step, run, simulate, steps
 from quorate.cluster.wire.codec import decode, encode
@@ -99,15 +98,3 @@ def test_one_reason_for_many_steps_is_told_once() -> None:
 
     why = "raft, seed 0: caught up by the log, where a snapshot was to be measured"
     assert [("raft: catch-up snapshot, catch-up snapshot", why)] == results.missing
-
-
-@pytest.mark.parametrize(
-    ("ended", "gap_ms"),
-    [
-        ([1.0, 2.0, 3.0, 3.5, 4.0, 5.9], 1900.0),  # the pause from 4.0 to 5.9; those before the kill at 3.2 do not count
-        ([1.0, 3.0], 3000.0),  # nothing came back before 6.0
-        ([], 2800.0),
-    ],
-)
-def test_the_gap_of_a_failover_is_the_longest_pause_after_the_kill(ended: list[float], gap_ms: float) -> None:
-    assert gap_ms == pytest.approx(longest_gap_ms(ended, killed=3.2, until=6.0))

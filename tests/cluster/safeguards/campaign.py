@@ -1,0 +1,89 @@
+"""What the campaigns of security and of operation share: their faults, how they wait, and how they end."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from pytest import MonkeyPatch, raises
+
+from quorate.cluster.simulation.cluster import SimulatedCluster
+from quorate.cluster.simulation.host import Host
+from quorate.cluster.simulation.nemesis import Nemesis
+from quorate.cluster.simulation.settings import RunSettings
+from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
+
+FAULTS = {"crash": 4, "crash_within": 1, "crash_all": 1, "isolate": 2, "isolate_leader": 2, "one_way": 1, "reset": 1, "heal": 2}
+WAIT_NS_MAX = 30 * SECOND
+"""A hundred election timeouts."""
+Campaign = Callable[[int], object]
+"""Runs a seed."""
+
+
+class Violation(AssertionError):
+    """A promise was broken: "kind: facts"."""
+
+
+class Ablation(NamedTuple):
+    """One rule, taken out by replacing `name` in `owners`. The campaign of `seed` then ends with a Violation that matches `caught_by`."""
+
+    owners: list[object]
+    name: str
+    replacement: object
+    seed: int
+    caught_by: str
+
+    def expect_violation(self, run: Campaign) -> None:
+        with MonkeyPatch.context() as patch:
+            for owner in self.owners:
+                patch.setattr(owner, self.name, self.replacement)
+            with raises(Violation, match=f"^{self.caught_by}"):
+                run(self.seed)
+
+
+def rows_of(ablations: dict[Campaign, dict[str, Ablation]]) -> dict[str, tuple[Campaign, Ablation]]:
+    return {name: (run, ablation) for run, its in ablations.items() for name, ablation in its.items()}
+
+
+def seeds_of(ablations: dict[Campaign, dict[str, Ablation]]) -> list[tuple[Campaign, int]]:
+    return [(run, seed) for run, its in ablations.items() for seed in sorted({ablation.seed for ablation in its.values()})]
+
+
+def settings(**more: object) -> RunSettings:
+    return RunSettings(fault_ns=600 * MILLISECOND, repair_ns=250 * MILLISECOND, weights=FAULTS, **more)
+
+
+@contextmanager
+def faults(cluster: SimulatedCluster) -> Iterator[None]:
+    """Crashes and partitions; afterwards all nodes run and reach each other."""
+    nemesis = Nemesis(cluster, lambda what, node: None)
+    nemesis.start()
+    yield
+    nemesis.stop()
+    cluster.heal()
+
+
+def wait_until(cluster: SimulatedCluster, what: str, condition: Callable[[], bool]) -> None:
+    if not cluster.run_until(condition, WAIT_NS_MAX):
+        check_nodes(cluster)
+        raise Violation(f"no progress: waited until {what}")
+
+
+def check_nodes(cluster: SimulatedCluster) -> None:
+    for failure in (*cluster.loop.problems, *(host.failure or cluster.failure(host) for host in cluster.hosts.values())):
+        if failure:
+            raise Violation(f"node failed: {failure}")
+
+
+def check_agreement(cluster: SimulatedCluster) -> None:
+    wait_until(cluster, "all nodes have applied the same", cluster.has_converged)
+    check_nodes(cluster)
+    if len(set(cluster.states().values())) > 1:
+        raise Violation(f"replicas differ: {cluster.states()}")
+
+
+def durable_files(host: Host) -> dict[str, bytearray]:
+    return host.disk._below._files
+
+
+def stored(host: Host) -> bytes:
+    return b"".join(data.rstrip(b"\0") for data in durable_files(host).values())
