@@ -200,3 +200,16 @@ def opened(page: str, folder: Path, *, width: int = 1280, dark: bool = False, at
     found = re.search(r'<pre id="probe">(.*?)</pre>', done.stdout, re.DOTALL)
     assert found is not None, done.stdout[-2000:] + done.stderr[-2000:]
     return Opened(**json.loads(unescape(found[1])))
+
+
+def fits(found: Opened) -> None:
+    """Nothing failed, nothing was fetched, no words overlap or leave their drawing, and the page is not too wide."""
+    assert ([], [], [], [], [], 0) == (
+        found.errors,
+        found.violations,
+        found.resources,
+        found.outside,
+        found.overlapping,
+        found.too_wide,
+    )
+    assert found.texts

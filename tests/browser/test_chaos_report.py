@@ -11,10 +11,8 @@ from markupsafe import escape
 from quorate.cluster.chaos.record import BUCKET_MS, Bucket, FaultBand, Flight, Gap, Reachability, RunRecord, Span
 from quorate.cluster.chaos.report.page import render
 from quorate.cluster.verify.report import templating
-from tests.browser.chromium import missing, opened
-from tests.browser.test_report import fits
-from tests.cluster.chaos.made_records import passed, violated
-from tests.cluster.chaos.test_report import evil
+from tests.browser.chromium import fits, missing, opened
+from tests.cluster.chaos.made_records import evil, passed, violated
 
 reason = missing()
 pytestmark = [pytest.mark.browser, pytest.mark.skipif(bool(reason), reason=f"browser: {reason}")]

@@ -10,13 +10,14 @@ from quorate.cluster.verify.history import History
 from quorate.cluster.verify.report.formatting import sentence
 from quorate.cluster.verify.report.page import Checked, render
 from quorate.cluster.verify.verdict import Answer, Finding, Verdict
-from tests.browser.chromium import Opened, missing, opened
+from tests.browser.chromium import fits, missing, opened
 from tests.cluster.verify.made import history, operation, stale_read, write_skew
+from tests.support.paths import ROOT
 
 reason = missing()
 pytestmark = [pytest.mark.browser, pytest.mark.skipif(bool(reason), reason=f"browser: {reason}")]
 
-HISTORIES = Path(__file__).parents[2] / "docs" / "histories"
+HISTORIES = ROOT / "docs" / "histories"
 EVIL = '"><script>document.title = "owned"</script><img src="http://127.0.0.1:9/x" onerror="document.title = 1">'
 
 
@@ -44,19 +45,6 @@ def crowd() -> tuple[History, Verdict]:
         "not linearizable", "Line one.\nLine two.", "hot", tuple(operations), order, states, tuple(range(950, 1000)), omitted=9
     )
     return history(operations, seed=1), Verdict("register", Answer.INVALID, "no order explains key hot", (finding,), {"steps": 10**9})
-
-
-def fits(found: Opened) -> None:
-    """Nothing failed, nothing was fetched, no words overlap or leave their drawing, and the page is not too wide."""
-    assert ([], [], [], [], [], 0) == (
-        found.errors,
-        found.violations,
-        found.resources,
-        found.outside,
-        found.overlapping,
-        found.too_wide,
-    )
-    assert found.texts
 
 
 def test_the_failing_key_is_drawn_lane_by_lane_with_every_label_in_its_place(tmp_path: Path) -> None:

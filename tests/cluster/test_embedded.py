@@ -19,6 +19,7 @@ from quorate import embedded
 from quorate.cluster.runtime.services import groups_of_services
 from quorate.cluster.storage.errors import DirectoryInUse
 from tests.support.forks import in_child
+from tests.support.paths import ROOT
 from tests.support.waiting import PATIENCE_S, POLL_S
 
 WRITER = """
@@ -54,7 +55,7 @@ def start(program: str, folder: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-W", "always::ResourceWarning", "-c", program],
         cwd=folder,
-        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,

@@ -9,8 +9,9 @@ import pytest
 import yaml
 
 from tests.documentation.pages import page
+from tests.support.paths import ROOT
 
-ALERTS = Path(__file__).parents[2] / "deploy" / "alerts.yaml"
+ALERTS = ROOT / "deploy" / "alerts.yaml"
 
 
 @pytest.mark.campaign

@@ -6,8 +6,9 @@ import tomllib
 import httpx
 import pytest
 
-from tests.documentation.pages import ROOT, blocks, page
+from tests.documentation.pages import blocks, page
 from tests.support.kubernetes import ControlPlane, control_plane  # noqa: F401
+from tests.support.paths import ROOT
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.campaign

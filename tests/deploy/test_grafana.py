@@ -20,7 +20,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
 from quorate.transactions import Coordinator
 from tests.documentation.pages import page
-from tests.documentation.test_tours import Tour
+from tests.documentation.tours import Tour
 from tests.support.programs import serving
 from tests.support.waiting import until
 

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from tests.documentation.pages import blocks, page
-from tests.documentation.test_tours import Tour
+from tests.documentation.tours import Tour
 from tests.support.waiting import until
 
 OBJECTS = {each["kind"]: each for each in yaml.safe_load_all(page("deploy/kubernetes.yaml"))}

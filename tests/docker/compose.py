@@ -9,8 +9,8 @@ from pathlib import Path
 from uuid import uuid4
 
 from quorate.cluster.local.ports import free_ports
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parent.parent.parent
 NODES = ("n1", "n2", "n3")
 HEALTHY_S = 90.0
 """Two cores shared with a whole test run; a quiet machine needs five seconds."""

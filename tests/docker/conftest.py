@@ -5,7 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.docker.compose import ROOT, Compose, remove_image
+from tests.docker.compose import Compose, remove_image
+from tests.support.paths import ROOT
 
 
 @pytest.fixture(scope="session")

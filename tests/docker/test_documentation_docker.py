@@ -11,8 +11,8 @@ from shutil import which
 import pytest
 
 from tests.docker.compose import TEST_S, missing
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parent.parent.parent
 BLOCK_S = 600
 """Building the image where nothing is cached takes a minute, and four on a slow and busy machine."""
 

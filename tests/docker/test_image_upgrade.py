@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.docker.compose import NODES, ROOT, TEST_S, Compose, missing, remove_image
+from tests.docker.compose import NODES, TEST_S, Compose, missing, remove_image
 from tests.support.older_release import extract_older_release
+from tests.support.paths import ROOT
 from tests.support.terminal import Terminal
 from tests.support.workload import Workload
 

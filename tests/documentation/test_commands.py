@@ -13,7 +13,8 @@ import pytest
 import typer
 
 from quorate.cluster.cli.application import add_plugins, app
-from tests.documentation.pages import PAGES, ROOT, blocks, page
+from tests.documentation.pages import PAGES, blocks, page
+from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
     from typer._click import Command, Context, Parameter

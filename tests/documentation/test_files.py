@@ -9,10 +9,10 @@ import pytest
 from quorate.cluster.chaos import scenario_files
 from quorate.cluster.faults import serving
 from quorate.cluster.runtime.config_loading import load
-from tests.documentation.pages import PAGES, ROOT, blocks, page
-from tests.documentation.test_sessions import COMMANDS, SESSIONS
-from tests.documentation.test_tours import TOURS
-from tests.documentation.test_transactions import PROGRAMS
+from tests.documentation.examples import COMMANDS, PROGRAMS, SESSIONS
+from tests.documentation.pages import PAGES, blocks, page
+from tests.documentation.tours import TOURS
+from tests.support.paths import ROOT
 
 HISTORIES, LOCKS, SERVICES, TRANSACTIONS = "docs/histories.md", "docs/locks.md", "docs/services.md", "docs/transactions-operation.md"
 """Pages with tests of their own: test_locks, test_services, and test_documentation.py of tests/cluster/verify and tests/transactions."""

@@ -3,7 +3,8 @@
 import subprocess
 import sys
 
-from tests.documentation.pages import ROOT, page
+from tests.documentation.pages import page
+from tests.support.paths import ROOT
 
 
 def test_the_picture_is_from_a_run() -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.documentation.examples import ELSEWHERE, PRINTED, run
 from tests.documentation.pages import blocks, page
-from tests.documentation.test_sessions import ELSEWHERE, PRINTED, run
 from tests.support.databases import Server
 from tests.support.lock_servers import redis_server, zookeeper_server
 

@@ -5,7 +5,8 @@ import sys
 
 import pytest
 
-from tests.documentation.pages import ROOT, page
+from tests.documentation.pages import page
+from tests.support.paths import ROOT
 
 sys.path.insert(0, str(ROOT / "scripts" / "primitives"))
 

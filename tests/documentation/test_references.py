@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.documentation.pages import FENCE, PAGES, ROOT, blocks
+from tests.documentation.pages import FENCE, PAGES, blocks
+from tests.support.paths import ROOT
 
 LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]*))?\)")
 PLACE = re.compile(r"`((?:protocols|cluster|transactions|primitives|tests|scripts|docs)/[\w./*-]*)`")

@@ -11,7 +11,7 @@ import pytest
 from quorate import connect
 from quorate.cluster.local import LocalCluster
 from tests.documentation.pages import blocks, page
-from tests.documentation.test_tours import Tour
+from tests.documentation.tours import Tour
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.campaign, pytest.mark.timeout(600)]

@@ -9,7 +9,7 @@ import pytest
 
 from quorate import connect
 from tests.documentation.pages import blocks, page
-from tests.documentation.test_tours import Tour, steps, tour
+from tests.documentation.tours import Tour, steps, tour
 from tests.support.packages import install
 
 __all__ = ["tour"]

@@ -3,15 +3,9 @@
 `print(...)  # text` must print that text, unless the block is marked as one that varies.
 """
 
-import ast
-import inspect
-import io
 import json
-import re
 import subprocess
-import types
 from collections.abc import Iterator
-from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -21,29 +15,10 @@ from quorate.cluster.chaos import record
 from quorate.cluster.cli.exits import Exit
 from quorate.cluster.local import LocalCluster
 from tests.cluster.chaos.made_records import passed
+from tests.documentation.examples import COMMANDS, ELSEWHERE, PRINTED, SESSIONS, run
 from tests.documentation.pages import blocks, page
-from tests.documentation.test_tours import Tour, shape, steps
+from tests.documentation.tours import Tour, shape, steps
 
-SESSIONS = (
-    "docs/balancing.md",
-    "docs/breakers.md",
-    "docs/client.md",
-    "docs/coordination.md",
-    "docs/discovery.md",
-    "docs/elections.md",
-    "docs/groups.md",
-    "docs/hashing.md",
-    "docs/limits.md",
-    "docs/locks.md",
-    "docs/chaos.md",
-    "docs/chaos-report.md",
-    "docs/proxy.md",
-)
-COMMANDS = ("docs/errors.md",)
-"""Pages whose commands ask a cluster that runs."""
-PRINTED = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
-ELSEWHERE = re.compile(r"\b(Redis|ZooKeeper)Place\(")
-"""In examples that need a server of somebody else: test_locks has one."""
 FIXED_ADDRESS = "127.0.0.1:7001"
 """What pages write for an address of the reader's cluster."""
 FIXED_CONTROL = "localhost:8474"
@@ -58,17 +33,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         cluster.start()
         cluster.wait_ready()
         yield cluster
-
-
-async def run(code: str, names: dict[str, object]) -> str:
-    """What the code prints; it may await at its top level, as in `python -m asyncio`."""
-    printed = io.StringIO()
-    compiled = compile(code, "the page", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    with redirect_stdout(printed):
-        result = types.FunctionType(compiled, names)()
-        if inspect.isawaitable(result):
-            await result
-    return printed.getvalue()
 
 
 @pytest.fixture

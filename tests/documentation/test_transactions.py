@@ -17,18 +17,14 @@ from sqlalchemy import text
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
 from quorate.transactions import Coordinator
+from tests.documentation.examples import EMBEDDED, ON_A_CLUSTER, SERVICES
 from tests.documentation.pages import page, rows
-from tests.documentation.test_tours import Tour, shape, steps
+from tests.documentation.tours import Tour, shape, steps
 from tests.support.databases import PostgreSQL, Server, mariadb, postgresql, running
 from tests.support.waiting import until
 
 __all__ = ["mariadb", "postgresql"]
 
-EMBEDDED = tuple(f"docs/transactions{mode}.md" for mode in ("", "-at", "-tcc", "-saga", "-messages", "-outbox"))
-"""Their programs need no server."""
-ON_A_CLUSTER = ("docs/transactions-xa.md", "docs/transactions-keys.md")
-SERVICES = "docs/transactions-services.md"
-PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, SERVICES)
 SERVICE = "warehouse.py"
 """Runs while the others do."""
 FIXED_PORT = "8080"

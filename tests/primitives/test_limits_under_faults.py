@@ -5,7 +5,6 @@ import importlib
 import sys
 from bisect import bisect_left
 from collections import Counter
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -16,9 +15,10 @@ from quorate.cluster.simulation.loop import Process
 from quorate.cluster.simulation.settings import QUIET, RunSettings
 from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
 from tests.primitives.failing_processes import FailingProcesses
+from tests.support.paths import ROOT
 from tests.support.seeds import campaign_seeds
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "scripts" / "primitives"))
+sys.path.insert(0, str(ROOT / "scripts" / "primitives"))
 limits = importlib.import_module("limits")
 
 COUNT = 20

@@ -1,21 +1,20 @@
 """Each place for locks keeps the contract: this process, a real cluster, a real Redis server, a real ZooKeeper server."""
 
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager
 
 import pytest
-from redis.asyncio import Redis
 
-from quorate import Here, RedisPlace, ZooKeeperPlace, connect
+from quorate import Here, connect
 from quorate.cluster.local import LocalCluster
 from quorate.primitives.places.keys import place_of
 from quorate.primitives.places.place import Place
 from tests.contracts.places import PlaceContract, name
+from tests.primitives.backends import RedisWorld, RelayedWorld, ZooKeeperWorld, entered
 from tests.support.databases import Server
 from tests.support.lock_servers import redis_server, zookeeper_server
-from tests.support.relay import Relay, relay
 
-__all__ = ["name", "redis_server", "zookeeper_server"]
+__all__ = ["entered", "name", "redis_server", "zookeeper_server"]
 
 
 class HereWorld:
@@ -35,30 +34,6 @@ class TestHere(PlaceContract):
     @pytest.fixture
     def world(self) -> HereWorld:
         return HereWorld()
-
-
-class RelayedWorld:
-    """Each place reaches its servers through relays of its own."""
-
-    def __init__(self, entered: AsyncExitStack) -> None:
-        self.entered = entered
-        self.relays: dict[Place, list[Relay]] = {}
-
-    async def relay(self, *ports: int) -> list[Relay]:
-        return [await self.entered.enter_async_context(relay(port)) for port in ports]
-
-    @contextmanager
-    def cut_off(self, place: Place) -> Iterator[None]:
-        with ExitStack() as still:
-            for each in self.relays[place]:
-                still.enter_context(each.standing_still(new=True))
-            yield
-
-
-@pytest.fixture
-async def entered() -> AsyncIterator[AsyncExitStack]:
-    async with AsyncExitStack() as entered:
-        yield entered
 
 
 class ClusterWorld(RelayedWorld):
@@ -89,34 +64,10 @@ class TestCluster(PlaceContract):
         return ClusterWorld(entered, cluster)
 
 
-class RedisWorld(RelayedWorld):
-    def __init__(self, entered: AsyncExitStack, server: Server) -> None:
-        super().__init__(entered)
-        self.server = server
-
-    async def place(self) -> Place:
-        [through] = await self.relay(self.server.port)
-        place = RedisPlace(await self.entered.enter_async_context(Redis(port=through.port)))
-        self.relays[place] = [through]
-        return place
-
-
 class TestRedis(PlaceContract):
     @pytest.fixture
     def world(self, entered: AsyncExitStack, redis_server: Server) -> RedisWorld:
         return RedisWorld(entered, redis_server)
-
-
-class ZooKeeperWorld(RelayedWorld):
-    def __init__(self, entered: AsyncExitStack, server: Server) -> None:
-        super().__init__(entered)
-        self.server = server
-
-    async def place(self) -> Place:
-        [through] = await self.relay(self.server.port)
-        place = await self.entered.enter_async_context(ZooKeeperPlace(f"127.0.0.1:{through.port}"))
-        self.relays[place] = [through]
-        return place
 
 
 class TestZooKeeper(PlaceContract):

@@ -12,7 +12,7 @@ from quorate import BadRequest, Busy, Lock, ReadWriteLock, RedisPlace
 from quorate.primitives.places.place import Wanted
 from quorate.primitives.places.redis import LEAVE, Entry, keys_of
 from tests.contracts.places import LONG_S, PATIENCE_S, SHORT_S, eventually, line_up, lock, name
-from tests.primitives.test_places import RedisWorld, entered
+from tests.primitives.backends import RedisWorld, entered
 from tests.support.databases import Server, running
 from tests.support.lock_servers import RedisServer, redis_server
 from tests.support.relay import Lost

@@ -12,7 +12,7 @@ from quorate.cluster.local.ports import free_ports
 from quorate.primitives.places.place import Wanted
 from quorate.primitives.places.zookeeper import in_order
 from tests.contracts.places import LONG_S, PATIENCE_S, lock, name
-from tests.primitives.test_places import ZooKeeperWorld, entered
+from tests.primitives.backends import ZooKeeperWorld, entered
 from tests.support.databases import Server
 from tests.support.lock_servers import zookeeper_server
 from tests.support.relay import Lost

@@ -18,12 +18,12 @@ from quorate.cluster.backup.taking import take
 from quorate.cluster.backup.verification import verify
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.wire.errors import Compacted, Unavailable
+from tests.support.paths import ROOT
+from tests.support.shell import QUORATE, shell
 from tests.support.tmpfs import tmpfs
 from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.process
-
-QUORATE = f"{sys.executable} -m quorate.cluster.cli.main"
 
 
 @pytest.fixture(scope="module")
@@ -38,11 +38,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 async def fill(cluster: LocalCluster) -> None:
     async with connect(cluster.endpoints, timeout=30) as client:
         await asyncio.gather(*(client.put(f"k{number}", b"x" * 10_000) for number in range(100)))
-
-
-def shell(cluster: LocalCluster, line: str) -> subprocess.CompletedProcess[str]:
-    environment = os.environ | {"QUORATE_ENDPOINTS": cluster.endpoints, "PYTHONPATH": str(Path(__file__).parents[2])}
-    return subprocess.run(["bash", "-o", "pipefail", "-c", line], env=environment, capture_output=True, text=True, timeout=60)
 
 
 @pytest.mark.skipif(shutil.which("zstd") is None, reason="zstd is not installed: apt-get install zstd")
@@ -205,6 +200,6 @@ async def check_again(cluster: LocalCluster) -> None:
 @pytest.mark.campaign
 def test_the_benchmark_of_backups_runs() -> None:
     command = [sys.executable, "-m", "scripts.benchmarks.backups", "--keys", "1000", "--rounds", "1"]
-    ran = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=200)
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=200)
 
     assert "1,000 keys are restored" in ran.stdout, ran.stderr

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 BENCH = ROOT / "scripts" / "bench"
 RUN_WITHIN_S = 120.0
 

@@ -17,7 +17,7 @@ from quorate.cluster.chaos.record import RunRecord, RunVerdict
 from quorate.cluster.chaos.run import ChaosRun, RunOptions
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.verify.verdict import Answer, Budget
-from tests.process.test_chaos_scripts import play
+from tests.process.chaos_scripts import play
 from tests.support.runs import contradicts_nothing
 from tests.support.waiting import POLL_S
 

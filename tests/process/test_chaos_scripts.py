@@ -12,18 +12,12 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.local import LocalCluster
+from tests.process.chaos_scripts import FOLDER, play
 from tests.support.runs import contradicts_nothing
 
 pytestmark = pytest.mark.process
-
-FOLDER = Path(__file__).parents[2] / "scripts" / "chaos"
 PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in ("copies", "laboratory", "matrix"))
 """`laboratory` is what they share; `copies` is half of `cap`; `matrix` does whole runs."""
-RUN_S = 180.0
-
-
-def play(name: str, *words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, str(FOLDER / f"{name}.py"), *words], capture_output=True, text=True, timeout=RUN_S, check=False)
 
 
 @pytest.fixture(scope="module")

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from quorate.transactions.databases.servers import PostgreSQL
+from tests.support.paths import ROOT
 
 RUN_WITHIN_S = 540.0
 ONCE = ("--rounds", "1", "--trials", "1", "--seconds", "2")
@@ -20,7 +21,7 @@ def compared(folder: Path, *words: str) -> dict[str, Any]:
     """The rows that the command measured. It leaves nothing else behind."""
     figures = folder / "figures.json"
     command = [sys.executable, "-m", "quorate.cluster.cli.main", *words, "--json", str(figures)]
-    environment = {"TMPDIR": str(folder), "PATH": "/usr/bin:/bin", "PYTHONPATH": str(Path(__file__).parents[2])}
+    environment = {"TMPDIR": str(folder), "PATH": "/usr/bin:/bin", "PYTHONPATH": str(ROOT)}
     done = subprocess.run(command, capture_output=True, text=True, timeout=RUN_WITHIN_S, env=environment)
     assert 0 == done.returncode, done.stderr + done.stdout
     assert [figures] == list(folder.iterdir())

@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import urllib.request
 from html import unescape
 from pathlib import Path
 
@@ -12,15 +11,10 @@ from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
 from quorate.primitives.survey import survey
 from quorate.transactions import Coordinator
+from tests.support.http import fetch
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
-
-
-def fetch(cluster: LocalCluster, name: str, path: str = "/") -> str:
-    with urllib.request.urlopen(f"http://{cluster.http_address(name)}{path}", timeout=30) as answer:
-        text: str = answer.read().decode()
-        return text
 
 
 async def line_about(cluster: LocalCluster, subject: str, beginning: str) -> str:

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.documentation.pages import ROOT, blocks, page
+from tests.documentation.pages import blocks, page
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.process
 

@@ -6,7 +6,7 @@ import pytest
 
 from quorate import Credentials, Forbidden, SharedLimiter, connect
 from quorate.cluster.local import LocalCluster
-from tests.documentation.test_tours import Tour
+from tests.documentation.tours import Tour
 
 pytestmark = [pytest.mark.process, pytest.mark.campaign]
 

@@ -7,8 +7,8 @@ import pytest
 
 from quorate import Overloaded, connect
 from quorate.cluster.local import LocalCluster
-from tests.process.test_backups import QUORATE, shell
-from tests.process.test_dashboard import fetch
+from tests.support.http import fetch
+from tests.support.shell import QUORATE, shell
 from tests.support.tmpfs import tmpfs
 from tests.support.waiting import until
 

@@ -22,13 +22,13 @@ from quorate.cluster.local import LocalCluster
 from quorate.primitives.places.keys import place_of
 from tests.support.databases import Server
 from tests.support.lock_servers import redis_server, zookeeper_server
+from tests.support.paths import ROOT
 from tests.support.paused_holders import place_at
 
 __all__ = ["redis_server", "zookeeper_server"]
 
 pytestmark = pytest.mark.process
 
-ROOT = Path(__file__).parents[2]
 SOME = (0, 4, 14, 18)
 """Turns: in the block, and while the lock is asked for or released, depending on the place."""
 ALL = tuple(range(60))

@@ -11,10 +11,11 @@ import pytest
 
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.process import identity_of
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.process
 
-SCRIPTS = Path(__file__).parents[2] / "scripts"
+SCRIPTS = ROOT / "scripts"
 RUN_S = 180.0
 
 

@@ -3,18 +3,18 @@
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.support.databases import PostgreSQL
+from tests.support.paths import ROOT
 
 pytestmark = [
     pytest.mark.process,
     pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql"),
 ]
 
-FOLDER = Path(__file__).parents[2] / "scripts" / "transactions"
+FOLDER = ROOT / "scripts" / "transactions"
 RUN_S = 120.0
 
 

@@ -5,13 +5,13 @@ table in protocols/simulation/ablations.
 """
 
 import sys
-from pathlib import Path
 from time import perf_counter
 
 from quorate.protocols.simulation.ablations import SEEDS_MAX, TABLES, hunt, rows_of
 from quorate.protocols.simulation.ablations.report import document
+from tests.support.paths import ROOT
 
-PAGE = Path(__file__).parents[2] / "docs" / "ablations.md"
+PAGE = ROOT / "docs" / "ablations.md"
 
 
 def search(engine: str, seeds_max: int, wanted: list[str]) -> None:

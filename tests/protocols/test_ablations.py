@@ -15,8 +15,8 @@ from quorate.protocols.simulation import Campaign, Result
 from quorate.protocols.simulation.ablations import LIVENESS, SAFETY, TABLES, Row, hunt, raft, raft_rules, rows_of
 from quorate.protocols.simulation.ablations.report import at_its_seed, document
 from quorate.protocols.simulation.engines import load
+from tests.protocols.ablation_schedules import SCHEDULES
 from tests.protocols.ablations import PAGE
-from tests.protocols.test_ablations_on_schedules import SCHEDULES
 
 ROWS = [(engine, row) for engine in TABLES for row in rows_of(engine) if row.seed is not None]
 

@@ -5,7 +5,6 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from math import ceil, log2
-from pathlib import Path
 from random import Random
 from statistics import mean
 
@@ -31,10 +30,11 @@ from quorate.protocols.simulation.network import frame_bytes
 from quorate.protocols.simulation.node import Node
 from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
 from quorate.protocols.simulation.shapes import halves, minority
+from tests.support.paths import ROOT
 
 SIZES = (1, 2, 3, 5, 8, 13, 25)
 RAFT_OPTIONS = RaftOptions(election_ticks=100, heartbeat_ticks=10, lease_ticks=15, commit_ticks=1)
-SCRIPT = Path(__file__).parents[2] / "scripts" / "primitives" / "elections.py"
+SCRIPT = ROOT / "scripts" / "primitives" / "elections.py"
 
 
 def elected(make: MakeNode, ring: Sequence[int], *begin: int) -> dict[str, int]:

@@ -13,8 +13,8 @@ import pytest
 from quorate.protocols.simulation.engines import load
 from quorate.protocols.simulation.raft_view import RAFT
 from quorate.protocols.simulation.scenario import VERBS, Scenario, ScenarioError
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parent.parent.parent
 FOLDER = ROOT / "tests" / "scenarios"
 FILES = sorted(FOLDER.glob("*.txt"))
 GUIDE = ROOT / "docs" / "scenarios.md"

@@ -10,9 +10,10 @@ from quorate.protocols.engines import ENGINES
 from quorate.protocols.simulation.campaign import EVENTS
 from quorate.protocols.simulation.case import Case, Subject
 from quorate.protocols.simulation.engines import load
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parent.parent
-FOLDER = ROOT / "seeds"
+TESTS = ROOT / "tests"
+FOLDER = TESTS / "seeds"
 
 
 def lines(path: Path) -> Iterator[tuple[Case, str]]:
@@ -39,4 +40,4 @@ def test_every_line_belongs_to_an_engine_and_names_tests_that_exist() -> None:
     held = [name for _, _, bug in SEEDS for name in bug.rpartition("; ")[2].split(", ")]
 
     assert held
-    assert [] == [name for name in held if not (ROOT / "protocols" / name).exists() and not (ROOT / "scenarios" / name).exists()]
+    assert [] == [name for name in held if not (TESTS / "protocols" / name).exists() and not (TESTS / "scenarios" / name).exists()]

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.packages import describe
+from tests.support.paths import ROOT
 
 COMMIT = "512c06d"
 PARTS = ("pyproject.toml", "quorate", "cluster", "primitives", "protocols", "transactions")
@@ -14,7 +15,7 @@ PARTS = ("pyproject.toml", "quorate", "cluster", "primitives", "protocols", "tra
 
 def extract_older_release(folder: Path, *parts: str) -> None:
     """All of it, unless parts are named."""
-    archive = subprocess.run(["git", "archive", COMMIT, *parts], cwd=Path(__file__).parents[2], capture_output=True)
+    archive = subprocess.run(["git", "archive", COMMIT, *parts], cwd=ROOT, capture_output=True)
     if archive.returncode:
         pytest.skip(f"needs a clone with the commit {COMMIT}: {archive.stderr.decode()}")
     folder.mkdir(exist_ok=True)

@@ -12,7 +12,7 @@ from quorate.cluster.wire.errors import QuorateError
 from quorate.transactions.chaos.accounts import OPENING_BALANCE, account_names
 from quorate.transactions.chaos.audit import Audit, Transfer
 from quorate.transactions.chaos.groups import GroupBooks, account_key, receipt_key
-from tests.cluster.simulation.test_own_groups import LIMIT, do, is_quiet
+from tests.cluster.simulation.steps import LIMIT, do, is_quiet
 
 ACCOUNT = account_names("default")[0]
 KEY = account_key("", ACCOUNT)

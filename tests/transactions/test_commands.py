@@ -12,8 +12,8 @@ from quorate.transactions.administration import Administration
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import Branch, Mode
 from quorate.transactions.row_locks import row_key
-from tests.cluster.cli.conftest import Command, Ran
-from tests.transactions.conftest import World
+from tests.cluster.cli.command import Command, Ran
+from tests.transactions.live_cluster import World
 
 pytestmark = pytest.mark.process
 

@@ -21,10 +21,10 @@ from quorate.transactions.databases.database import SqlDatabase
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import Branch, Mode
 from quorate.transactions.resources import BranchId
-from tests.cluster.cli.conftest import Command
+from tests.cluster.cli.command import Command
 from tests.support.databases import KINDS, mariadb, postgresql
-from tests.transactions.conftest import Node, World
 from tests.transactions.databases.account import Account, new_account
+from tests.transactions.live_cluster import Node, World
 
 __all__ = ["mariadb", "postgresql"]
 

@@ -9,9 +9,9 @@ import pytest
 
 from quorate.transactions.settings import TransactionsSettings
 from tests.documentation.pages import blocks, page
-from tests.documentation.test_tours import steps
+from tests.documentation.tours import steps
 from tests.support.waiting import until
-from tests.transactions.conftest import World
+from tests.transactions.live_cluster import World
 from tests.transactions.web_service import WebService
 
 PAGE = "docs/transactions-operation.md"

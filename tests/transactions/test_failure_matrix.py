@@ -8,7 +8,6 @@ locked, and its caller and all nodes tell the same.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
@@ -26,6 +25,7 @@ from quorate.transactions.databases.transaction import OpenTransaction
 from quorate.transactions.resources import BranchId, Finished
 from quorate.transactions.service import GROUP
 from tests.support.databases import Server, postgresql
+from tests.support.paths import ROOT
 from tests.support.waiting import PATIENCE_S, POLL_S, until
 
 __all__ = ["postgresql"]
@@ -76,7 +76,7 @@ FAIL_POINTS = {
 
 @pytest.mark.parametrize("name", FAIL_POINTS)
 def test_each_fail_point_has_its_tests(name: str) -> None:
-    root = Path(__file__).parents[2]
+    root = ROOT
 
     assert [] == [test for path, test in FAIL_POINTS[name] if f"def {test}(" not in (root / path).read_text()]
 

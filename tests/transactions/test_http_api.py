@@ -10,7 +10,7 @@ from aiohttp import web
 from quorate.transactions.coordinator import Coordinator
 from quorate.transactions.errors import Outcome
 from tests.support.waiting import doubling
-from tests.transactions.conftest import Node, World
+from tests.transactions.live_cluster import Node, World
 from tests.transactions.web_service import WebService, listening
 
 pytestmark = pytest.mark.process

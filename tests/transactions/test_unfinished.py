@@ -11,8 +11,8 @@ from quorate.transactions.coordinator import Coordinator
 from quorate.transactions.metrics import samples
 from quorate.transactions.records import Branch, BranchState, Command, Mode, State
 from quorate.transactions.unfinished import EXAMINED_MAX, Survey, survey
+from tests.transactions.driven_coordinator import GID, NOW_MS, World, branch
 from tests.transactions.memory_database import MemoryDatabase, Server
-from tests.transactions.test_driver import GID, NOW_MS, World, branch
 
 
 def told(world: World, at_ms: int) -> Survey:

@@ -10,23 +10,9 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.backup.disk import take_from_disk
-from quorate.cluster.service import commands
-from quorate.cluster.storage.directory import DataDirectory
-from quorate.protocols.core import Effects, Entry, Kind
+from quorate.protocols.core import Entry
 from quorate.protocols.core.values import proposed_again
-from quorate.protocols.sessions import plain
-
-
-def put(slot: int, ballot: int = 1) -> Entry:
-    return Entry(slot, ballot, 0, Kind.COMMAND, plain(commands.encode(commands.put("key", "value"))))
-
-
-async def vote(data: Path, engine: str, *entries: Entry) -> None:
-    with DataDirectory.open(data, cluster="old", node="n1", engine=engine) as directory:
-        journal = directory.open_journal(asyncio.get_running_loop())
-        for entry in entries:
-            journal.group("default").write(Effects(entry.index, entries=[entry]), lambda serial: None)
-        directory.close_journal(journal)
+from tests.cluster.backup.log_entries import put, vote
 
 
 @pytest.mark.parametrize("engine", ["multipaxos", pytest.param("fastpaxos", marks=pytest.mark.campaign)])

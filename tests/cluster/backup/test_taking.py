@@ -9,7 +9,7 @@ from quorate.cluster.backup.verification import verify
 from quorate.cluster.simulation.cluster import quiet_cluster
 from quorate.cluster.wire.errors import NotLeader
 from quorate.protocols.simulation.schedule import SECOND
-from tests.cluster.simulation.test_own_groups import do
+from tests.cluster.simulation.steps import do
 
 
 def test_a_backup_waits_for_a_node_that_stands_still_for_less_than_the_timeout() -> None:

@@ -1,5 +1,8 @@
 """Records of runs that never were: one that passed, one in which a write was lost behind a partition."""
 
+import json
+import re
+
 from quorate.cluster.chaos.record import (
     BUCKET_MS,
     CLIENTS,
@@ -20,6 +23,7 @@ from quorate.cluster.chaos.record import (
 )
 from quorate.cluster.verify.history import Operation, Outcome
 from quorate.cluster.verify.verdict import Answer, Finding, Verdict
+from tests.cluster.verify.html_checks import EVIL, read
 from tests.cluster.verify.made import write_skew
 
 MS = 1_000_000
@@ -213,3 +217,30 @@ def frames() -> tuple[Flight, ...]:
         Flight("n1>n2", "AppendReply", 4, 641, 7_399.0, 7_401.2, "corrupted"),
         Flight("n3>n1", "Vote", 5, 300, 7_404.0, None, "held"),
     )
+
+
+def said(text: str) -> str:
+    return re.sub(r"\s+", " ", " ".join(read(text).words))
+
+
+WORDS = frozenset(
+    {"name", "engine", "commit", "command", "started", "text", "type", "digest", "reason", "why", "reasons", "left_out", "truncations"}
+)
+"""Fields of a record, at any depth, that hold somebody's words."""
+
+
+def evil() -> RunRecord:
+    """Every word of the record is somebody's attempt to be more than a word."""
+
+    def poisoned(value: object, field: str) -> object:
+        match value:
+            case str():
+                return EVIL if field in WORDS else value
+            case list():
+                return [poisoned(each, field) for each in value]
+            case dict():
+                made = {name: poisoned(each, name) for name, each in value.items()}
+                return made | {EVIL: EVIL} if field == "facts" else made | {EVIL: 3} if field == "touched" else made
+        return value
+
+    return RunRecord.from_json(json.dumps(poisoned(json.loads(violated().to_json()), "")))

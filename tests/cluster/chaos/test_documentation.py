@@ -1,13 +1,13 @@
 """docs/chaos.md and the vocabulary say the same."""
 
 import re
-from pathlib import Path
 
 import pytest
 
 from quorate.cluster.chaos.vocabulary import VERBS, check_nodes, parse
+from tests.support.paths import ROOT
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "chaos.md"
+DOCUMENT = ROOT / "docs" / "chaos.md"
 PLACEHOLDERS = {"NODE": "n1", "TYPE": "Append", "N": "2"}
 NAMES = ("n1", "n2", "n3")
 

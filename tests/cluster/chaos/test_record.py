@@ -29,6 +29,7 @@ from quorate.cluster.verify import files
 from quorate.cluster.verify.history import Operation, Outcome
 from quorate.cluster.verify.verdict import Answer, Edge, Finding, Verdict
 from tests.cluster.chaos.made_records import passed, violated
+from tests.support.paths import ROOT
 
 NODES = ("n1", "n2")
 times = some.floats(0, 1e9)
@@ -184,6 +185,6 @@ def test_a_file_with_a_thousand_mistakes_names_the_first_ones_and_counts_the_oth
 
 
 def test_the_documentation_names_every_field() -> None:
-    said = set(re.findall(r"`(\w+)`", (Path(__file__).parents[3] / "docs" / "chaos-report.md").read_text("utf-8")))
+    said = set(re.findall(r"`(\w+)`", (ROOT / "docs" / "chaos-report.md").read_text("utf-8")))
 
     assert set() == {field.name for field in fields(RunRecord)} - {"format", "version"} - said

@@ -18,12 +18,8 @@ from quorate.cluster.cli.exits import Exit, ExitWith, Misused
 from quorate.cluster.verify.report import templating
 from quorate.cluster.verify.verdict import Answer as CheckAnswer
 from quorate.cluster.verify.verdict import Verdict
-from tests.cluster.chaos.made_records import passed, violated
-from tests.cluster.verify.test_report_page import EVIL, faint, read
-
-
-def said(text: str) -> str:
-    return re.sub(r"\s+", " ", " ".join(read(text).words))
+from tests.cluster.chaos.made_records import evil, passed, said, violated
+from tests.cluster.verify.html_checks import EVIL, faint, read
 
 
 def test_a_violation_is_told_with_its_proof_its_seed_and_the_command_that_replays_it() -> None:
@@ -99,29 +95,6 @@ def test_the_page_asks_for_nothing_and_allows_nothing_but_its_own_script_and_sty
     assert len(reader.ids) == len(set(reader.ids))
     targets = {value[1:] for tag, name, value in reader.attributes if tag == "a" and name == "href"}
     assert targets and targets <= set(reader.ids)
-
-
-WORDS = frozenset(
-    {"name", "engine", "commit", "command", "started", "text", "type", "digest", "reason", "why", "reasons", "left_out", "truncations"}
-)
-"""Fields of a record, at any depth, that hold somebody's words."""
-
-
-def evil() -> RunRecord:
-    """Every word of the record is somebody's attempt to be more than a word."""
-
-    def poisoned(value: object, field: str) -> object:
-        match value:
-            case str():
-                return EVIL if field in WORDS else value
-            case list():
-                return [poisoned(each, field) for each in value]
-            case dict():
-                made = {name: poisoned(each, name) for name, each in value.items()}
-                return made | {EVIL: EVIL} if field == "facts" else made | {EVIL: 3} if field == "touched" else made
-        return value
-
-    return RunRecord.from_json(json.dumps(poisoned(json.loads(violated().to_json()), "")))
 
 
 def test_whatever_a_record_holds_stays_text() -> None:

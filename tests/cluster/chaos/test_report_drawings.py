@@ -14,8 +14,7 @@ from quorate.cluster.chaos.report.page import render
 from quorate.cluster.chaos.report.scale import LEFT, WIDTH, Scale, line_through
 from quorate.cluster.chaos.vocabulary import VERBS
 from quorate.cluster.verify.history import Outcome
-from tests.cluster.chaos.made_records import CUT_MS, frames, passed, violated
-from tests.cluster.chaos.test_report import said
+from tests.cluster.chaos.made_records import CUT_MS, frames, passed, said, violated
 
 # -- the axis and its panels
 

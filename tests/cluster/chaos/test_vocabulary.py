@@ -1,7 +1,6 @@
 """The words of live faults: what each says, that it reads back the same, and what a mistake is told."""
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -40,6 +39,7 @@ from quorate.cluster.chaos.units import NotAFault
 from quorate.cluster.chaos.vocabulary import SYNONYMS, VERBS, check_nodes, nodes_in, parse
 from quorate.cluster.faults.payloads import TransactionPayload
 from quorate.protocols.simulation.swarm import FAULTS
+from tests.support.paths import ROOT
 
 NAMES = ("n1", "n2", "n3")
 
@@ -198,7 +198,7 @@ def test_all_words_for_nodes_are_known() -> None:
 
 def test_the_simulators_names_are_understood_wherever_it_has_the_fault() -> None:
     """Or docs/chaos.md says what stands for it."""
-    document = (Path(__file__).parents[3] / "docs" / "chaos.md").read_text("utf-8")
+    document = (ROOT / "docs" / "chaos.md").read_text("utf-8")
     otherwise = set(re.findall(r"`(\w+)`", document.partition("| in the simulator |")[2].partition("\n\n")[0]))
 
     assert otherwise == {name for name in FAULTS if SYNONYMS.get(verb := name.replace("_", "-"), verb) not in VERBS}

@@ -14,7 +14,7 @@ from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.sessions import plain
-from tests.cluster.cli.conftest import Command
+from tests.cluster.cli.command import Command
 
 HEADER = BackupHeader("shop", "raft", "", "1.0", 0, is_of_disk=True, cluster_id="a")
 MERGE = ("backup", "merge", "out", "n1", "n2")

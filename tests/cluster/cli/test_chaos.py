@@ -12,7 +12,7 @@ from quorate.cluster.chaos.vocabulary import SYNONYMS, VERBS
 from quorate.cluster.cli.chaos_views import as_json, event_line, link_words, show
 from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.local import LocalCluster
-from tests.cluster.cli.conftest import Command
+from tests.cluster.cli.command import Command
 
 
 @pytest.mark.parametrize("verb", VERBS)

@@ -8,7 +8,7 @@ import pytest
 from quorate.cluster.chaos import scenario_files
 from quorate.cluster.chaos.cluster_under_test import FAULTS_ON
 from quorate.cluster.local import LocalCluster
-from tests.cluster.cli.conftest import Command
+from tests.cluster.cli.command import Command
 
 BAD = "name: mine\ndoc: x.\nschedule:\n  - {at: 0s, fault: kill n9}\n"
 

@@ -11,7 +11,7 @@ from quorate.cluster.cli.bench import Load, Tally, drive
 from quorate.cluster.wire.errors import ChangeRefused, Overloaded
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.engines import ENGINES
-from tests.cluster.cli.conftest import Command, Served
+from tests.cluster.cli.command import Command, Served
 
 
 def test_a_lease_is_granted_listed_renewed_and_revoked(typed: Command) -> None:

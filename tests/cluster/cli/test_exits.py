@@ -28,7 +28,7 @@ from quorate.cluster.wire.errors import (
     Unavailable,
     Uncertain,
 )
-from tests.cluster.cli.conftest import Command
+from tests.cluster.cli.command import Command
 from tests.support.packages import install
 
 

@@ -10,7 +10,7 @@ from typer.main import get_command
 
 from quorate.cluster.cli.application import add_plugins, app
 from quorate.cluster.cli.logs import as_json
-from tests.cluster.cli.conftest import Command, Served
+from tests.cluster.cli.command import Command, Served
 
 
 def commands() -> Iterator[tuple[str, set[str]]]:

@@ -10,7 +10,7 @@ from quorate.cluster.service.commands import encode, put
 from quorate.cluster.wire.errors import Overloaded, TooLarge
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.sessions import IN_SESSION, plain
-from tests.cluster.cli.conftest import Command, Served
+from tests.cluster.cli.command import Command, Served
 
 
 class _Input(io.TextIOWrapper):

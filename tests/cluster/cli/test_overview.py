@@ -7,7 +7,7 @@ import pytest
 
 from quorate.cluster.cli.overview import NodeView, View, as_json, other_groups, rows, sentence, view_endpoints
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
-from tests.cluster.cli.conftest import Command, Served
+from tests.cluster.cli.command import Command, Served
 
 MEMBERS = tuple(MemberStatus(name=f"n{number}", number=number, storage=f"disk-n{number}") for number in (1, 2, 3))
 

@@ -7,7 +7,7 @@ from quorate.cluster.service.commands import LimitReached
 from quorate.cluster.service.limits import DELETED_KEYS_MAX, RANGE_ITEMS_MAX
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.sessions import plain
-from tests.cluster.cli.conftest import Command, Served
+from tests.cluster.cli.command import Command, Served
 
 
 def fill(served: Served, count: int) -> list[str]:

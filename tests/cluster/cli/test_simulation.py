@@ -19,7 +19,7 @@ from quorate.protocols.simulation.campaign import EVENTS
 from quorate.protocols.simulation.case import Case
 from quorate.protocols.simulation.coverage import PHASES, ROLES
 from quorate.protocols.simulation.swarm import FAULTS
-from tests.cluster.cli.conftest import Command
+from tests.cluster.cli.command import Command
 from tests.support.waiting import until as wait_until
 
 SHORT = Job("raft", Case(0, 200))

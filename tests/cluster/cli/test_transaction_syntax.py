@@ -9,7 +9,7 @@ from quorate.cluster.cli.exits import UsageError
 from quorate.cluster.cli.transaction_syntax import condition, operation, parse
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import Relation, Target
-from tests.cluster.cli.conftest import Command
+from tests.cluster.cli.command import Command
 
 
 def test_conditions() -> None:

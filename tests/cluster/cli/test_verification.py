@@ -16,10 +16,11 @@ from quorate.cluster.verify.checks import CHECKS
 from quorate.cluster.verify.files import read
 from quorate.cluster.verify.history import History
 from quorate.cluster.verify.verdict import Answer, Finding, Verdict
-from tests.cluster.cli.conftest import Command
+from tests.cluster.cli.command import Command
 from tests.cluster.verify.made import history, operation, write_skew
+from tests.support.paths import ROOT
 
-HISTORIES = Path(__file__).parents[3] / "docs" / "histories"
+HISTORIES = ROOT / "docs" / "histories"
 VALID, INVALID = str(HISTORIES / "register-valid.jsonl"), str(HISTORIES / "register-invalid.jsonl")
 HARD = 24
 """So many concurrent writes, then two reads that contradict each other: every subset of the writes must be tried."""

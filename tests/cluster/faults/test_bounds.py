@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 
@@ -14,7 +13,8 @@ from quorate.cluster.faults.pipe import HELD_BYTES_MAX
 from quorate.cluster.faults.timing import LoopTiming
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER
 from quorate.protocols.simulation.policy import Rule
-from tests.cluster.faults.test_network import World, dial, hello, until
+from tests.cluster.faults.proxied import World, dial, hello, until
+from tests.support.paths import ROOT
 
 PIECE = bytes(1 << 18)
 READ_AT_ONCE = 1 << 20
@@ -83,7 +83,7 @@ async def test_a_destination_that_cannot_be_reached_is_no_reset_of_a_fault(world
 
 
 def test_the_documentation_names_every_field_of_a_fault() -> None:
-    text = (Path(__file__).parents[3] / "docs" / "proxy.md").read_text("utf-8")
+    text = (ROOT / "docs" / "proxy.md").read_text("utf-8")
     table = text[text.index("| field |") : text.index("**Links**")]
 
     assert [] == [name for name in FaultPayload.model_fields if f"`{name}`" not in table and name not in ("links", "shape")]

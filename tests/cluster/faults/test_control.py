@@ -1,59 +1,17 @@
 """The control API over HTTP, in front of nodes' real peer connections."""
 
-import asyncio
 import json
-from collections.abc import AsyncIterator
 
-import aiohttp
 import pytest
 
 from quorate.cluster.faults.calibration import calibrate
-from quorate.cluster.faults.control import Control
 from quorate.cluster.faults.serving import load
 from quorate.cluster.faults.timing import LoopTiming
 from quorate.cluster.runtime.config import ConfigError
 from quorate.protocols.raft.messages import Heartbeat
-from tests.cluster.faults.test_network import World, until
+from tests.cluster.faults.proxied import Api, api, until
 
-
-class Api:
-    """One proxy with its control, and an HTTP client."""
-
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.control = Control(world.proxy)
-
-    async def begin(self) -> "Api":
-        await self.control.listen("127.0.0.1:0")
-        self._keeping = asyncio.create_task(self.control.transactions.keep_ports())
-        self.session = aiohttp.ClientSession(f"http://{self.control.address}")
-        return self
-
-    async def end(self) -> None:
-        await self.session.close()
-        self._keeping.cancel()
-        await self.control.stop()
-
-    async def ask(self, method: str, path: str, body: object = None) -> tuple[int, object]:
-        async with self.session.request(method, path, json=body) as response:
-            text = await response.text()
-            return response.status, json.loads(text) if text else None
-
-    async def put(self, id: str, *faults: object, ttl_s: float = 60) -> tuple[int, object]:
-        return await self.ask("PUT", "/faults", {"id": id, "ttl_s": ttl_s, "seed": 4, "faults": faults})
-
-    async def link(self, name: str) -> dict[str, object]:
-        _, body = await self.ask("GET", "/links")
-        return next(link for link in body["links"] if link["link"] == name)
-
-
-@pytest.fixture
-async def api() -> AsyncIterator[Api]:
-    world = await World().begin()
-    made = await Api(world).begin()
-    yield made
-    await made.end()
-    await world.end()
+__all__ = ["api"]
 
 
 async def test_a_fault_is_set_seen_and_healed_and_every_link_is_probed(api: Api) -> None:

@@ -2,96 +2,19 @@
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 import msgpack
 import pytest
 
-from quorate.cluster.faults.fault import Fault, no_fault
+from quorate.cluster.faults.fault import Fault
 from quorate.cluster.faults.listener import PortTaken
-from quorate.cluster.faults.network import CLIENT, ProxyNetwork, Upstream
+from quorate.cluster.faults.network import CLIENT, ProxyNetwork
 from quorate.cluster.faults.timing import LoopTiming
-from quorate.cluster.runtime.handshake import PeerIdentity
-from quorate.cluster.runtime.hello import PROTOCOL_VERSION
-from quorate.cluster.runtime.peers import GroupTransport, PeerNetwork
 from quorate.cluster.wire.errors import BadRequest
-from quorate.protocols.core import Configuration, Message, NodeId
 from quorate.protocols.raft.messages import Append, Heartbeat
 from quorate.protocols.simulation.policy import Rule
-
-NAMES = ("n1", "n2", "n3")
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Let the loop run until it is so."""
-    for _ in range(20_000):
-        if condition():
-            return
-        await asyncio.sleep(0.001)
-    raise AssertionError("it never came to be")
-
-
-class Node:
-    """One node as far as its peer connections go."""
-
-    def __init__(self, name: NodeId) -> None:
-        self.name = name
-        self.party = PeerIdentity("demo", name, f"disk-{name}", 1, "127.0.0.1:1", Configuration, engine="raft")
-        self.network = PeerNetwork(self.party, self._on_message, lambda peer: self.lost.append(peer))
-        self.transport = GroupTransport(self.network, "default")
-        self.got: list[tuple[NodeId, Message]] = []
-        self.lost: list[NodeId] = []
-
-    def _on_message(self, group: str, sender: NodeId, message: Message) -> None:
-        self.got.append((sender, message))
-
-    def is_up(self, peer: NodeId) -> bool:
-        return peer in self.network.links and self.network.links[peer].is_up
-
-
-class World:
-    """Three nodes, and a proxy in between."""
-
-    async def begin(self) -> "World":
-        self.nodes = {name: Node(name) for name in NAMES}
-        for node in self.nodes.values():
-            await node.network.listen("127.0.0.1:0")
-        self.client_port = await asyncio.start_server(self._echo, "127.0.0.1", 0)
-        client = f"127.0.0.1:{self.client_port.sockets[0].getsockname()[1]}"
-        upstreams = {name: Upstream(f"127.0.0.1:{node.network.port}", client) for name, node in self.nodes.items()}
-        self.proxy = ProxyNetwork(upstreams, LoopTiming(), seed=1)
-        await self.proxy.start()
-        for name, node in self.nodes.items():
-            node.network.connect({peer: self.proxy.ports[name, peer].address for peer in NAMES if peer != name})
-        await until(self.all_up)
-        return self
-
-    async def _echo(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while data := await reader.read(65_536):
-            writer.write(data)
-        writer.close()
-
-    def all_up(self) -> bool:
-        return all(node.is_up(peer) for name, node in self.nodes.items() for peer in NAMES if peer != name)
-
-    async def set(self, source: str, destination: str, fault: Fault) -> None:
-        self.proxy.links[source, destination].set(fault, 1, "test")
-        await self.proxy.adjust()
-
-    async def open(self, source: str, destination: str) -> None:
-        await self.set(source, destination, no_fault(self.proxy.links[source, destination].mode))
-
-    def send(self, source: str, destination: str, message: Message) -> None:
-        self.nodes[source].transport.send(destination, message)
-
-    def got(self, node: str) -> list[tuple[NodeId, Message]]:
-        return self.nodes[node].got
-
-    async def end(self) -> None:
-        for node in self.nodes.values():
-            await node.network.close()
-        await self.proxy.stop()
-        self.client_port.close()
+from tests.cluster.faults.proxied import World, dial, hello, until
 
 
 @pytest.fixture
@@ -99,18 +22,6 @@ async def world() -> AsyncIterator[World]:
     made = await World().begin()
     yield made
     await made.end()
-
-
-async def dial(address: str, *frames: object) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    host, port = address.split(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
-    for frame in frames:
-        writer.write(msgpack.packb(frame))
-    return reader, writer
-
-
-def hello(source: str, destination: str) -> object:
-    return (0, 7, "hello", (PROTOCOL_VERSION, "demo", source, destination, 1, f"disk-{source}", [], "127.0.0.1:1", "raft", {}))
 
 
 async def test_nodes_reach_one_another_through_their_own_ports(world: World) -> None:

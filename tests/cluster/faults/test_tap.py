@@ -9,8 +9,7 @@ from quorate.cluster.faults.tap import FrameRecord, Tap
 from quorate.protocols.raft.messages import Append, Heartbeat
 from quorate.protocols.simulation.policy import Rule
 from tests.cluster.faults.lines import MS, HandTiming, Line, frame_of
-from tests.cluster.faults.test_control import Api, api  # noqa: F401  a fixture
-from tests.cluster.faults.test_network import until
+from tests.cluster.faults.proxied import Api, api, until  # noqa: F401  a fixture
 
 PPM = 1_000_000
 END_NS = 1 << 62

@@ -13,8 +13,7 @@ from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
 
 from quorate.cluster.local.ports import free_ports
 from quorate.protocols.raft.messages import Heartbeat
-from tests.cluster.faults.test_control import Api
-from tests.cluster.faults.test_network import World, until
+from tests.cluster.faults.proxied import Api, World, until
 
 T = TypeVar("T")
 

@@ -1,18 +1,12 @@
 """Local clusters whose nodes are scripted processes."""
 
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from quorate.cluster.local import LocalCluster
-
-SCRIPT = Path(__file__).with_name("scripted_node.py")
-
-
-def scripted(*, attached: bool = True) -> Callable[[Path], list[str]]:
-    return lambda config: [sys.executable, str(SCRIPT), str(config), *(["--until-stdin-closes"] if attached else [])]
+from tests.cluster.local.scripted import scripted
 
 
 @pytest.fixture

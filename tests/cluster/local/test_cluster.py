@@ -5,7 +5,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 import tomllib
 from contextlib import suppress
 from dataclasses import replace
@@ -18,18 +17,9 @@ from quorate.cluster.local.probe import Silent
 from quorate.cluster.local.process import Identity, _identity_by_ps, identity_of, is_running
 from quorate.cluster.runtime.config_loading import load
 from quorate.cluster.wire.errors import Unavailable
-from tests.cluster.local.conftest import scripted
+from tests.cluster.local.scripted import scripted, wait_ended
 from tests.support.forks import in_child
-
-END_S = 10.0
-ROOT = Path(__file__).parents[3]
-
-
-def wait_ended(pid: int) -> None:
-    deadline = time.monotonic() + END_S
-    while identity_of(pid) is not None:
-        assert time.monotonic() < deadline, f"{pid} still runs"
-        time.sleep(0.01)
+from tests.support.paths import ROOT
 
 
 def test_a_cluster_starts_is_ready_and_knows_its_leader(cluster: LocalCluster) -> None:
@@ -188,7 +178,7 @@ def test_attached_nodes_end_with_their_starter_though_a_forked_child_of_it_lives
 import os, sys, time
 from pathlib import Path
 from quorate.cluster.local import LocalCluster
-from tests.cluster.local.conftest import scripted
+from tests.cluster.local.scripted import scripted
 cluster = LocalCluster.create({str(tmp_path / "c")!r}, nodes=1, command=scripted())
 cluster.start()
 cluster.wait_ready()
@@ -245,7 +235,7 @@ def test_attached_nodes_end_with_whoever_started_them_even_by_kill_9(tmp_path: P
         "cluster = LocalCluster.create(Path(sys.argv[1]), nodes=2, command=scripted())\n"
         "cluster.start(); cluster.wait_ready(); print('ready', flush=True); sys.stdin.read()\n"
     )
-    root = Path(__file__).parents[3]
+    root = ROOT
     starter = subprocess.Popen(
         [sys.executable, "-c", program, str(tmp_path / "c")], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=root
     )
@@ -268,7 +258,7 @@ def test_detached_nodes_live_on(tmp_path: Path) -> None:
         "cluster = LocalCluster.create(Path(sys.argv[1]), nodes=1, attached=False, command=scripted(attached=False))\n"
         "cluster.start(); cluster.wait_ready()\n"
     )
-    subprocess.run([sys.executable, "-c", program, str(tmp_path / "c")], cwd=Path(__file__).parents[3], check=True)
+    subprocess.run([sys.executable, "-c", program, str(tmp_path / "c")], cwd=ROOT, check=True)
 
     with LocalCluster.open(tmp_path / "c") as cluster:
         assert cluster.status("n1").ready
@@ -281,7 +271,7 @@ def test_a_node_is_known_although_its_starter_was_killed_at_the_next_one(tmp_pat
         "command = lambda config: os.kill(os.getpid(), 9) if 'n2' in str(config) else scripted(attached=False)(config)\n"
         "LocalCluster.create(Path(sys.argv[1]), nodes=2, attached=False, command=command).start()\n"
     )
-    ran = subprocess.run([sys.executable, "-c", program, str(tmp_path / "c")], cwd=Path(__file__).parents[3], check=False)
+    ran = subprocess.run([sys.executable, "-c", program, str(tmp_path / "c")], cwd=ROOT, check=False)
     assert -signal.SIGKILL == ran.returncode
 
     with LocalCluster.open(tmp_path / "c", command=scripted()) as cluster:

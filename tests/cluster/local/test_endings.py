@@ -4,7 +4,7 @@ import os
 import signal
 
 from quorate.cluster.local import LocalCluster
-from tests.cluster.local.test_cluster import wait_ended
+from tests.cluster.local.scripted import wait_ended
 
 
 def end_from_outside(cluster: LocalCluster, name: str) -> None:

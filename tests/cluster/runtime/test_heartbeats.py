@@ -19,7 +19,7 @@ from quorate.protocols.core import Configuration, Effects, Entry, Member, Messag
 from quorate.protocols.raft import RaftOptions, raft
 from quorate.protocols.raft.engine import Raft
 from quorate.protocols.raft.messages import Append, Heartbeat, HeartbeatReply, Vote
-from tests.cluster.runtime.test_peers import Node, dialled, hello, until
+from tests.cluster.runtime.peer_nodes import Node, dialled, hello, until
 from tests.cluster.runtime.world import NoDisk
 
 GROUPS = ("orders", "users", "stock")

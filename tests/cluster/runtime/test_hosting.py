@@ -9,7 +9,7 @@ import msgpack
 from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.wire.codec import encode
 from quorate.protocols.raft.messages import Append
-from tests.cluster.runtime.test_node import alone, running
+from tests.cluster.runtime.single_node import alone, running
 
 
 async def test_a_message_that_no_sound_node_sends_closes_its_connection_and_nothing_else(tmp_path: Path) -> None:

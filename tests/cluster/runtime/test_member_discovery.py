@@ -16,8 +16,8 @@ from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.tls import authority
 from quorate.cluster.wire.tcp import split_address
-from tests.cluster.runtime.test_node import alone
-from tests.cluster.runtime.test_peers import until
+from tests.cluster.runtime.peer_nodes import until
+from tests.cluster.runtime.single_node import alone
 
 SERVICE = "_quorate._tcp.example.test"
 TIMING = {"election_timeout_ms": 300, "heartbeat_ms": 50, "lease_ms": 100}

@@ -15,10 +15,11 @@ from quorate.cluster.storage.commit import Counters
 from quorate.protocols.core import Progress
 from quorate.transactions import metrics as transactions
 from quorate.transactions.topics import metrics as topics
-from tests.cluster.runtime.test_node import alone, running
+from tests.cluster.runtime.single_node import alone, running
 from tests.cluster.runtime.world import World
+from tests.support.paths import ROOT
 
-PAGE = Path(__file__).parents[3] / "docs" / "metrics.md"
+PAGE = ROOT / "docs" / "metrics.md"
 OF_PEERS = {"peer_up", "peer_messages_dropped", "match_index", "certificate_expiry_timestamp_seconds"}
 """There only where there are peers, or TLS."""
 

@@ -12,54 +12,15 @@ from contextlib import asynccontextmanager
 from errno import EIO
 from pathlib import Path
 
-import aiohttp
 import pytest
 
 from quorate import ChangeRefused, Client, Unavailable, Uncertain, connect
-from quorate.cluster.local.ports import free_ports
-from quorate.cluster.runtime.config import NodeConfig
-from quorate.cluster.runtime.config_loading import load
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
-from quorate.cluster.runtime.services import settings_of_services
 from quorate.cluster.service.commands import encode, put
 from quorate.cluster.storage.faulty import Faults
 from quorate.cluster.wire.tcp import split_address
-
-WAIT_S = 90
-
-
-def alone(path: Path, **settings: object) -> NodeConfig:
-    peer, client = (f"127.0.0.1:{port}" for port in free_ports(2, path))
-    member = {"number": 1, "peer": peer, "client": client}
-    fixed = {"cluster": "one", "node": "n1", "data": str(path / "data"), "peer": {"listen": peer}, "client": {"listen": client}}
-    small = {"log": {"segment_mib": 1}, "timing": {"election_timeout_ms": 100, "heartbeat_ms": 10, "lease_ms": 20}}
-    return load(None, {**fixed, "members": {"n1": member}, **small, **settings}, settings_of_services() if "services" in settings else None)
-
-
-class Running:
-    """A node that runs, and a caller of its HTTP port."""
-
-    def __init__(self, node: Node, session: aiohttp.ClientSession) -> None:
-        self.node = node
-        self._session = session
-
-    async def get(self, path: str) -> tuple[int, dict[str, object]]:
-        async with self._session.get(f"http://{self.node.status()['http_address']}{path}") as answer:
-            return answer.status, await answer.json()
-
-
-@asynccontextmanager
-async def running(config: NodeConfig) -> AsyncIterator[Running]:
-    node = Node(config, Environment(on_hosting=lambda: None))
-    life = asyncio.create_task(node.run())
-    async with asyncio.timeout(WAIT_S), aiohttp.ClientSession() as session:
-        while not node.groups or not node.ready()[0]:
-            assert not life.done(), life.exception()
-            await asyncio.sleep(0.01)
-        yield Running(node, session)
-        node.stop()
-        await life
+from tests.cluster.runtime.single_node import WAIT_S, alone, running
 
 
 async def test_health_and_readiness_fail_with_the_log_and_say_why(tmp_path: Path) -> None:
@@ -127,7 +88,7 @@ from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node_process import run
 from quorate.cluster.storage.faulty import Faults, FaultyFiles
 from quorate.cluster.storage.files import RealFiles
-from tests.cluster.runtime.test_node import alone
+from tests.cluster.runtime.single_node import alone
 
 def stalled(seconds):
     print("stalled", flush=True)

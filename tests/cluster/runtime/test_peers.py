@@ -3,7 +3,7 @@
 import asyncio
 import gc
 import zlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 import msgpack
 import pytest
@@ -11,55 +11,16 @@ import pytest
 from quorate.cluster.runtime.dialling import PeerOutbound, say_hello
 from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.hello import PROTOCOL_VERSION
-from quorate.cluster.runtime.peers import GroupTransport, PeerNetwork
+from quorate.cluster.runtime.peers import GroupTransport
 from quorate.cluster.wire.codec import encode
 from quorate.cluster.wire.errors import BadRequest
-from quorate.protocols.core import Configuration, Member, Message, NodeId, Transport
+from quorate.protocols.core import Configuration, Member, Message, NodeId
 from quorate.protocols.raft.messages import TimeoutNow
+from tests.cluster.runtime.peer_nodes import GROUP, Node, dialled, hello, until
 from tests.contracts.transport import TransportContract
 
-GROUP = "default"
 QUEUE_BYTES, QUEUE_MESSAGES = 4_000, 200
 """200 small messages are more than 4,000 bytes on the wire."""
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Let the loop run until it is so."""
-    for _ in range(20_000):
-        if condition():
-            return
-        await asyncio.sleep(0.001)
-    raise AssertionError("it never came to be")
-
-
-class Node:
-    """One node as far as its peer connections go."""
-
-    def __init__(self, name: NodeId, *, cluster: str = "demo", link_queue_max: int = 1 << 20) -> None:
-        self.configuration = Configuration()
-        self.identity = PeerIdentity(cluster, name, f"disk-{name}", 1, "127.0.0.1:1", lambda: self.configuration, engine="raft")
-        self.network = PeerNetwork(self.identity, self._on_message, self._on_lost, link_queue_max=link_queue_max)
-        self.transport: Transport = GroupTransport(self.network, GROUP)
-        self.got: list[Message] = []
-        self.lost: list[NodeId] = []
-
-    def _on_message(self, group: str, sender: NodeId, message: Message) -> None:
-        self.got.append(message)
-
-    def _on_lost(self, peer: NodeId) -> None:
-        self.lost.append(peer)
-
-    async def listen(self, address: str = "127.0.0.1:0") -> "Node":
-        await self.network.listen(address)
-        self.identity.address = f"127.0.0.1:{self.network.port}"
-        return self
-
-    @property
-    def address(self) -> str:
-        return self.identity.address
-
-    def is_up(self, peer: NodeId) -> bool:
-        return peer in self.network.links and self.network.links[peer].is_up
 
 
 class LoopbackWorld:
@@ -116,30 +77,6 @@ async def nodes() -> AsyncIterator[dict[NodeId, Node]]:
     yield made
     for node in made.values():
         await node.network.close()
-
-
-async def dialled(node: Node, *frames: object) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    host, port = node.address.rsplit(":", 1)
-    reader, writer = await asyncio.open_connection(host, int(port))
-    for frame in frames:
-        writer.write(msgpack.packb(frame))
-    return reader, writer
-
-
-def hello(source: NodeId, to: Node, **changes: object) -> list[object]:
-    fields: dict[str, object] = {
-        "protocol": PROTOCOL_VERSION,
-        "cluster": "demo",
-        "source": source,
-        "destination": to.identity.node,
-        "incarnation": 1,
-        "storage": f"disk-{source}",
-        "claim": [],
-        "address": "127.0.0.1:1",
-        "engine": "raft",
-        "group_claims": {},
-    }
-    return [0, 0, "hello", list((fields | changes).values())]
 
 
 def carried(message: Message, *, crc: int | None = None) -> list[object]:

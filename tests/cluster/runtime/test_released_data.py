@@ -13,7 +13,7 @@ from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Kind
-from tests.cluster.runtime.test_node import alone, running
+from tests.cluster.runtime.single_node import alone, running
 from tests.cluster.storage.world import HandLoop
 from tests.contracts.machine import image, restore
 

@@ -14,7 +14,7 @@ from quorate.cluster.runtime.node import Node
 from quorate.cluster.runtime.services import groups_of_services, installed, make_machine, settings_of_services
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.wire.errors import BadRequest, Unavailable
-from tests.cluster.runtime.test_node import WAIT_S, alone, running
+from tests.cluster.runtime.single_node import WAIT_S, alone, running
 from tests.support.packages import install
 
 TALLY = """

@@ -9,7 +9,7 @@ from quorate.cluster.runtime.driver import Driver
 from quorate.cluster.runtime.turns import CHECK_INTERVAL, TurnScheduler
 from quorate.protocols.core import Effects, Message, NodeId, Recovered
 from quorate.protocols.raft.messages import Heartbeat
-from tests.cluster.runtime.test_driver import ScriptedCore
+from tests.cluster.runtime.scripted_core import ScriptedCore
 
 
 class Dozer(ScriptedCore):

@@ -8,8 +8,7 @@ from quorate.cluster.simulation.host import PEER_PORT, Host
 from quorate.protocols.simulation.schedule import SECOND
 from tests.cluster.safeguards.campaign import Violation, check_agreement, faults
 from tests.cluster.safeguards.restore_campaigns import old_cluster
-from tests.cluster.simulation.test_moves import listen_at
-from tests.cluster.simulation.test_own_groups import do
+from tests.cluster.simulation.steps import do, listen_at
 
 
 def only_members_come_back(seed: int) -> None:

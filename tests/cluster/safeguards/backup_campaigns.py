@@ -34,7 +34,7 @@ from quorate.protocols.sessions import plain
 from quorate.protocols.simulation.schedule import SECOND
 from tests.cluster.safeguards.campaign import Violation, check_agreement, faults, settings, wait_until
 from tests.cluster.safeguards.restore_campaigns import TIMEOUT_S, World, contents, copied_disk, old_cluster, restore_into, taken
-from tests.cluster.simulation.test_own_groups import do, is_quiet
+from tests.cluster.simulation.steps import do, is_quiet
 
 KEYS = ("k0", "k1", "k2")
 NEXT_FORMAT = FORMAT + 1

@@ -22,7 +22,7 @@ from quorate.cluster.wire.tcp import resolve
 from tests.cluster.safeguards.campaign import Violation
 from tests.cluster.safeguards.certificate_model import HOSTS, Connection, Files, Holder, Issued, Model
 from tests.cluster.safeguards.other_side import AUTHORITIES, OtherSide, certificate_and_key, unix_s
-from tests.cluster.tls.test_tls import ManualLoop
+from tests.cluster.tls.manual_loop import ManualLoop
 
 STEP_COUNT = 40
 LOOPBACK = ("127.0.0.1", 0)

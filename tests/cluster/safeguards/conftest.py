@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.cluster.simulation.test_own_groups import install_words  # noqa: F401
+from tests.cluster.simulation.steps import install_words  # noqa: F401
 
 
 @pytest.fixture(autouse=True)

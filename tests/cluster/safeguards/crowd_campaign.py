@@ -20,7 +20,7 @@ from quorate.cluster.tls import authority
 from quorate.cluster.tls.contexts import TlsFiles
 from quorate.cluster.tls.listening import Port, TlsListener
 from tests.cluster.safeguards.campaign import Violation
-from tests.cluster.tls.test_tls import ManualLoop
+from tests.cluster.tls.manual_loop import ManualLoop
 from tests.support.waiting import PATIENCE_S
 
 AT_ONCE, PLACE_MS, SILENT_MS = 4, 50, 2_000

@@ -7,7 +7,7 @@ from quorate.cluster.wire.errors import Overloaded
 from quorate.protocols.simulation.schedule import SECOND
 from tests.cluster.safeguards.campaign import Violation, wait_until
 from tests.cluster.safeguards.restore_campaigns import old_cluster
-from tests.cluster.simulation.test_own_groups import do, is_quiet
+from tests.cluster.simulation.steps import do, is_quiet
 
 RESERVE_MIB = 256
 NOTICED_NS = 3 * SECOND

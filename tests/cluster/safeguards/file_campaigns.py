@@ -14,7 +14,7 @@ from pytest import MonkeyPatch
 from quorate.cluster.backup import files
 from quorate.cluster.backup.disk import take_from_disk
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from tests.cluster.backup.test_disk import put, vote
+from tests.cluster.backup.log_entries import put, vote
 from tests.cluster.safeguards.backup_campaigns import group_in
 from tests.cluster.safeguards.campaign import Violation
 

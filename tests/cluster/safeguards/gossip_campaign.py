@@ -19,8 +19,7 @@ from quorate.primitives.gossip.gossip import Gossip
 from quorate.primitives.gossip.keyring import MARK, Keyring
 from quorate.protocols.simulation.schedule import Schedule
 from tests.cluster.safeguards.campaign import Violation
-from tests.primitives.gossip.test_gossip import FAST
-from tests.primitives.gossip.test_keyring import key_file
+from tests.primitives.gossip.members import FAST, key_file
 
 SECRET = "a value that only members read"
 LOSS = 0.05

@@ -10,7 +10,7 @@ from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, Consiste
 from quorate.cluster.service import commands
 from quorate.protocols import sessions
 from tests.cluster.safeguards.rights_model import ADMINISTER, BOUNDS, KEYS, NOTHING, OPERATE, being, having_leases, of_key, of_range
-from tests.cluster.simulation.test_own_groups import GROUP as OPAQUE_GROUP
+from tests.cluster.simulation.steps import GROUP as OPAQUE_GROUP
 
 KEY_GROUPS = (DEFAULT_GROUP, DEFAULT_GROUP, DEFAULT_GROUP, "g1")
 TTL_MS = 600_000

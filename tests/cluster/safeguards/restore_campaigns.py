@@ -27,7 +27,7 @@ from quorate.cluster.wire.errors import Compacted
 from quorate.protocols.sessions import Status, in_session
 from quorate.protocols.simulation.schedule import SECOND
 from tests.cluster.safeguards.campaign import Violation, check_agreement, durable_files, faults, settings, wait_until
-from tests.cluster.simulation.test_own_groups import do, is_quiet
+from tests.cluster.simulation.steps import do, is_quiet
 
 TIMEOUT_S = 30
 TTL_MS = 600_000

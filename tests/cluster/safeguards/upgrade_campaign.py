@@ -11,9 +11,8 @@ from quorate.cluster.simulation.cluster import SimulatedCluster
 from quorate.cluster.wire.errors import ChangeRefused, QuorateError
 from quorate.protocols.simulation.schedule import SECOND
 from tests.cluster.safeguards.campaign import Violation, check_agreement, faults, settings, stored, wait_until
-from tests.cluster.simulation.test_own_groups import GROUP as NEW_GROUP
-from tests.cluster.simulation.test_own_groups import do
-from tests.cluster.simulation.test_upgrades import opened, versions
+from tests.cluster.simulation.steps import GROUP as NEW_GROUP
+from tests.cluster.simulation.steps import do, opened, versions
 
 OLD_COMMAND = commands.encode(commands.put("key", "value"))
 NEW_COMMAND = commands.encode(commands.lease_grant_to(b"an owner", 600_000, id=0))

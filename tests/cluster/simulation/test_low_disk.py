@@ -13,7 +13,7 @@ from quorate.transactions.machine import CoordinatorMachine, stamped
 from quorate.transactions.records import Command
 from quorate.transactions.topics.machine import TopicsMachine
 from quorate.transactions.topics.records import Operation
-from tests.cluster.simulation.test_own_groups import do
+from tests.cluster.simulation.steps import do
 
 
 def leave_free(cluster: SimulatedCluster, mib: int, *names: str) -> None:

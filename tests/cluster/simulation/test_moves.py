@@ -5,13 +5,12 @@ from contextlib import contextmanager
 
 import pytest
 
-from quorate.cluster.runtime.config import Listener
 from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
 from quorate.cluster.simulation.host import Host
 from quorate.cluster.simulation.settings import CONSENSUS, RunSettings
 from quorate.cluster.wire.errors import BadRequest, ChangeRefused
 from quorate.protocols.simulation.schedule import SECOND
-from tests.cluster.simulation.test_own_groups import LIMIT, do, is_quiet, restart
+from tests.cluster.simulation.steps import LIMIT, do, is_quiet, listen_at, restart
 
 
 @contextmanager
@@ -19,12 +18,6 @@ def settled(engine: str = "raft") -> Iterator[SimulatedCluster]:
     with quiet_cluster(1, RunSettings(engine=engine, groups=2)) as cluster:
         assert cluster.run_until(lambda: is_quiet(cluster), LIMIT)
         yield cluster
-
-
-def listen_at(host: Host, port: int) -> None:
-    """From its next start on; `members` stays as it is."""
-    peer, client = (Listener(listen=f"{host.name}:{each}") for each in (port, port + 1))
-    host.config = host.config.model_copy(update={"peer": peer, "client": client})
 
 
 def list_all_at(host: Host, **ports: int) -> None:

@@ -1,85 +1,23 @@
 """Groups that services bring, on whole nodes in virtual time: founded once, with the members of that moment, whatever crashes meanwhile."""
 
-import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from pathlib import Path
-
 import pytest
 
-from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.cluster.runtime.group_machine import version_mark
-from quorate.cluster.runtime.services import installed
 from quorate.cluster.service.commands import encode
 from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
 from quorate.cluster.simulation.settings import CONSENSUS, RunSettings
-from quorate.cluster.wire.errors import BadRequest, ChangeRefused
+from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.core import NodeId
 from quorate.protocols.sessions import plain
 from quorate.protocols.simulation.schedule import SECOND
-from tests.support.packages import install
+from tests.cluster.simulation.steps import GROUP, LIMIT, do, install_words, is_quiet, removed, restart
 
-GROUP = "_words"
-WORDS = f"""
-from quorate.services import Service
-from tests.cluster.runtime.world import Words
-
-class WordsService(Service):
-    name = "words"
-    groups = ("{GROUP}",)
-
-    @classmethod
-    def machine(cls):
-        return Words()
-"""
-LIMIT = 60 * SECOND
-
-
-@pytest.fixture
-def install_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
-    def do() -> None:
-        install(tmp_path, "words", WORDS, {"quorate.services": {"words": "words:WordsService"}})
-        monkeypatch.syspath_prepend(tmp_path)
-        installed.cache_clear()
-
-    yield do
-    monkeypatch.undo()
-    installed.cache_clear()
+__all__ = ["install_words"]
 
 
 def names(cluster: SimulatedCluster, group: str) -> dict[NodeId, tuple[NodeId, ...]]:
     return {replica.node: replica.core.configuration.names for replica in cluster.replicas(group)}
-
-
-def do(cluster: SimulatedCluster, work) -> object:
-    process = next(process for process in cluster.loop.processes if process.name == "c1" and process.alive)
-    task = process.spawn(work)
-    assert cluster.run_until(task.done, LIMIT)
-    return task.result()
-
-
-def is_quiet(cluster: SimulatedCluster) -> bool:
-    """All logs are marked, all groups founded, and everything is applied."""
-    return cluster.has_converged() and all(
-        replica.applier.machine.version for group in cluster.groups for replica in cluster.replicas(group)
-    )
-
-
-async def removed(client: Client, name: NodeId) -> None:
-    """As soon as the change before is decided."""
-    while True:
-        with suppress(ChangeRefused):
-            return await client.remove_member(name)
-        await asyncio.sleep(0.1)
-
-
-def restart(cluster: SimulatedCluster, *, but: NodeId = "") -> None:
-    for host in cluster.hosts.values():
-        host.crash(power_loss=False)
-    for host in cluster.hosts.values():
-        if host.name != but:
-            host.start()
 
 
 @pytest.mark.parametrize("engine", CONSENSUS)

@@ -6,7 +6,7 @@ from quorate.cluster.runtime.metrics import spare_voters
 from quorate.cluster.simulation.cluster import quiet_cluster
 from quorate.cluster.simulation.settings import RunSettings
 from quorate.protocols.simulation.schedule import SECOND
-from tests.cluster.simulation.test_own_groups import LIMIT, do
+from tests.cluster.simulation.steps import LIMIT, do
 
 
 def test_status_and_metric_reach_0_before_the_last_of_three_old_nodes_is_switched_off() -> None:

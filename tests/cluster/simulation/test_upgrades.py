@@ -7,18 +7,10 @@ import pytest
 
 from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, OLDER_COMMANDS_VERSION, OLDER_OWN_GROUPS
 from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
-from quorate.cluster.simulation.host import Host
 from quorate.cluster.simulation.settings import CONSENSUS, RunSettings
-from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.wire.errors import ChangeRefused, Unavailable
 from quorate.protocols.simulation.schedule import SECOND
-from tests.cluster.simulation.test_own_groups import GROUP, LIMIT, do, install_words, is_quiet, removed, restart  # noqa: F401
-
-
-def opened(host: Host) -> DataDirectory:
-    host.disk.restart()
-    config = host.config
-    return DataDirectory.open(config.data, cluster=config.cluster, node=host.name, engine=config.engine, files=host.disk, rng=host.rng)
+from tests.cluster.simulation.steps import GROUP, LIMIT, do, install_words, is_quiet, opened, removed, restart, versions  # noqa: F401
 
 
 @contextmanager
@@ -33,10 +25,6 @@ def unfinished_cluster(settings: RunSettings) -> Iterator[SimulatedCluster]:
         older = {(group, OLDER_COMMANDS_VERSION) for group in (DEFAULT_GROUP, *OLDER_OWN_GROUPS)}
         assert cluster.run_until(lambda: older <= versions(cluster), LIMIT)
         yield cluster
-
-
-def versions(cluster: SimulatedCluster) -> set[tuple[str, int]]:
-    return {(group, replica.applier.machine.version) for group in cluster.groups for replica in cluster.replicas(group)}
 
 
 def told(cluster: SimulatedCluster, field: str) -> set[object]:

@@ -29,7 +29,8 @@ from quorate.cluster.tls.names import Certificate, certificate_of
 from quorate.cluster.tls.node import FailedHandshakes, NodeTls
 from quorate.cluster.wire.tcp import resolve
 from quorate.protocols.core import Configuration
-from tests.cluster.runtime.test_node import WAIT_S, alone, running
+from tests.cluster.runtime.single_node import WAIT_S, alone, running
+from tests.cluster.tls.manual_loop import ManualLoop
 from tests.support.secured import eventually, secure_settings, secured
 
 DAY = timedelta(days=1)
@@ -66,15 +67,6 @@ class Server:
             shutil.copy(directory / name, self.path / "new")
             (self.path / "new").replace(self.path / name)
         self.tls.check()
-
-
-class ManualLoop(asyncio.SelectorEventLoop):
-    """Real sockets, and a time that only the test advances."""
-
-    now_s = 0.0
-
-    def time(self):
-        return self.now_s
 
 
 async def works(line):

@@ -15,8 +15,8 @@ from quorate.cluster.cli.main import main
 from quorate.cluster.verify.checks import CHECKS
 from quorate.cluster.verify.files import read_stream
 from quorate.cluster.verify.models import MODELS
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "docs" / "histories.md"
 BLOCK = re.compile(r"```(?P<language>\w+)\n(?P<body>.*?)```\n", re.DOTALL)
 SECONDS = re.compile(r'(\bseconds"?:?) [\d.e-]+')

@@ -1,9 +1,7 @@
 """The page as text: everything is in it or counted, and nothing of a history is anything but text."""
 
 import re
-from collections.abc import Iterable
 from html import unescape
-from html.parser import HTMLParser
 
 import pytest
 
@@ -11,10 +9,9 @@ from quorate.cluster.verify.history import History
 from quorate.cluster.verify.report import page, templating
 from quorate.cluster.verify.report.page import Checked, render
 from quorate.cluster.verify.verdict import Answer, Edge, Finding, Verdict
+from tests.cluster.verify.html_checks import EVIL, faint, read
 from tests.cluster.verify.made import history, operation, stale_read, write_skew
 
-TEXT_CONTRAST = 4.5
-"""WCAG 2.1, 1.4.3: what text must stand out by at the least."""
 TEXTS = (
     *((ink, ground) for ink in ("ink", "soft", "blue", "red", "amber") for ground in ("page", "panel")),
     *(("on-color", ground) for ground in ("blue", "red", "green", "amber")),
@@ -22,42 +19,6 @@ TEXTS = (
     ("red", "lit"),
 )
 """Every colour of words on every colour that is put behind them."""
-VOID = frozenset({"meta", "br", "input"})
-EVIL = "</script></style></title><script>alert(1)</script><img src=x onerror=alert(1)>\"'{{ 7 * 7 }}"
-
-
-class Reader(HTMLParser):
-    """The elements of a page; an error where one is closed that is not open."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.open: list[str] = []
-        self.tags: list[str] = []
-        self.attributes: list[tuple[str, str, str]] = []
-        self.ids: list[str] = []
-        self.words: list[str] = []
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.tags.append(tag)
-        self.attributes += [(tag, name, value or "") for name, value in attrs]
-        self.ids += [value or "" for name, value in attrs if name == "id"]
-        if tag not in VOID:
-            self.open.append(tag)
-
-    def handle_endtag(self, tag: str) -> None:
-        assert tag == self.open.pop()
-
-    def handle_data(self, data: str) -> None:
-        if self.open and self.open[-1] not in ("script", "style"):
-            self.words.append(data)
-
-
-def read(text: str) -> Reader:
-    reader = Reader()
-    reader.feed(text)
-    reader.close()
-    assert [] == reader.open
-    return reader
 
 
 def made(recorded: History, verdict: Verdict) -> str:
@@ -203,25 +164,6 @@ def test_what_the_recorder_knew_of_the_run_is_shown() -> None:
     assert "seed 12345678" in said
     assert "command quorate sim --seed 12345678" in said
     assert "[[x, 1]]" in said
-
-
-def luminance(color: str) -> float:
-    """WCAG 2.1, relative luminance of #rrggbb."""
-    parts = [int(color[index : index + 2], 16) / 255 for index in (1, 3, 5)]
-    linear = [part / 12.92 if part <= 0.03928 else ((part + 0.055) / 1.055) ** 2.4 for part in parts]
-    return 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2]
-
-
-def faint(style: str, scheme: int, pairs: Iterable[tuple[str, str]]) -> list[tuple[str, str, float]]:
-    """Pairs of (colour of words, colour behind them) that do not stand out; the scheme is 0 for light, 1 for dark."""
-    roots = re.findall(r":root \{(.*?)\}", style, re.DOTALL)
-    colors = dict(re.findall(r"--([\w-]+): (#\w{6})", " ".join(roots[scheme::2])))
-
-    def contrast(ink: str, ground: str) -> float:
-        low, high = sorted(map(luminance, (colors[ink], colors[ground])))
-        return (high + 0.05) / (low + 0.05)
-
-    return [(ink, ground, round(contrast(ink, ground), 1)) for ink, ground in pairs if contrast(ink, ground) < TEXT_CONTRAST]
 
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])

@@ -10,7 +10,7 @@ import pytest
 
 from quorate import Unavailable
 from quorate.primitives.gossip.observer import Observer
-from tests.primitives.gossip.test_gossip import PATIENCE_S, gossip, until
+from tests.primitives.gossip.members import PATIENCE_S, gossip, until
 
 
 async def start(*words: str) -> Process:

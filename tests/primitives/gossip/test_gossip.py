@@ -4,7 +4,7 @@ import asyncio
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import AsyncExitStack, suppress
 from random import Random
 
@@ -15,10 +15,8 @@ from prometheus_client import CollectorRegistry
 from quorate import BadRequest, Changed, Died, Gossip, Joined, Left, ManualClock, NameTaken, TooLarge
 from quorate.primitives.gossip.metrics import export
 from quorate.primitives.gossip.sockets import Sockets
-from quorate.protocols.gossip import Event, GossipOptions
-
-FAST = GossipOptions(probe_ms=200, timeout_ms=100, gossip_ms=100, suspicion_ms_min=500, sync_ms=1_000, reunion_ms=300)
-PATIENCE_S = 30.0
+from quorate.protocols.gossip import Event
+from tests.primitives.gossip.members import PATIENCE_S, gossip, until
 
 
 class Cable(Sockets):
@@ -33,16 +31,6 @@ class Cable(Sockets):
     def on_datagram(self, sender: str, data: bytes) -> None:
         if not self.is_out:
             super().on_datagram(sender, data)
-
-
-def gossip(name: str, *join: Gossip, **more: object) -> Gossip:
-    return Gossip(name, listen="127.0.0.1:0", join=[other.address for other in join], options=FAST, **more)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110  # it is about what other tasks do with sockets
-            await asyncio.sleep(0.01)
 
 
 async def until_told(events: AsyncIterator[Event], kind: type[Event]) -> str:

@@ -11,15 +11,9 @@ from quorate import BadRequest
 from quorate.primitives.gossip.keyring import AGE_MS_MAX, Keyring
 from quorate.primitives.gossip.observer import Observer
 from quorate.primitives.gossip.sockets import Sockets
-from tests.primitives.gossip.test_gossip import gossip, until
+from tests.primitives.gossip.members import gossip, key_file, until
 
 OLD, NEW = (b64encode(os.urandom(32)).decode() for _ in range(2))
-
-
-def key_file(path: Path, *lines: str) -> Path:
-    path.touch(0o600)
-    path.write_text("\n".join(lines))
-    return path
 
 
 def test_a_packet_that_is_cut_or_changed_anywhere_is_refused(tmp_path: Path) -> None:

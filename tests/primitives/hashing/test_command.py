@@ -3,7 +3,7 @@
 import json
 
 from quorate import Ketama, Ring
-from tests.cluster.cli.conftest import quorate
+from tests.cluster.cli.command import quorate
 
 __all__ = ["quorate"]
 

@@ -1,63 +1,6 @@
 """A shop in a database of its own, on each kind of server, and a Coordinator whose log is in a folder."""
 
-from collections.abc import AsyncIterator
-from pathlib import Path
-from typing import Any
+from tests.support.databases import mariadb, postgresql
+from tests.transactions.automatic.shop import shop
 
-import pytest
-from sqlalchemy import text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-
-from quorate.transactions import Coordinator
-from tests.support.databases import Server, mariadb, postgresql
-
-__all__ = ["mariadb", "postgresql"]
-
-KINDS = ["sqlite", "postgresql", "mariadb"]
-
-
-class Shop:
-    """A database, its coordinator, and what is seen past them."""
-
-    def __init__(self, kind: str, url: str, data: Path, *, through: tuple[str, str] = ("", "")) -> None:
-        """`through`: what to replace in the address, so that the coordinator goes another way."""
-        self.kind = kind
-        self.url = url.replace(*through)
-        self.data = data
-        self._engine = create_async_engine(url)
-        self.tx = Coordinator(data=data)
-        self.database = self.tx.database("shop", self.url, mode="at")
-
-    async def execute(self, *statements: str, **values: object) -> None:
-        """Past every transaction of ours."""
-        async with self._engine.begin() as connection:
-            for statement in statements:
-                await connection.execute(text(statement), values)
-
-    async def rows(self, select: str) -> list[tuple[Any, ...]]:
-        async with self._engine.connect() as connection:
-            return [tuple(row) for row in await connection.execute(text(select))]
-
-    async def records(self) -> int:
-        """What is left of undo records."""
-        return len(await self.rows("SELECT gid FROM quorate_undo WHERE length(changes) > 0"))
-
-    async def close(self) -> None:
-        await self._engine.dispose()
-
-
-@pytest.fixture(params=KINDS)
-async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Shop]:
-    if request.param == "sqlite":
-        url = f"sqlite+aiosqlite:///{tmp_path}/shop.db"
-    else:
-        server: Server = request.getfixturevalue(request.param)
-        url = server.url(await server.new_database(), server.drivers[0])
-    shop = Shop(request.param, url, tmp_path / "log")
-    yield shop
-    await shop.close()
-
-
-async def run(session: AsyncSession, *statements: str, **values: object) -> None:
-    for statement in statements:
-        await session.execute(text(statement), values)
+__all__ = ["mariadb", "postgresql", "shop"]

@@ -10,8 +10,7 @@ from sqlalchemy.exc import DBAPIError
 from quorate.cluster.wire.errors import QuorateError
 from quorate.transactions.administration import Administration
 from tests.support.waiting import PATIENCE_S, POLL_S
-from tests.transactions.automatic.conftest import Shop
-from tests.transactions.automatic.test_undo import Stop
+from tests.transactions.automatic.shop import Shop, Stop
 
 ROWS, TELLERS, MOVES = 6, 8, 12
 

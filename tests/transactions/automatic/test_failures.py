@@ -12,8 +12,7 @@ from quorate.transactions import Coordinator, Outcome, RolledBack
 from tests.support.databases import Server
 from tests.support.relay import Lost, Relay, relay
 from tests.support.waiting import PATIENCE_S, POLL_S
-from tests.transactions.automatic.conftest import Shop, run
-from tests.transactions.automatic.test_undo import ALL, ITEM, ITEMS, START, Stop
+from tests.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
 
 UPDATE = "UPDATE item SET n = n + 1"
 COMMIT = "changes) VALUES ('"

@@ -7,8 +7,7 @@ import pytest
 
 from quorate.cluster.wire.errors import BadRequest
 from tests.support.databases import Server
-from tests.transactions.automatic.conftest import Shop, run
-from tests.transactions.automatic.test_undo import Stop
+from tests.transactions.automatic.shop import Shop, Stop, run
 
 TYPES = {
     "a DECIMAL(30, 10)": "12345678901234567890.0123456789",

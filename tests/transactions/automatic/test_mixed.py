@@ -8,8 +8,7 @@ import pytest
 from quorate.transactions import Outcome
 from quorate.transactions.joining import invite
 from tests.support.waiting import PATIENCE_S, POLL_S
-from tests.transactions.automatic.conftest import Shop, run
-from tests.transactions.automatic.test_undo import ALL, ITEM, ITEMS, START, Stop
+from tests.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
 
 
 async def test_messages_are_visible_only_if_the_rows_stay(shop: Shop) -> None:

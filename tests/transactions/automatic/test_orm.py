@@ -5,8 +5,7 @@ from sqlalchemy import ForeignKey, String, delete, func, insert, select, update
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship, selectinload
 
-from tests.transactions.automatic.conftest import Shop
-from tests.transactions.automatic.test_undo import Stop
+from tests.transactions.automatic.shop import Shop, Stop
 
 
 class Base(DeclarativeBase): ...

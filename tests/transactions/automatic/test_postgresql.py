@@ -9,8 +9,7 @@ from sqlalchemy import text
 
 from quorate.cluster.wire.errors import BadRequest, Refused
 from tests.support.databases import Server
-from tests.transactions.automatic.conftest import Shop, run
-from tests.transactions.automatic.test_undo import Stop, change
+from tests.transactions.automatic.shop import Shop, Stop, change, run
 
 FUNCTION = """
 CREATE FUNCTION spend() RETURNS int LANGUAGE sql AS 'UPDATE hidden SET n = n - 1; SELECT 1';

@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import suppress
-from contextvars import Context
 from pathlib import Path
 
 import pytest
@@ -17,16 +16,7 @@ from quorate.transactions.automatic.undo import Rules
 from quorate.transactions.errors import Closed
 from quorate.transactions.participants import Participants
 from tests.support.waiting import PATIENCE_S, POLL_S
-from tests.transactions.automatic.conftest import Shop, run
-
-ITEM = "CREATE TABLE item (id INTEGER PRIMARY KEY, n INT CHECK (n >= 0), name VARCHAR(20))"
-ITEMS = "INSERT INTO item VALUES (1, 10, 'chair'), (2, 20, NULL), (3, 30, 'table')"
-START = [(1, 10, "chair"), (2, 20, None), (3, 30, "table")]
-ALL = "SELECT id, n, name FROM item ORDER BY id"
-
-
-class Stop(Exception):
-    """Ends a block that is to be rolled back."""
+from tests.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, change, run
 
 
 @pytest.mark.parametrize(
@@ -163,18 +153,6 @@ async def parked(shop: Shop, gid: str) -> str:
             if transaction is not None and transaction.branches[0].note:
                 return transaction.branches[0].note
             await asyncio.sleep(POLL_S)
-
-
-async def change(shop: Shop, statement: str, *, lock_s: float = 0.1) -> None:
-    """In a transaction of its own, which waits so long for locks."""
-
-    async def work() -> None:
-        deal = shop.tx.begin()
-        deal.lock_s = lock_s
-        async with deal, shop.database.session() as session:
-            await run(session, statement)
-
-    await asyncio.get_running_loop().create_task(work(), context=Context())
 
 
 async def test_a_row_is_locked_until_its_transaction_is_decided(shop: Shop) -> None:

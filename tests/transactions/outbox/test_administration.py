@@ -10,8 +10,8 @@ from quorate.cluster.wire.errors import Refused
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.administration import Administration
 from quorate.transactions.outbox.store import Returned
-from tests.cluster.cli.conftest import Command, quorate
-from tests.transactions.outbox.test_store import LONG_S, bodies, message, new_store, send
+from tests.cluster.cli.command import Command, quorate
+from tests.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 
 __all__ = ["quorate"]
 

@@ -23,7 +23,7 @@ from quorate.transactions.outbox.relay import RelaySettings
 from tests.support.brokers import NatsServer, nats_server, rabbitmq_server
 from tests.support.databases import Server, running
 from tests.support.lock_servers import redis_server
-from tests.transactions.outbox.test_relay import send, until_empty
+from tests.transactions.outbox.backlog import send, until_empty
 
 __all__ = ["nats_server", "rabbitmq_server", "redis_server"]
 

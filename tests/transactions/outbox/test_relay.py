@@ -15,9 +15,8 @@ from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import IN_FLIGHT_MAX, PROBE_COUNT, RelaySettings
 from quorate.transactions.outbox.store import Store
+from tests.transactions.outbox.backlog import SOON_S, backlog, send, until_empty
 
-SOON_S = 20.0
-POLL_S = 0.02
 FAST = RelaySettings(attempts=3, lease_s=60, pause_s_max=0.01)
 
 pytestmark = pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
@@ -59,25 +58,6 @@ async def relaying(shop: Connections, receiver: Receiver | None, settings: Relay
         yield outbox
     finally:
         await outbox.stop()
-
-
-async def send(outbox: Outbox, shop: Connections, *bodies: object, key: str | None = None) -> None:
-    async with AsyncSession(shop.engine) as session, session.begin():
-        for body in bodies:
-            await outbox.send(session, "orders", body, key=key)
-
-
-async def backlog(shop: Connections) -> int:
-    async with shop.engine.connect() as connection:
-        return int(await connection.scalar(text("SELECT COUNT(*) FROM quorate_outbox")) or 0)
-
-
-async def until_empty(shop: Connections) -> None:
-    async with asyncio.timeout(SOON_S):
-        while True:
-            if not await backlog(shop):
-                return
-            await asyncio.sleep(POLL_S)
 
 
 async def test_a_message_is_published_and_leaves_the_table(shop: Connections) -> None:

@@ -8,31 +8,8 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.transactions.databases.connections import Connections
-from quorate.transactions.outbox.message import OutboxMessage, encode
-from quorate.transactions.outbox.store import Claimed, Returned, Store
-
-LONG_S = 60.0
-"""A test with a `kind` also runs with one that lacks a rule: see test_ablations.py."""
-
-
-async def new_store(shop: Connections, kind: type[Store] = Store) -> Store:
-    store = kind(shop)
-    await store.create()
-    return store
-
-
-def message(body: object, *, key: str | None = None, topic: str = "orders") -> OutboxMessage:
-    return OutboxMessage(f"id of {body!r:.20}", topic, *encode(body), key, {"who": "Zoë"})
-
-
-async def send(shop: Connections, store: Store, *messages: OutboxMessage, delay_s: float = 0) -> None:
-    async with AsyncSession(shop.engine) as session, session.begin():
-        for each in messages:
-            await store.add(await session.connection(), each, delay_s)
-
-
-def bodies(claimed: list[Claimed]) -> list[object]:
-    return [each.message.body for each in claimed]
+from quorate.transactions.outbox.store import Returned, Store
+from tests.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 
 
 async def test_a_message_comes_out_as_it_was_sent(shop: Connections) -> None:

@@ -12,9 +12,9 @@ from quorate.transactions import Coordinator
 from quorate.transactions.topics.administration import TopicsAdministration
 from quorate.transactions.topics.records import Operation
 from quorate.transactions.topics.topic import FAILURES_MAX
-from tests.cluster.cli.conftest import Command
-from tests.transactions.conftest import World
-from tests.transactions.topics.test_machine import gid
+from tests.cluster.cli.command import Command
+from tests.transactions.live_cluster import World
+from tests.transactions.topics.topic_log import gid
 
 pytestmark = pytest.mark.process
 

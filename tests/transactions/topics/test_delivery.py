@@ -10,7 +10,7 @@ from quorate.transactions.topics.delivery import GONE, LOST_MS, SILENT_MS, Consu
 from quorate.transactions.topics.machine import Rules
 from quorate.transactions.topics.records import Held, Message, Operation
 from quorate.transactions.topics.topic import FAILURES_MAX
-from tests.transactions.topics.test_machine import GROUP, TOPIC, Log, gid, row
+from tests.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 
 SEEDS = range(100)
 MESSAGES = 40

@@ -17,7 +17,7 @@ from quorate.transactions.topics.administration import TopicsAdministration
 from quorate.transactions.topics.branch import TopicsResource
 from quorate.transactions.topics.service import GROUP
 from tests.support.waiting import PATIENCE_S
-from tests.transactions.topics.test_messages import Shop
+from tests.transactions.topics.shop import Shop
 
 pytestmark = pytest.mark.process
 

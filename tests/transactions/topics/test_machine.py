@@ -6,48 +6,16 @@ Each rule is taken out once, and then a seed must find what goes wrong.
 from random import Random
 
 import pytest
-from msgpack import packb, unpackb
+from msgpack import packb
 
-from quorate.protocols.core import Entry, Kind
-from quorate.transactions.machine import stamped
 from quorate.transactions.outcomes import REMEMBERED_MS
 from quorate.transactions.records import Answer, State
 from quorate.transactions.topics.machine import BODY_BYTES_MAX, BYTES_MAX, Rules, TopicsMachine
 from quorate.transactions.topics.records import Operation, Query
 from quorate.transactions.topics.topic import FAILURES_MAX, Topic
+from tests.transactions.topics.topic_log import GROUP, NOW_MS, TOPIC, Log, gid, row
 
-NOW_MS = 1_700_000_000_000
 SEEDS = range(100)
-TOPIC, GROUP = "orders", "billing"
-
-
-def gid(number: int) -> str:
-    return f"{NOW_MS:012x}{number:020x}"
-
-
-def row(id: str, topic: str = TOPIC, key: str = "", body: object = None) -> tuple[str, str, str, bytes]:
-    return topic, id, key, packb(body)
-
-
-class Log:
-    """One replica, and the time that its commands bear."""
-
-    def __init__(self, rules: Rules | None = None) -> None:
-        self.machine = TopicsMachine(rules)
-        self.now_ms = NOW_MS
-        self.index = 0
-
-    def write(self, *operation: object) -> list[object]:
-        """Alone in its entry."""
-        self.index += 1
-        entry = Entry(self.index, 1, self.index, Kind.COMMAND, stamped(self.now_ms, packb([operation])))
-        [answer] = unpackb(self.machine.apply(entry))
-        assert isinstance(answer, list)
-        return answer
-
-    def ask(self, *query: object) -> list[object]:
-        answer: list[object] = unpackb(self.machine.query(packb(query)))
-        return answer
 
 
 class World:

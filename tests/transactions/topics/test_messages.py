@@ -10,45 +10,8 @@ from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 
 from quorate.cluster.wire.errors import BadRequest, Unavailable
-from quorate.transactions import Coordinator, Database, Outcome, RolledBack
-
-
-class Shop:
-    """A program with a local database."""
-
-    def __init__(self, folder: Path, tx: Coordinator | None = None, topic: str = "orders") -> None:
-        self.tx = tx or Coordinator(data=folder / "data")
-        self.topic = topic
-        self.database: Database = self.tx.database("shop", f"sqlite+aiosqlite:///{folder}/shop.db", mode="local")
-
-    async def create(self) -> None:
-        async with self.database.engine.begin() as connection:
-            await connection.execute(text("CREATE TABLE orders (id INTEGER PRIMARY KEY)"))
-
-    async def order(self, number: int) -> Outcome:
-        async with self.tx.begin(timeout=10) as deal:
-            await self.insert(number)
-            await deal.send(self.topic, {"order": number})
-        return deal.outcome
-
-    async def insert(self, number: int) -> None:
-        async with self.database.session() as session:
-            await session.execute(text("INSERT INTO orders VALUES (:id)"), {"id": number})
-
-    async def orders(self) -> list[int]:
-        async with self.database.engine.connect() as connection:
-            return list((await connection.execute(text("SELECT id FROM orders ORDER BY id"))).scalars())
-
-    async def messages(self, group: str = "all") -> list[object]:
-        """All that are visible, as a new group sees them."""
-        await self.tx.send(self.topic, "last")
-        bodies: list[object] = []
-        async for message in self.tx.messages(self.topic, group=group):
-            await message.done()
-            if message.body == "last":
-                break
-            bodies.append(message.body)
-        return bodies
+from quorate.transactions import Coordinator, Outcome, RolledBack
+from tests.transactions.topics.shop import Shop
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from quorate.transactions.topics.delivery import LEFT_MS
 from quorate.transactions.topics.records import Operation
 from quorate.transactions.topics.service import GROUP as TOPICS
 from quorate.transactions.topics.service import TopicsService
-from tests.transactions.topics.test_machine import GROUP, TOPIC, Log, gid, row
+from tests.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 
 
 class Connection:
