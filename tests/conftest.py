@@ -1,4 +1,4 @@
-"""What every test stands on: default signals, and where nothing may be skipped, a skip is a failure."""
+"""Set-up for every test: options, default signal handlers, the Hypothesis profile, and the ban on skips in CI."""
 
 import faulthandler
 import os
@@ -7,9 +7,16 @@ import sys
 from collections.abc import Generator
 
 import pytest
+from hypothesis import HealthCheck, settings
+
+pytest_plugins = ["tests.support.results"]
 
 SKIPS_FORBIDDEN = os.environ.get("REQUIRE_SERVERS", "") not in ("", "0")
-"""Set by .ci/run: a machine that should have every server must not pass by skipping the tests that need one."""
+"""Set in CI, so that a machine without a server cannot pass by skipping the tests that need it."""
+
+# Every run tries the same examples, and the speed of the machine cannot fail a test.
+settings.register_profile("seeded", derandomize=True, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("seeded")
 
 
 def _restore_default_signals() -> None:
@@ -24,13 +31,13 @@ _restore_default_signals()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--engine", help="what the nodes of process tests run: an engine, or all; raft if not given")
-    parser.addoption("--all", action="store_true", help="also long campaigns, and on a second engine what matters most")
-    parser.addoption("--exhaustive", action="store_true", help="with --all: every seed of the campaigns, and every engine")
+    parser.addoption("--engine", help="the engine of the nodes in tests with real processes, or `all`; the default is raft")
+    parser.addoption("--all", action="store_true", help="also run the tests marked `full`, and those marked `every_engine` on two engines")
+    parser.addoption("--exhaustive", action="store_true", help="with --all: run every seed of the campaigns, and every engine")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    for option, marker in (("--all", "campaign"), ("--exhaustive", "exhaustive")):
+    for option, marker in (("--all", "full"), ("--exhaustive", "exhaustive")):
         if not config.getoption(option):
             config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(marker)])
             items[:] = [item for item in items if not item.get_closest_marker(marker)]

@@ -20,7 +20,7 @@ Invariants: one vote per acceptor and ballot; one value per ballot; a ballot's v
 in an older ballot is this value; so at most one value is ever chosen. A promised ballot never falls, not across restarts either.
 
 Progress is not promised (Fischer, Lynch, Paterson 1985): two proposers that outbid each other's phase 1 duel for ever.
-tests/protocols/paxos_duel.txt shows it, and both cures: waiting a random time after a refusal, or one distinguished proposer.
+tests/deterministic/protocols/paxos_duel.txt shows it, and both cures: waiting a random time after a refusal, or one distinguished proposer.
 
 Paxos chooses one value and is no log: it stands behind no `Core`. Multi-Paxos makes the log of it.
 """

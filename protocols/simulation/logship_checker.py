@@ -3,7 +3,7 @@
 (index, generation) names an entry and, by log matching, the whole history before it; so each generation has one history, its primary's, and
 each node is compared with that of its own generation. That the histories of two generations contradict each other, and acknowledged writes
 are gone, is counted here and is no violation. `InvariantChecker`, which checks all other engines, does report it
-(tests/cluster/verify/test_logship_losses.py)."""
+(tests/deterministic/cluster/verify/test_logship_losses.py)."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

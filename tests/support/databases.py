@@ -13,6 +13,13 @@ from quorate.transactions.databases.servers import KINDS, MariaDB, PostgreSQL, S
 
 __all__ = ["KINDS", "MariaDB", "PostgreSQL", "Server", "mariadb", "postgresql", "running"]
 
+DRIVERS = [
+    pytest.param(f"{kind}-{driver}", marks=[pytest.mark.full] if index else [])
+    for kind, server in KINDS.items()
+    for index, driver in enumerate(server.drivers)
+]
+"""Each server with each of its drivers, as test parameters. The gate runs only the first driver of a server."""
+
 RUN = os.environ.get("PYTEST_XDIST_TESTRUNUID") or uuid.uuid4().hex
 
 

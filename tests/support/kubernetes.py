@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from quorate.cluster.local.ports import free_ports
-from tests.documentation.tours import Tour
+from tests.support.documentation.tours import Tour
 from tests.support.programs import serving
 from tests.support.waiting import until
 

@@ -17,7 +17,7 @@ from quorate.cluster.tls import authority
 from quorate.cluster.tls.credentials import connector_to, files_of
 from quorate.cluster.wire.needs import Verb
 from quorate.cluster.wire.tcp import resolve, split_address
-from tests.cluster.runtime.single_node import WAIT_S, alone, running
+from tests.support.cluster.runtime.single_node import WAIT_S, alone, running
 
 
 def may(verbs, beginning="", group="default"):

@@ -1,4 +1,4 @@
-"""Waiting for real processes: a condition, polled, with a deadline that fails the test and says for what it waited."""
+"""Polls a condition until it holds, with a deadline after which the test fails and says what it waited for."""
 
 import asyncio
 import time
@@ -8,10 +8,15 @@ POLL_S = 0.05
 PATIENCE_S = 40.0
 
 
+class TimedOut(Exception):
+    """A test gave up waiting. Unlike a failed assertion, this may only mean that the machine is slow."""
+
+
 async def until(condition: Callable[[], bool], what: str, *, patience_s: float = PATIENCE_S) -> None:
     deadline = time.monotonic() + patience_s
     while not await asyncio.to_thread(condition):
-        assert time.monotonic() < deadline, f"not within {patience_s:g} s: {what}"
+        if time.monotonic() > deadline:
+            raise TimedOut(f"timed out after {patience_s:g} s: {what}")
         await asyncio.sleep(POLL_S)
 
 
@@ -21,4 +26,4 @@ def doubling(first_s: float, what: str) -> Iterator[float]:
     while limit_s < PATIENCE_S / 2:  # all together take less than PATIENCE_S
         yield limit_s
         limit_s *= 2
-    raise AssertionError(f"not with a limit of {first_s:g} to {limit_s / 2:g} s: {what}")
+    raise TimedOut(f"not with a limit of {first_s:g} to {limit_s / 2:g} s: {what}")

@@ -38,7 +38,7 @@ def table(rows: Sequence[Row], run: Run = at_its_seed) -> list[str]:
             lines.append(f"| {' | '.join(cells)} |")
     rare = [row for row in rows if row.seed is None]
     if rare:
-        lines += ["", f"No seed below {SEEDS_MAX:,} misses these; a fixed schedule in tests/protocols shows each:", ""]
+        lines += ["", f"No seed below {SEEDS_MAX:,} misses these; a fixed schedule in tests/deterministic/protocols shows each:", ""]
         lines += [f"- {row.name}: {row.safeguard} ({row.source}). {row.rare}" for row in rare]
     return lines
 

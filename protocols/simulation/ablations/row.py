@@ -34,7 +34,7 @@ class Row:
     invariants: tuple[str, ...]
     """Any of these may be seen first: once one is broken, others break too."""
     seed: int | None
-    """None: no ordinary seed was found yet; a fixed schedule shows it (tests/protocols/test_ablations_on_schedules.py)."""
+    """None: no ordinary seed was found yet; a fixed schedule shows it (tests/deterministic/protocols/test_ablations_on_schedules.py)."""
     engine: Engine
     kind: str = SAFETY
     """SAFETY, or LIVENESS: the cluster needs it for progress, and only a bound in ticks detects its absence."""

@@ -1,0 +1,190 @@
+"""Runs the tests in stages, one after the other, and prints the time of each stage. scripts/test calls this program."""
+
+import argparse
+import csv
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+RESULTS = Path("build/test-results")
+CORE_COUNT = len(os.sched_getaffinity(0))
+RERUN_COUNT_MAX = 5
+"""More timeouts than this in one stage are not an accident of a slow machine, so they fail without a rerun."""
+NO_TESTS = 5
+"""The exit code of pytest when it has selected nothing."""
+
+EXAMPLES = """\
+Other arguments go to pytest. The duration of each test is written to build/test-results/STAGE.csv.
+A test whose server is not installed is skipped with a reason; with REQUIRE_SERVERS=1 it fails.
+
+examples:
+  scripts/test                                   the gate: the stages deterministic, integration and smoke
+  scripts/test --area transactions               the part of the gate for one area
+  scripts/test --all --area cluster/storage      the full suite for one area
+  scripts/test tests/deterministic -k vote       some tests of one stage
+  scripts/test tests/smoke/test_wheel.py --pdb   one file, in a debugger
+"""
+
+
+@dataclass(frozen=True)
+class Stage:
+    name: str
+    folder: Path
+    worker_count: int
+    """The number of xdist workers; 0 runs one test at a time."""
+    distribution: str = "loadfile"
+    reruns_timeouts: bool = True
+    is_in_gate: bool = True
+
+
+STAGES = (
+    Stage("deterministic", Path("tests/deterministic"), CORE_COUNT, "worksteal", reruns_timeouts=False),
+    # These tests spend about half of their time waiting for a server or a timer.
+    Stage("integration", Path("tests/integration"), CORE_COUNT + 1),
+    Stage("smoke", Path("tests/smoke"), 0),
+    # A test with real nodes keeps about two cores busy.
+    Stage("full", Path("tests/full"), CORE_COUNT // 2, is_in_gate=False),
+)
+CHECKS = {"lowest versions": ["scripts/test-lowest"], "new seeds": ["scripts/simulate", "20"]}
+"""The parts of the full suite that are programs of their own. They belong to no area."""
+
+
+@dataclass
+class Report:
+    """The result of one stage."""
+
+    name: str
+    exit_code: int
+    seconds: float
+    outcomes: dict[str, str] = field(default_factory=dict)
+    """The final outcome of each test."""
+    rerun: list[str] = field(default_factory=list)
+    """The tests that timed out and were run again."""
+
+    @property
+    def has_passed(self) -> bool:
+        return self.exit_code in (0, NO_TESTS)
+
+
+def run_pytest(arguments: Sequence[str], results: Path) -> tuple[int, dict[str, str]]:
+    """Returns the exit code of pytest and the outcome of each test."""
+    results.unlink(missing_ok=True)
+    code = subprocess.call([sys.executable, "-m", "pytest", f"--results={results}", *arguments])
+    if not results.exists():
+        return code, {}
+    with results.open(newline="", encoding="utf-8") as file:
+        return code, {row["test"]: row["outcome"] for row in csv.DictReader(file)}
+
+
+def run_stage(stage: Stage, targets: Sequence[str], options: Sequence[str]) -> Report:
+    """Runs one stage. If its only failures are a few timeouts, these tests run once more, one at a time."""
+    print(f"\n=== Stage: {stage.name}", flush=True)
+    started = time.monotonic()
+    is_parallel = stage.worker_count > 1 and "--pdb" not in options
+    workers = [f"--numprocesses={stage.worker_count}", f"--dist={stage.distribution}"] if is_parallel else []
+    code, outcomes = run_pytest([*workers, "--durations=5", "--durations-min=2", *options, *targets], RESULTS / f"{stage.name}.csv")
+    timed_out = [test for test, outcome in outcomes.items() if outcome == "timed out"]
+    rerun = []
+    if stage.reruns_timeouts and code == 1 and "failed" not in outcomes.values() and 0 < len(timed_out) <= RERUN_COUNT_MAX:
+        print(f"\n=== Stage: {stage.name}; running the tests that timed out again, one at a time", flush=True)
+        rerun = timed_out
+        code, again = run_pytest([*options, "--numprocesses=0", *rerun], RESULTS / f"{stage.name}-rerun.csv")
+        outcomes |= again
+        code = int(code != 0)
+    return Report(stage.name, code, time.monotonic() - started, outcomes, rerun)
+
+
+def run_check(name: str, command: Sequence[str]) -> Report:
+    print(f"\n=== Stage: {name}", flush=True)
+    started = time.monotonic()
+    return Report(name, int(subprocess.call(command) != 0), time.monotonic() - started)
+
+
+def minutes(seconds: float) -> str:
+    return "{}:{:02}".format(*divmod(round(seconds), 60))
+
+
+def print_summary(reports: Sequence[Report]) -> None:
+    print(f"\n=== Summary\n{'STAGE':<16}{'TESTS':>6}{'TIME':>8}  RESULT")
+    for report in reports:
+        print(
+            f"{report.name:<16}{len(report.outcomes) or '':>6}{minutes(report.seconds):>8}  {'passed' if report.has_passed else 'FAILED'}"
+        )
+    counts = Counter(outcome for report in reports for outcome in report.outcomes.values())
+    print(f"{'total':<16}{counts.total():>6}{minutes(sum(report.seconds for report in reports)):>8}")
+    for report in reports:
+        for test, outcome in report.outcomes.items():
+            if test in report.rerun:
+                print(f"TIMED OUT, then {outcome} when run alone: {test}")
+            elif outcome in ("failed", "timed out"):
+                print(f"{outcome.upper()}: {test}")
+    print(f"The duration of each test is in {RESULTS}.")
+    print(f"{counts['passed']} passed, {counts['failed'] + counts['timed out']} failed, {counts['skipped']} skipped")
+
+
+def targets_of(stage: Stage, paths: Sequence[str], areas: Sequence[str], *, with_full: bool) -> list[str]:
+    """Returns what pytest collects in this stage. A path inside tests/full is run even without --all."""
+    targets = [path for path in paths if Path(path.partition("::")[0]).is_relative_to(stage.folder)]
+    if stage.is_in_gate or with_full:
+        if not paths and not areas:
+            return [str(stage.folder)]
+        targets += [str(stage.folder / area) for area in areas if (stage.folder / area).is_dir()]
+    return targets
+
+
+def main(arguments: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(
+        prog="scripts/test",
+        usage="%(prog)s [--all [--exhaustive]] [--area AREA] [tests/STAGE/PATH ...] [pytest options]",
+        description="Runs the tests in stages and prints the time of each stage.",
+        epilog=EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    parser.add_argument("--all", action="store_true", help="run the full suite: add tests/full, long campaigns, other engines and drivers")
+    parser.add_argument("--exhaustive", action="store_true", help="with --all: run every seed of the campaigns, and every engine")
+    parser.add_argument("--area", action="append", default=[], help="run only this folder of each stage; may be repeated")
+    chosen, others = parser.parse_known_args(arguments)
+    paths = [word for word in others if word.startswith("tests/")]
+    options = [word for word in others if word not in paths] + ["--all"] * chosen.all + ["--exhaustive"] * chosen.exhaustive
+
+    for path in paths:
+        if not any(targets_of(stage, [path], [], with_full=True) for stage in STAGES):
+            parser.error(f"{path} is in none of the stages {', '.join(str(stage.folder) for stage in STAGES)}; try --area")
+    for area in chosen.area:
+        if not any(targets_of(stage, [], [area], with_full=True) for stage in STAGES):
+            known = {folder.name for stage in STAGES for folder in stage.folder.glob("[a-z]*") if folder.is_dir()}
+            parser.error(f"there is no area {area!r}; the areas are {', '.join(sorted(known))} and their subfolders")
+
+    # The tests start hundreds of processes, each of which would compile its modules again without cached bytecode.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    os.environ.setdefault("PYTHONHASHSEED", "0")
+    shutil.rmtree(RESULTS, ignore_errors=True)
+    RESULTS.mkdir(parents=True)
+    reports = []
+    for stage in STAGES:
+        if targets := targets_of(stage, paths, chosen.area, with_full=chosen.all):
+            reports.append(run_stage(stage, targets, options))
+            if not reports[-1].has_passed and {"-x", "--exitfirst"} & set(options):
+                break
+    if chosen.all and not others and not chosen.area:
+        reports += [run_check(name, command) for name, command in CHECKS.items()]
+    print_summary(reports)
+    if not all(report.has_passed for report in reports):
+        return 1
+    return 0 if any(report.exit_code == 0 for report in reports) else NO_TESTS
+
+
+if __name__ == "__main__":
+    os.chdir(ROOT)
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(130)

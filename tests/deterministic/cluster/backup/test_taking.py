@@ -1,0 +1,58 @@
+"""A backup of whole nodes in virtual time."""
+
+from io import BytesIO
+
+import pytest
+
+from quorate.cluster.backup.taking import take
+from quorate.cluster.backup.verification import verify
+from quorate.cluster.simulation.cluster import quiet_cluster
+from quorate.cluster.wire.errors import NotLeader
+from quorate.protocols.simulation.schedule import SECOND
+from tests.deterministic.cluster.simulation.steps import do
+
+
+def test_a_backup_waits_for_a_node_that_stands_still_for_less_than_the_timeout() -> None:
+    with quiet_cluster(1) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        assert cluster.run_until(cluster.has_converged, 30 * SECOND)
+        follower = next(host for name, host in cluster.hosts.items() if name != cluster.leader())
+        written: list[bytes] = []
+
+        async def write(data: bytes) -> None:
+            if not written:
+                follower.pause()
+                cluster.loop.after(3 * SECOND, follower.resume)
+            written.append(data)
+
+        do(cluster, take(client, write, node=follower.name, taken_unix_ms=0, timeout=10))
+
+    assert verify(BytesIO(b"".join(written)).read, "backup").groups
+
+
+def backup_without_a_leader(*, leaderless_s: int, timeout: float) -> bytes:
+    with quiet_cluster(1) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        assert cluster.run_until(cluster.has_converged, 30 * SECOND)
+        giver = next(host for name, host in cluster.hosts.items() if name != cluster.leader())
+        for host in cluster.hosts.values():
+            if host is not giver:
+                host.crash(power_loss=False)
+        cluster.run_for(3 * SECOND)
+        cluster.loop.after(leaderless_s * SECOND, cluster.heal)
+        file = BytesIO()
+
+        async def write(data: bytes) -> None:
+            file.write(data)
+
+        do(cluster, take(client, write, node=giver.name, taken_unix_ms=0, timeout=timeout))
+        return file.getvalue()
+
+
+def test_a_backup_waits_for_a_leader_as_long_as_the_timeout_allows() -> None:
+    assert verify(BytesIO(backup_without_a_leader(leaderless_s=8, timeout=20)).read, "backup").groups
+
+
+def test_a_backup_waits_for_a_leader_no_longer_than_the_timeout() -> None:
+    with pytest.raises(NotLeader):
+        backup_without_a_leader(leaderless_s=3, timeout=1)

@@ -1,0 +1,113 @@
+"""The rules of access control, each taken out by replacing one function."""
+
+from quorate.cluster.access import control, secrets
+from quorate.cluster.access.control import AccessControl, ConnectedCaller, Principal
+from quorate.cluster.access.rights import Rights
+from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.cluster.runtime import log_needs
+from quorate.cluster.runtime.access_service import AccessService
+from quorate.cluster.runtime.security import NodeSecurity
+from quorate.cluster.runtime.services import Service
+from quorate.cluster.service import commands, keyvalue_rpc, needs
+from quorate.cluster.tls.names import Certificate
+from quorate.cluster.tls.node import NodeTls
+from quorate.cluster.wire.errors import Unavailable
+from quorate.cluster.wire.needs import Need, Verb
+from tests.deterministic.cluster.safeguards.random_requests import KEY_GROUPS, VALUE
+from tests.support.cluster.safeguards.campaign import Ablation
+
+SERVED = "served without the right: "
+
+_allow, _of_operation, _of_writing = Rights.allow, needs._of_operation, needs._of_writing
+_on_hosted, _catch_up, _login, _update = NodeSecurity.on_hosted, NodeSecurity._catch_up, NodeSecurity._login, Principal.update
+
+
+def check_while_applying(security, replica):
+    """Each replica checks a write again, by the rights that its node has applied by then."""
+    _on_hosted(security, replica)
+    apply = replica.machine.apply
+
+    def checked(entry):
+        access = security._node.groups.get(ACCESS_GROUP)
+        for _, name, _, key in VALUE.findall(entry.data) if access else ():
+            user = access.machine.users.get(name.decode())
+            if user is None or not Rights(access.machine.grants_of(user), b"").allow_writing(replica.group, key):
+                return commands.refusal(commands.BAD_REQUEST, "no right")
+        return apply(entry)
+
+    if replica.group in KEY_GROUPS:
+        replica.applier.machine._apply = checked
+
+
+def open_range_as_one_key(rights, need):
+    return _allow(rights, need._replace(end=need.start + b"\0") if need.start and not need.end else need)
+
+
+def without_otherwise(replica, operation):
+    return _of_operation(replica, [*operation[:3], []] if operation[0] == commands.TXN else operation)
+
+
+def without_comparisons(replica, operation):
+    return _of_operation(replica, [commands.TXN, [], *operation[2:]] if operation[0] == commands.TXN else operation)
+
+
+def without_previous(group, bounds, flags):
+    return _of_writing(group, bounds, 0)
+
+
+def any_key_of_the_group(service, replica, command):
+    return Need(Verb.READ, replica.group, None), Need(Verb.WRITE, replica.group, None)
+
+
+def whatever_its_keys(lease, verb, group):
+    return [Need(verb, group, None)]
+
+
+def never_a_loss(principal, user, grants):
+    _update(principal, user, grants)
+    return True
+
+
+def any_former_secret(access, login):
+    return login.user in access._caught_up().users
+
+
+async def confirm_at_once(security):
+    if not security.access.knows_users:
+        await _catch_up(security)
+
+
+async def trust_the_disk(security):
+    security.access.follow(security._node.replica(ACCESS_GROUP).machine)
+
+
+def only_with_a_leader(security, *request):
+    if security._node.replica(ACCESS_GROUP).core.leader is None:
+        raise Unavailable("no quorum")
+    _login(security, *request)
+
+
+ABLATIONS = {
+    "ChecksWhileApplying": Ablation([NodeSecurity], "on_hosted", check_while_applying, 0, "replicas differ"),
+    "OpenRangeAsOneKey": Ablation([Rights], "allow", open_range_as_one_key, 2, SERVED + "(range|watch)"),
+    "PlainPutUnchecked": Ablation([Rights], "allow_writing", lambda *_: True, 0, SERVED + "put by"),
+    "OneBranchOnly": Ablation([needs], "_of_operation", without_otherwise, 0, SERVED + "txn"),
+    "ComparesUnchecked": Ablation([needs], "_of_operation", without_comparisons, 2, SERVED + "txn"),
+    "PreviousUnchecked": Ablation([needs], "_of_writing", without_previous, 4, SERVED + r"(swap|\w+ with previous)"),
+    "OpaqueWithAnyKey": Ablation([Service], "needs_to_propose", any_key_of_the_group, 2, SERVED + "opaque command"),
+    "RenewsAnyLease": Ablation([keyvalue_rpc], "of_using_lease", lambda *_: (), 4, SERVED + "keep_alive"),
+    "TiesToAnyLease": Ablation([needs], "of_using_lease", lambda *_: (), 0, SERVED + "tie"),
+    "RevokesAnyLease": Ablation([needs], "_of_keys_on", whatever_its_keys, 4, SERVED + "revoke"),
+    "UsesAnySession": Ablation([log_needs], "_being", lambda owner: Need(None), 2, SERVED + "touch"),
+    "ConnectionStaysOpen": Ablation([ConnectedCaller], "end", lambda *_: None, 0, SERVED),
+    "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 0, SERVED + "event"),
+    "RetiredTokenStays": Ablation([AccessControl], "_has_secret", any_former_secret, 4, SERVED),
+    "ConfirmsAtOnce": Ablation([NodeSecurity], "_catch_up", confirm_at_once, 0, SERVED),
+    "TrustsItsDisk": Ablation([NodeSecurity], "_learn_users", trust_the_disk, 2, SERVED + "login"),
+    "RightsNeedQuorum": Ablation([NodeSecurity], "_login", only_with_a_leader, 4, "rights forgotten"),
+    "UsersReadAsKeys": Ablation([AccessService], "needs_to_query", Service.needs_to_query, 2, SERVED + "user list"),
+    "UsersWrittenAsKeys": Ablation([AccessService], "needs_to_propose", Service.needs_to_propose, 2, SERVED + "role allow"),
+    "TokenInTheLog": Ablation([secrets, control], "token_digest", str.encode, 0, "secret stored"),
+    "HelloByAnybody": Ablation([NodeTls], "check_peer", lambda *_: None, 4, "false peer: .* (eve|shop)"),
+    "HelloByAnyNode": Ablation([Certificate], "names_node", lambda shown, *_: bool(shown.nodes), 0, "false peer: .* n9"),
+}

@@ -1,0 +1,119 @@
+"""The rules of passwords, limits, `observe` and the HTTP port, each taken out by replacing one function or constant."""
+
+import hashlib
+import hmac
+
+from aiohttp import web
+
+from quorate.cluster.access import secrets
+from quorate.cluster.access.audit import Audit
+from quorate.cluster.access.control import AccessControl, ConnectedCaller, Login, Principal
+from quorate.cluster.access.secrets import PasswordChecker
+from quorate.cluster.admin import guard
+from quorate.cluster.admin.guard import HttpGuard
+from quorate.cluster.admin.http import AdminServer
+from quorate.cluster.runtime import log_needs
+from quorate.cluster.runtime.security import NodeSecurity
+from quorate.cluster.service import keyvalue_rpc, needs
+from tests.deterministic.cluster.safeguards.http_campaign import HttpCampaign
+from tests.deterministic.cluster.safeguards.limits_campaign import LimitsCampaign
+from tests.deterministic.cluster.safeguards.observe_campaign import ObserveCampaign
+from tests.deterministic.cluster.safeguards.password_campaign import PasswordCampaign
+from tests.support.cluster.safeguards.campaign import Ablation
+
+_matches, _log_in, _refuse = PasswordChecker.matches, AccessControl.log_in, AccessControl._refuse
+_has_secret, _look_up, _secure = AccessControl._has_secret, AccessControl._look_up, NodeSecurity.__init__
+_count_request, _check, _check_change = Principal.count_request, HttpGuard.check, HttpGuard._check_change
+
+
+async def proven_for_anybody(checker, password, digest):
+    keyed = hmac.digest(checker._key, password.encode(), "sha256")
+    return any(each.endswith(keyed) for each in checker._proven) or await _matches(checker, password, digest)
+
+
+async def without_a_second_look(access, user, secret):
+    login = Login(user, access._caught_up().users[user].password)
+    return login if await access._passwords.matches(secret, login.secret) else Login()
+
+
+def any_former_password(access, login):
+    return len(login.secret) > hashlib.sha256().digest_size or _has_secret(access, login)
+
+
+def whoever_it_was_before(access, request, known, user, secret):
+    return _log_in(access, request, Login(), user, secret)
+
+
+def readable(password, salt):
+    return salt + password.encode().ljust(secrets.DIGEST_BYTES)
+
+
+def without_limit_of_connections(access, name):
+    found = _look_up(access, name)
+    return found and (found[0]._replace(connections_max=0), found[1])
+
+
+def with_all_connections(node_security, node, config, connections_max):
+    _secure(node_security, node, config, 2 * connections_max)
+
+
+def one_rate_for_all(principal, now_ms, method=""):
+    _count_request(principal, now_ms)
+
+
+def always_enforced(access, request, reason, *, kind=None, is_enforced=False):
+    _refuse(access, request, reason, kind=kind, is_enforced=True)
+
+
+def never_enforced(access, request, reason, *, kind=None, is_enforced=False):
+    _refuse(access, request, reason, kind=kind)
+
+
+def as_if_encrypted(http_guard, request, path):
+    return _check(http_guard, request.clone(scheme="https"), path)
+
+
+def as_if_json(http_guard, request):
+    _check_change(http_guard, request.clone(headers={**request.headers, "Content-Type": "application/json"}))
+
+
+async def ready_with_its_reason(server, request):
+    return web.json_response(dict(zip(("ready", "detail"), server._ready(), strict=True)))
+
+
+async def anybody(*_): ...
+
+
+ABLATIONS = {
+    PasswordCampaign.run: {
+        "ProvenForAnybody": Ablation([PasswordChecker], "matches", proven_for_anybody, 1, "served without the password: login"),
+        "ChangedWhileChecked": Ablation([AccessControl], "_login_by_secret", without_a_second_look, 1, "served without the password"),
+        "FormerPasswordStays": Ablation([AccessControl], "_has_secret", any_former_password, 1, "served without the password"),
+        "TwoUsersAtOnce": Ablation([AccessControl], "log_in", whoever_it_was_before, 1, "two users on one connection"),
+        "PasswordInTheLog": Ablation([secrets], "_salted", readable, 1, "secret stored"),
+        "AnyNumberOfChecks": Ablation([secrets], "CHECKS_MAX", 1_000, 1, "queue without end"),
+    },
+    LimitsCampaign.run: {
+        "ConnectionsUnlimited": Ablation([AccessControl], "_look_up", without_limit_of_connections, 0, "too many connections: shop"),
+        "RateUnlimited": Ablation([Principal], "count_request", lambda *_: None, 0, "too many requests"),
+        "RenewalsCounted": Ablation([Principal], "count_request", one_rate_for_all, 0, "renewal crowded out"),
+        "TakesAllConnections": Ablation([NodeSecurity], "__init__", with_all_connections, 0, "too many connections: mail"),
+        "TakesAllSessions": Ablation([log_needs], "SESSIONS_OF_USER_MAX", log_needs.SESSIONS_MAX, 0, "all places taken: sessions"),
+        "TakesAllLeases": Ablation([needs], "LEASES_OF_USER_MAX", needs.LEASES_MAX, 0, "all places taken: leases"),
+        "TakesAllWatches": Ablation([keyvalue_rpc], "WATCHES_OF_USER_MAX", keyvalue_rpc.WATCHERS_MAX, 0, "all places taken: watches"),
+        "StrangerStays": Ablation([ConnectedCaller], "_end_without_user", lambda _: None, 0, "stranger stays"),
+    },
+    ObserveCampaign.run: {
+        "ObserveRefuses": Ablation([AccessControl], "_refuse", always_enforced, 0, "refused while observing"),
+        "ObserveListsNothing": Ablation([Audit], "refused", lambda *_, **__: None, 0, "refusal not listed"),
+        "ObserveOpensUsers": Ablation([AccessControl], "_refuse", never_enforced, 0, "served without the right"),
+    },
+    HttpCampaign.run: {
+        "HttpForAnybody": Ablation([HttpGuard], "_check_user", anybody, 0, "served without the right"),
+        "HttpWithoutTls": Ablation([HttpGuard], "check", as_if_encrypted, 0, "served without TLS"),
+        "AnyHost": Ablation([HttpGuard], "_check_host", lambda *_: None, 0, "served under another name"),
+        "AnyOrigin": Ablation([guard], "_is_own_page", lambda *_: True, 0, "served to another site"),
+        "FormsChange": Ablation([HttpGuard], "_check_change", as_if_json, 0, "served to a form"),
+        "ProbesTellWhy": Ablation([AdminServer], "_is_ready", ready_with_its_reason, 0, "probe tells why"),
+    },
+}

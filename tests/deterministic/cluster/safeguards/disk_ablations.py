@@ -1,0 +1,31 @@
+"""The rules for nodes that are low on disk, each taken out."""
+
+from quorate.cluster.runtime import disk_reserve
+from quorate.cluster.runtime.disk_reserve import DiskReserve
+from quorate.cluster.service.keyvalue import KeyValueMachine
+from tests.deterministic.cluster.safeguards.disk_campaign import only_a_low_majority_refuses
+from tests.support.cluster.safeguards.campaign import Ablation
+
+DAY_MS = 86_400_000
+
+_on_peer_low = DiskReserve.on_peer_low
+
+
+async def keep_leading(reserve, replica):
+    pass
+
+
+def count_one_as_all(reserve, peer):
+    for member in reserve._config.members:
+        _on_peer_low(reserve, member)
+
+
+ABLATIONS = {
+    only_a_low_majority_refuses: {
+        "LowNodeKeepsLeading": Ablation([DiskReserve], "_hand_over", keep_leading, 0, "low node leads"),
+        "OneLowNodeRefuses": Ablation([DiskReserve], "on_peer_low", count_one_as_all, 0, "stopped by one low node"),
+        "LowMajorityWrites": Ablation([disk_reserve], "_refuse_new_data", lambda *_: None, 0, "written with a low majority"),
+        "RefusesDeletes": Ablation([KeyValueMachine], "adds_data", lambda *_: True, 0, "delete refused"),
+        "PeerStaysLow": Ablation([disk_reserve], "NOTICE_MS", DAY_MS, 0, "refused with room"),
+    },
+}

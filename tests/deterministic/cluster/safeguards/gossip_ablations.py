@@ -1,0 +1,56 @@
+"""The rules of encrypted gossip, each taken out."""
+
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
+from quorate.primitives.gossip import keyring
+from quorate.primitives.gossip.keyring import AGE_MS_MAX, KEY_BYTES, MARK, Keyring
+from tests.deterministic.cluster.safeguards.gossip_campaign import only_members_read_and_are_heard
+from tests.support.cluster.safeguards.campaign import Ablation
+
+TAG_BYTES = 16
+
+_cipher, _decrypt, _check_new = keyring._cipher, Keyring.decrypt, Keyring._check_new
+
+
+class OnlyAuthenticates:
+    def __init__(self, key, salt):
+        self._cipher = _cipher(key, salt)
+
+    def encrypt(self, nonce, data, associated):
+        return data + self._cipher.encrypt(nonce, b"", data)
+
+    def decrypt(self, nonce, data, associated):
+        self._cipher.decrypt(nonce, data[-TAG_BYTES:], data[:-TAG_BYTES])
+        return data[:-TAG_BYTES]
+
+
+class OnlyEncrypts:
+    def __init__(self, key, salt):
+        self._cipher = Cipher(algorithms.AES(key), modes.CTR(salt))
+
+    def encrypt(self, nonce, data, associated):
+        return self._cipher.encryptor().update(data)
+
+    decrypt = encrypt
+
+
+def decrypt_or_take_as_it_is(ring, packet):
+    return _decrypt(ring, packet) if packet.startswith(MARK) else packet
+
+
+def check_time_only(ring, salt, sent_ms):
+    ring._seen.clear()
+    _check_new(ring, salt, sent_ms)
+
+
+ABLATIONS = {
+    only_members_read_and_are_heard: {
+        "GossipNotEncrypted": Ablation([keyring], "_cipher", OnlyAuthenticates, 0, "readable packet"),
+        "GossipNotAuthenticated": Ablation([keyring], "_cipher", OnlyEncrypts, 0, "changed packet taken"),
+        "TakesPacketsTwice": Ablation([Keyring], "_check_new", check_time_only, 0, "repeated packet taken"),
+        "TakesOldPackets": Ablation([keyring], "AGE_MS_MAX", 1_000 * AGE_MS_MAX, 0, "old packet taken"),
+        "TakesPlainPackets": Ablation([Keyring], "decrypt", decrypt_or_take_as_it_is, 0, "heard with no key"),
+        "AnyKeyFits": Ablation([keyring], "_cipher", lambda key, salt: _cipher(bytes(KEY_BYTES), salt), 0, "heard with another key"),
+        "OldKeyStays": Ablation([Keyring], "reload", lambda _: None, 0, "heard with the old key"),
+    },
+}

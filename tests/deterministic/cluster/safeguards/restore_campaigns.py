@@ -1,0 +1,274 @@
+"""A simulated cluster is backed up, goes on, and is restored on new disks under the same names, while nodes crash and are cut off."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from io import BytesIO
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+
+from pytest import MonkeyPatch
+
+from quorate.cluster.backup.restoring import STEP, restore
+from quorate.cluster.backup.taking import take
+from quorate.cluster.client import Client
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.runtime import restored
+from quorate.cluster.runtime.forming import Forming
+from quorate.cluster.runtime.handshake import PeerIdentity
+from quorate.cluster.service import commands
+from quorate.cluster.simulation.cluster import SimulatedCluster
+from quorate.cluster.simulation.disk import SimulatedDisk
+from quorate.cluster.simulation.host import Host
+from quorate.cluster.storage import directory
+from quorate.cluster.storage.errors import WrongDirectory
+from quorate.cluster.wire.errors import Compacted
+from quorate.protocols.sessions import Status, in_session
+from quorate.protocols.simulation.schedule import SECOND
+from tests.deterministic.cluster.simulation.steps import do, is_quiet
+from tests.support.cluster.safeguards.campaign import Violation, check_agreement, durable_files, faults, settings, wait_until
+
+TIMEOUT_S = 30
+TTL_MS = 600_000
+"""Longer than a campaign."""
+
+
+def numbers_are_new(seed: int) -> None:
+    """The restored cluster gives no lease id and no revision that the old one gave, also after the backup."""
+    with old_cluster(seed) as world:
+        backup = world.backup()
+        old_leases, old_revisions = world.write()
+        world.restore_all(backup)
+        leases, revisions = world.write()
+        if twice := leases & old_leases:
+            raise Violation(f"lease id given twice: {min(twice)}")
+        if min(revisions) <= max(old_revisions):
+            raise Violation(f"revision went back: {min(revisions)} after {max(old_revisions)}")
+
+
+def numbers_are_new_after_a_second_restore(seed: int) -> None:
+    """One backup is restored twice, the second time after some revision of the first. The three clusters have three ids."""
+    with old_cluster(seed) as world:
+        backup, ids = world.backup(), {world.hosts[0].node.cluster_id}
+        world.restore_all(backup)
+        old_leases, old_revisions = world.write()
+        ids.add(world.hosts[0].node.cluster_id)
+        world.restore_all(backup, after=world.rng.choice(sorted(old_revisions)))
+        leases, revisions = world.write()
+        if min(revisions) <= max(old_revisions):
+            raise Violation(f"revision went back: {min(revisions)} after {max(old_revisions)}")
+        if twice := leases & old_leases:
+            raise Violation(f"lease id given twice: {min(twice)}")
+        if (id := world.hosts[0].node.cluster_id) in ids:
+            raise Violation(f"cluster id given twice: {id}")
+
+
+def only_one_jump_forms(seed: int) -> None:
+    """All nodes have one backup, but one alone was given `after`, until the others get a number that leads to the same jump."""
+    with old_cluster(seed) as world, MonkeyPatch.context() as patch:
+        cluster, backup, run, formings = world.cluster, world.backup(), Forming.run, []
+        patch.setattr(Forming, "run", lambda forming: formings.append(forming) or run(forming))
+        right, *others = world.rng.sample(world.hosts, len(world.hosts))
+        world.exchange_disks({right: backup}, after=STEP)
+        world.exchange_disks(dict.fromkeys(others, backup))
+        if cluster.run_until(lambda: any(host.node and host.node.cluster_id for host in world.hosts), 2 * SECOND):
+            raise Violation("formed with another jump")
+        assert [True] * len(world.hosts) == ["was restored with another --after" in forming.detail for forming in formings]
+        world.exchange_disks(dict.fromkeys(others, backup), after=STEP + 7)
+
+
+def old_nodes_stay_out(seed: int) -> None:
+    """A node comes back with its old disk, on which the members have changed since they were first recorded."""
+    with old_cluster(seed) as world, MonkeyPatch.context() as patch:
+        cluster, backup = world.cluster, world.backup()
+        host = world.rng.choice(world.hosts)
+        do(cluster, world.client.move_member(host.name, client_address=f"{host.name}:7002"))
+        check_agreement(cluster)
+        old_disk, old_storage = host.disk, host.node.identity()["storage"]
+        world.restore_all(backup)
+        welcomed, welcome = [], PeerIdentity.welcome
+
+        def recorded(identity, hello):
+            answer = welcome(identity, hello)
+            welcomed.append((identity.storage, hello.storage))
+            return answer
+
+        patch.setattr(PeerIdentity, "welcome", recorded)
+        host.crash(power_loss=False)
+        new_disk, host.disk = host.disk, old_disk
+        host.start()
+        with faults(cluster):
+            cluster.run_for(SECOND)
+        cluster.run_for(SECOND)
+        if any(old_storage in pair for pair in welcomed):
+            raise Violation(f"old node let in: {host.name}")
+        wait_until(cluster, "the restored nodes have a leader", lambda: cluster.leader() is not None)
+        for number in range(2, 12):  # some of them hear the old node first
+            client, process = cluster.client(f"c{number}")
+            cluster.run(process.spawn(client.put("newcomer", "")))
+        host.crash(power_loss=False)
+        host.disk = new_disk
+        host.start()
+
+
+def only_one_backup_forms(seed: int) -> None:
+    """One node has the backup. The others have none (even seeds) or an earlier one, until they get it too."""
+    with old_cluster(seed) as world:
+        cluster, earlier = world.cluster, world.backup()
+        world.write()
+        backup = world.backup()
+        right, *others = world.rng.sample(world.hosts, len(world.hosts))
+        world.exchange_disks({right: backup} | dict.fromkeys(others, earlier if seed % 2 else None))
+        with faults(cluster):
+            cluster.run_for(SECOND)
+        if cluster.run_until(lambda: cluster.leader() is not None, 2 * SECOND):
+            raise Violation(f"formed with {'another' if seed % 2 else 'no'} backup: {cluster.leader()} leads")
+        world.exchange_disks(dict.fromkeys(others, backup))
+
+
+def old_clients_are_told(seed: int) -> None:
+    """A write in a session of the old cluster is refused, and a watch from one of its revisions ends with Compacted."""
+    with old_cluster(seed) as world:
+        cluster, backup = world.cluster, world.backup()
+        (session,) = next(cluster.replicas()).applier.machine
+        revision = world.rng.randint(1, do(cluster, world.client.put("after the backup", "")).revision)
+        world.restore_all(backup)
+        write = in_session(session.id, session.low_water + 2, session.low_water, commands.encode(commands.put("key", "")))
+        if do(cluster, world.client.ask(cluster.hosts[cluster.leader()].address, "propose", DEFAULT_GROUP, write))[0] != Status.EXPIRED:
+            raise Violation(f"old session goes on: {session.id}")
+        do(cluster, world.client.put("after the restore", ""))
+
+        async def watch():
+            with suppress(Compacted):
+                async for event in world.client.watch(from_revision=revision):
+                    raise Violation(f"old watch goes on: from {revision} with {event}")
+
+        do(cluster, watch())
+
+
+def leases_begin_anew(seed: int) -> None:
+    """A restored lease has all its time again."""
+    with old_cluster(seed) as world:
+        cluster = world.cluster
+        granted = do(cluster, world.client.propose(commands.encode(commands.lease_grant(TTL_MS)), timeout=TIMEOUT_S))
+        lease = commands.decode_lease_grant(granted).id
+        world.restore_all(world.backup())
+        cluster.run_for(SECOND)
+        if any(replica.machine.leases.get(lease) is None for replica in cluster.replicas()):
+            raise Violation(f"lease ended early: {lease}")
+
+
+def used_directories_stay(seed: int) -> None:
+    """The backup is restored into the directory of a stopped node."""
+    with old_cluster(seed) as world:
+        backup, host = world.backup(), world.rng.choice(world.hosts)
+        host.crash(power_loss=False)
+        with copied_disk(host) as folder:
+            before = contents(folder)
+            with suppress(WrongDirectory):
+                restore_into(folder, host, backup)
+            if before != contents(folder):
+                raise Violation(f"directory in use changed: that of {host.name}")
+        host.start()
+
+
+class World:
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self.cluster = cluster
+        self.hosts = list(cluster.hosts.values())
+        self.rng = Random(f"{cluster.seed}/restore")
+        self.client, _ = cluster.client("c1")
+
+    def write(self) -> tuple[set[int], set[int]]:
+        """Under faults. The lease ids and the revisions that were given."""
+        leases, revisions = set(), set()
+
+        async def writing():
+            for _ in range(self.rng.randint(10, 20)):
+                granted = await self.client.propose(commands.encode(commands.lease_grant(TTL_MS)), timeout=TIMEOUT_S)
+                leases.add(commands.decode_lease_grant(granted).id)
+                for _ in range(self.rng.randint(1, 2)):
+                    revisions.add((await self.client.put(f"k{self.rng.randrange(9)}", self.rng.randbytes(4))).revision)
+                await asyncio.sleep(self.rng.uniform(0, 0.1))
+
+        with faults(self.cluster):
+            task = self.cluster.loop.process("c1").spawn(writing())
+            self.cluster.run_for(SECOND)
+        wait_until(self.cluster, "all is written", task.done)
+        task.result()
+        return leases, revisions
+
+    def backup(self) -> bytes:
+        wait_until(self.cluster, "the cluster is idle", lambda: is_quiet(self.cluster))
+        return do(self.cluster, taken(self.client))
+
+    def restore_all(self, backup: bytes, after: int = 0) -> None:
+        self.exchange_disks(dict.fromkeys(self.hosts, backup), after)
+        with faults(self.cluster):
+            self.cluster.run_for(SECOND // 2)
+        wait_until(self.cluster, "the restored cluster is idle", lambda: is_quiet(self.cluster))
+        self.client, _ = self.cluster.client("c1")
+
+    def exchange_disks(self, backups: dict[Host, bytes | None], after: int = 0) -> None:
+        """Restart these machines with new disks."""
+        for host, backup in backups.items():
+            host.crash(power_loss=False)
+            host.disk = SimulatedDisk(host.rng, host.disk._on_crash)
+            if backup:
+                _restore_on(host, backup, after)
+            host.start()
+
+
+@contextmanager
+def old_cluster(seed: int, **more: object) -> Iterator[World]:
+    """It has some data. In the end, all nodes must agree. `more`: of RunSettings."""
+    with SimulatedCluster(seed, settings(timeout_ms=TIMEOUT_S * 1000, **more)) as cluster, MonkeyPatch.context() as patch:
+
+        def open_on_simulated_disk(path, mode):
+            return BytesIO(durable_files(cluster.hosts[cluster.loop.current.name])[path])
+
+        world = World(cluster)
+        patch.setattr(restored, "open", open_on_simulated_disk, raising=False)
+        patch.setattr(directory, "SystemRandom", lambda: world.rng)
+        cluster.start()
+        world.write()
+        yield world
+        check_agreement(cluster)
+
+
+async def taken(client: Client, node: str | None = None, *, with_users: bool = False) -> bytes:
+    file = BytesIO()
+
+    async def write(data):
+        file.write(data)
+
+    await take(client, write, node=node, taken_unix_ms=0, with_users=with_users, timeout=TIMEOUT_S)
+    return file.getvalue()
+
+
+@contextmanager
+def copied_disk(host: Host) -> Iterator[Path]:
+    """Its data directory, as real files."""
+    with TemporaryDirectory() as folder:
+        for name, data in durable_files(host).items():
+            path = folder / Path(name).relative_to(host.config.data)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(data)
+        yield Path(folder)
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != "lock"}
+
+
+def restore_into(folder: Path, host: Host, backup: bytes, after: int = 0) -> None:
+    restore(BytesIO(backup).read, "backup", host.config.model_copy(update={"data": folder}), after=after)
+
+
+def _restore_on(host: Host, backup: bytes, after: int) -> None:
+    """`restore` writes real files, which are then copied."""
+    with TemporaryDirectory() as folder:
+        restore_into(Path(folder), host, backup, after)
+        for name in ("identity.json", "restored.backup"):
+            durable_files(host)[str(host.config.data / name)] = bytearray(Path(folder, name).read_bytes())

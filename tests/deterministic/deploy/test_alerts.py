@@ -1,0 +1,27 @@
+"""Every alert uses existing metrics and links to a runbook."""
+
+import re
+
+import pytest
+import yaml
+
+from tests.support.documentation.pages import page
+from tests.support.paths import ROOT
+
+ALERTS = ROOT / "deploy" / "alerts.yaml"
+
+
+@pytest.mark.parametrize("file", ["deploy/alerts.yaml", "deploy/grafana.json", "docs/runbooks.md"])
+def test_only_metrics_are_used_that_there_are(file: str) -> None:
+    """Other tests compare docs/metrics.md with the nodes."""
+    used = {name.removesuffix("_bucket") for name in re.findall(r"quorate_\w+", page(file))}
+
+    assert used
+    assert set() == used - set(re.findall(r"quorate_\w+", page("docs/metrics.md")))
+
+
+def test_each_alert_has_a_runbook_that_names_it() -> None:
+    sections = {text.splitlines()[0].lower().replace(" ", "-"): text for text in page("docs/runbooks.md").split("\n### ")}
+
+    for rule in yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]:
+        assert f"`{rule['alert']}`" in sections[rule["annotations"]["runbook"].removeprefix("docs/runbooks.md#")]

@@ -1,0 +1,127 @@
+"""docs/commands.md has every command with its options, as `--help` tells them; and every command on every page is one.
+
+`QUORATE_REWRITE=1 scripts/test tests/deterministic/documentation/test_commands.py` writes the page's list anew.
+"""
+
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import pytest
+import typer
+
+from quorate.cluster.cli.application import add_plugins, app
+from tests.support.documentation.pages import PAGES, blocks, page
+from tests.support.paths import ROOT
+
+if TYPE_CHECKING:
+    from typer._click import Command, Context, Parameter
+
+PAGE = "docs/commands.md"
+BEGIN, END = "<!-- written by tests/deterministic/documentation/test_commands.py -->\n", "<!-- end -->\n"
+ONCE = ("endpoints", "data", "timeout", "json")
+add_plugins()
+ROOT_COMMAND = typer.main.get_command(app)
+SHARED = {(option.name, option.help) for option in ROOT_COMMAND.commands["put"].params if option.name in ONCE}
+"""Options that most commands have: the page tells them once, above the list."""
+
+
+OF_EXAMPLES = {"counter"}
+"""Commands that the service of docs/services.md adds, where it is installed: tests/full/documentation/test_services.py runs them."""
+
+
+def commands(command: "Command", path: str) -> Iterator[tuple[str, "Command"]]:
+    """This command and those below it, in the order of the help."""
+    yield path, command
+    for name, below in getattr(command, "commands", {}).items():
+        yield from commands(below, f"{path} {name}")
+
+
+def usage(path: str, command: "Command") -> str:
+    words = [path]
+    for argument in command.params:
+        if argument.param_type_name == "argument":
+            name = (argument.metavar or argument.name.upper()).strip("[].")
+            words.append((name if argument.required else f"[{name}]") + ("..." if argument.nargs == -1 else ""))
+    return " ".join(words)
+
+
+def row(option: "Parameter") -> str:
+    names = ", ".join(f"`{name}`" for name in option.opts)
+    text = " ".join(option.help.split())
+    if option.default and option.default is not True and "default" not in text.lower():
+        text += f" Default: {option.default}"
+    cells = (f"{names} {option.metavar or ''}".rstrip(), text)
+    return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |\n"
+
+
+def section(path: str, command: "Command") -> str:
+    """One command: what it does, its examples, the options that are its own."""
+    options = [option for option in command.params if option.param_type_name == "option" and not option.hidden]
+    own = [option for option in options if option.name != "help" and (option.name, option.help) not in SHARED]
+    text = f"### `{usage(path, command)}`\n\n{(command.help or '').strip()}\n"
+    return text + ("\n| option | meaning |\n|---|---|\n" + "".join(map(row, own)) if own else "")
+
+
+def reference() -> str:
+    """The list of all commands."""
+    return "\n".join(section(path, command) for path, command in commands(ROOT_COMMAND, "quorate") if path != "quorate")
+
+
+def test_the_page_tells_what_the_help_tells() -> None:
+    text = page(PAGE)
+    before, _, rest = text.partition(BEGIN)
+    _, _, after = rest.partition(END)
+    now = f"{before}{BEGIN}\n{reference()}\n{END}{after}"
+    if os.environ.get("QUORATE_REWRITE"):
+        (ROOT / PAGE).write_text(now, "utf-8")
+
+    assert now == text, "write it anew: QUORATE_REWRITE=1 scripts/test tests/deterministic/documentation/test_commands.py"
+
+
+def typed(line: str) -> Iterator[list[str]]:
+    """The quorate commands of a shell line, without what is piped, redirected, or told in a comment."""
+    words = shlex.shlex(line, posix=True, punctuation_chars=True)
+    words.whitespace_split = True
+    command: list[str] = []
+    for word in [*words, ";"]:
+        if word and set(word) <= set("();<>|&"):
+            if command[:1] == ["quorate"]:
+                yield command[1:]
+            command = []
+        elif command or not re.match(r"\w+=|\$$", word):
+            command.append("1" if re.fullmatch(r"\$\w+", word) else word)  # a variable may stand for a number
+
+
+def shell_lines() -> Iterator[str]:
+    for path in PAGES:
+        for block in blocks(path.read_text("utf-8"), "sh", "console", ""):
+            for line in re.sub(r"\\\n\s*", "", block.body).splitlines():
+                if line.split()[2:3] and line.split()[2] in OF_EXAMPLES:
+                    continue
+                if line.startswith("$ quorate ") or (block.language != "console" and re.match(r"(\w+=\S+ )*quorate ", line)):
+                    yield line
+    for example in re.findall(r"^- `(.*?)`", page(PAGE), re.MULTILINE):
+        if "quorate" in example:
+            yield re.sub(r"\$\(.*?\)", "1", example)
+
+
+def parse(words: list[str], command: "Command", context: "Context | None", name: str) -> None:
+    """As the command line does it, without carrying it out; its error if it is none."""
+    if not hasattr(command, "get_command"):
+        command.make_context(name, words, parent=context)
+        return
+    context = command.make_context(name, words, parent=context)
+    if rest := [*context._protected_args, *context.args]:
+        parse(rest[1:], command.get_command(context, rest[0]), context, rest[0])
+
+
+@pytest.mark.parametrize("line", sorted(set(shell_lines())))
+def test_every_command_of_the_pages_is_one(line: str) -> None:
+    found = list(typed(line))
+
+    assert found
+    for words in found:
+        parse(words, ROOT_COMMAND, None, "quorate")

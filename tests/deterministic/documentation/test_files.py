@@ -1,0 +1,70 @@
+"""The files that pages show are accepted by what reads them, and no example is left out by the tests."""
+
+import textwrap
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.chaos import scenario_files
+from quorate.cluster.faults import serving
+from quorate.cluster.runtime.config_loading import load
+from tests.support.documentation.examples import COMMANDS, PROGRAMS, SESSIONS
+from tests.support.documentation.pages import PAGES, blocks, page
+from tests.support.documentation.tours import TOURS
+from tests.support.paths import ROOT
+
+HISTORIES, LOCKS, SERVICES, TRANSACTIONS = "docs/histories.md", "docs/locks.md", "docs/services.md", "docs/transactions-operation.md"
+"""Pages with tests of their own: test_locks, test_services, and test_documentation.py of tests/cluster/verify and tests/transactions."""
+TESTED = {
+    "console": (*TOURS, *COMMANDS, *PROGRAMS, HISTORIES, SERVICES, TRANSACTIONS),
+    "python": (*TOURS, *SESSIONS, *PROGRAMS, HISTORIES, LOCKS, SERVICES),
+    "toml": ("docs/configuration.md", "docs/groups.md", "docs/proxy.md", "docs/security.md", SERVICES, TRANSACTIONS),
+    "yaml": ("docs/chaos.md",),
+    "json": (HISTORIES,),
+    "scenario": ("docs/scenarios.md",),
+}
+"""In which pages something runs the blocks of a language. Those in `sh` are parsed wherever they are, see test_commands."""
+UNTESTED = {
+    ("docs/locks.md", "sql"): "for a table of the reader's",
+    ("docs/locks.md", "text"): "a deadlock, as an illustration",
+    ("docs/metrics.md", "yaml"): "for Prometheus",
+    ("docs/operation.md", "ini"): "for systemd",
+    ("docs/chaos.md", "text"): "an error, as an illustration",
+    ("docs/writing-an-engine.md", ""): "a drawing",
+    ("examples/shop/README.md", "text"): "what tests/full/docker/test_shop.py gets, and checks",
+}
+
+
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
+def test_every_example_is_tested(path: Path) -> None:
+    name = str(path.relative_to(ROOT))
+    languages = {block.language for block in blocks(path.read_text("utf-8"))} - {"sh"}
+
+    assert [] == [one for one in languages if name not in TESTED.get(one, ()) and (name, one) not in UNTESTED]
+
+
+def settings() -> dict[str, object]:
+    [block] = blocks(page("docs/configuration.md"), "toml")
+    return tomllib.loads(block.body)
+
+
+@pytest.mark.parametrize("text", [block.body for block in blocks(page("docs/groups.md"), "toml")])
+def test_the_groups_of_the_page_are_accepted(text: str) -> None:
+    assert {"orders", "users"} == set(load(None, settings() | tomllib.loads(text)).groups)
+
+
+def test_the_files_for_the_fault_proxy_are_accepted(tmp_path: Path) -> None:
+    routes, proxy = (block.body for block in blocks(page("docs/proxy.md"), "toml"))
+    (tmp_path / "cluster.toml").write_text(proxy, "utf-8")
+
+    assert {"n2", "n3"} == set(load(None, settings() | tomllib.loads(routes)).routes)
+    assert {"n1", "n2"} == set(serving.load(tmp_path / "cluster.toml").nodes)
+
+
+def test_the_scenarios_of_chaos_runs_are_accepted() -> None:
+    whole, random = (block.body for block in blocks(page("docs/chaos.md"), "yaml"))
+
+    assert 2 == len(scenario_files.from_text(whole, "the page").schedule)
+    drawn = scenario_files.from_text(textwrap.dedent("name: drawn\ndoc: Faults that a seed draws.\n") + random, "the page")
+    assert drawn.random is not None and 3 == len(drawn.random.faults)

@@ -1,0 +1,20 @@
+"""Pictures that are drawn from a run show what a run gives."""
+
+import importlib
+import sys
+
+import pytest
+
+from tests.support.documentation.pages import page
+from tests.support.paths import ROOT
+
+sys.path.insert(0, str(ROOT / "scripts" / "primitives"))
+
+
+@pytest.mark.parametrize("name", ["breakers", "hashing"])
+def test_a_picture_is_that_of_a_run(name: str) -> None:
+    assert page(f"docs/{name}.svg") == importlib.import_module(f"{name}_picture").draw()
+
+
+def test_the_picture_of_limits_is_that_of_a_run() -> None:
+    assert page("docs/limits.svg") == f"{importlib.import_module('limits_picture').draw()}\n"

@@ -1,0 +1,75 @@
+"""What pages point at exists: other pages and their headings, files and folders of this repository."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.support.documentation.pages import FENCE, PAGES, blocks
+from tests.support.paths import ROOT
+
+LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]*))?\)")
+PLACE = re.compile(r"`((?:protocols|cluster|transactions|primitives|tests|scripts|docs)/[\w./*-]*)`")
+
+NAMED = re.compile(r"`(\w+)` in `([\w/]+\.py)`")
+
+
+def prose(path: Path) -> str:
+    """The page without its blocks of code."""
+    return FENCE.sub("", path.read_text("utf-8"))
+
+
+def anchors(path: Path) -> set[str]:
+    """Of the headings, as GitHub makes them."""
+    headings = re.findall(r"^#+ (.*)$", prose(path), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", re.sub(r"\[(.*?)\]\(.*?\)", r"\1", heading)).strip().lower().replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
+def test_every_link_leads_somewhere(path: Path) -> None:
+    for target, anchor in LINK.findall(prose(path)):
+        found = path.parent / target if target else path
+        assert found.exists(), f"{path.name}: {target}"
+        assert not anchor or anchor in anchors(found), f"{path.name}: {target}#{anchor}; there are {sorted(anchors(found))}"
+
+
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
+def test_every_file_that_is_named_exists(path: Path) -> None:
+    missing = [place for place in PLACE.findall(prose(path)) if not list(ROOT.glob(place.rstrip("/")))]
+
+    assert [] == missing
+
+
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
+def test_every_script_that_an_example_starts_exists(path: Path) -> None:
+    scripts = {name for block in blocks(path.read_text("utf-8"), "sh") for name in re.findall(r"(?<![\w/])scripts/[\w./-]+", block.body)}
+
+    assert [] == [name for name in scripts if not (ROOT / name).exists()]
+
+
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
+def test_every_name_that_is_said_to_be_in_a_file_is_defined_there(path: Path) -> None:
+    for name, file in NAMED.findall(prose(path)):
+        assert re.search(rf"^\s*((async )?def|class) {name}\b|^{name}\b.* = ", (ROOT / file).read_text("utf-8"), re.MULTILINE), (name, file)
+
+
+def test_every_page_is_in_the_table_of_the_readme() -> None:
+    linked = {target for target, _ in LINK.findall(prose(ROOT / "README.md"))}
+
+    assert {str(path.relative_to(ROOT)) for path in PAGES if path.name != "README.md"} <= linked
+
+
+def test_the_map_has_the_packages_of_cluster_in_the_order_of_their_imports() -> None:
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["importlinter"]
+    [layers] = [contract["layers"] for contract in settings["contracts"] if contract.get("containers") == ["quorate.cluster"]]
+    packages = [f"cluster/{layer}" for layer in reversed(layers) if (ROOT / "cluster" / layer).is_dir()]
+
+    assert packages == re.findall(r"^\| `(cluster/\w+)`", (ROOT / "CONTRIBUTING.md").read_text("utf-8"), re.MULTILINE)
+
+
+def test_the_map_has_every_package() -> None:
+    text = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
+    packages = {str(path.parent.relative_to(ROOT)) for floor in ("protocols", "cluster") for path in ROOT.glob(f"{floor}/*/__init__.py")}
+
+    assert [] == sorted(package for package in packages if f"`{package}`" not in text)

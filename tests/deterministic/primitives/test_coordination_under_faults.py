@@ -1,0 +1,67 @@
+"""Queues, barriers and counters keep their promises while processes, nodes and links fail; without any of their rules a seed finds it."""
+
+from collections.abc import Callable
+
+import pytest
+
+from quorate.cluster.service.commands import Relation, Target
+from quorate.cluster.verify.verdict import Answer
+from quorate.primitives.queue import CLAIM
+from tests.deterministic.primitives.simulated_coordination import Holds, World, run_barrier, run_counter, run_queue
+from tests.support.seeds import campaign_seeds
+
+RUNS: dict[str, Callable[[int, int], World]] = {"queue": run_queue, "barrier": run_barrier, "counter": run_counter}
+
+RULES: dict[str, tuple[Callable[[int, int, Holds], World], Holds, int]] = {
+    "a job is one worker's at a time": (run_queue, lambda comparison: not is_absence_of_claim(comparison), 0),
+    "a worker ends its own jobs only": (run_queue, lambda comparison: comparison[0] != Target.VALUE, 2),
+    "the log counts who puts a job": (run_queue, lambda comparison: comparison[2] != Relation.LESS, 0),
+    "so many come into a round and no more": (run_barrier, lambda comparison: comparison[2] != Relation.LESS, 0),
+    "a party goes out once": (run_barrier, lambda comparison: comparison[2:] != (Relation.EQUAL, 1), 20),
+    "a counter is as it was read when it is swapped": (run_counter, lambda comparison: False, 0),
+}
+"""With the conditions that stay when the rule is taken out, and the first seed to try."""
+SEEDS = 4
+
+
+def is_absence_of_claim(comparison: tuple[int, bytes, int, bytes | int]) -> bool:
+    return comparison[0] == Target.VERSION and comparison[1].endswith(CLAIM)
+
+
+def test_each_job_is_done_once_in_its_turn() -> None:
+    """The search for an order of all requests gives up where too many are in doubt; each run has other checks beside it."""
+    worlds = [run_queue(seed, faults=20) for seed in (2, 4)]
+
+    assert Answer.VALID in {world.verdict for world in worlds}
+    assert all(world.done_count > 50 for world in worlds)
+
+
+def test_parties_begin_and_end_together_or_hear_that_they_cannot() -> None:
+    world = run_barrier(1, faults=20)
+
+    assert world.done_count > 30
+    assert world.broken_count
+
+
+def test_a_counter_is_linearizable() -> None:
+    assert run_counter(1, faults=20).done_count > 100
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", RUNS)
+@pytest.mark.parametrize("seed", campaign_seeds(range(100, 120)))
+def test_they_do_in_long_runs_too(seed: int, kind: str) -> None:
+    assert RUNS[kind](seed, 40).done_count > 30
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("rule", RULES)
+def test_without_any_of_the_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
+    run, keeps, first = RULES[rule]
+    for seed in range(first, first + SEEDS):
+        try:
+            run(seed, 20, keeps)
+        except AssertionError:
+            return
+
+    pytest.fail("no seed has found it")

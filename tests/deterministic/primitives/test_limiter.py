@@ -1,0 +1,218 @@
+"""A limiter answers at once or lets wait in order; keys that nobody uses cost nothing."""
+
+import asyncio
+
+import pytest
+
+from quorate import BadRequest, Decision, Limiter, LimitingEnded, LimitingStarted, ManualClock, Rate, RateLimited
+from tests.support.cluster.client.fake import spin
+
+
+def test_a_decision_says_what_is_left_and_when_the_next_is_free() -> None:
+    clock = ManualClock()
+    limiter = Limiter("search", rate="100/min", burst=3, clock=clock)
+
+    assert Decision(allowed=True, remaining=0, retry_after=0, reset=1.8) == limiter.take("user/42", cost=3)
+    assert Decision(allowed=False, remaining=0, retry_after=0.6, reset=1.8) == limiter.take("user/42")
+    assert Decision(allowed=False, remaining=0, retry_after=None, reset=1.8) == limiter.take("user/42", cost=4)
+    assert limiter.allow("user/43")
+    clock.advance(0.599)
+    assert not limiter.allow("user/42")
+    clock.advance(0.001)
+    assert limiter.allow("user/42")
+
+
+def test_what_is_refused_says_when_to_come_back() -> None:
+    limiter = Limiter("their-api", rate="100/min", exact=True, clock=(clock := ManualClock()))
+    limiter.require(cost=100)
+    clock.advance(59.4)
+
+    with pytest.raises(RateLimited, match=r"^their-api allows 100/min; the next is free in 0\.6 s$") as refused:
+        limiter.require()
+    assert 0.6 == refused.value.retry_after
+    assert {"Retry-After": "1"} == refused.value.headers()
+    with pytest.raises(RateLimited, match="their-api allows 100/min for ada, and never 101 at once"):
+        limiter.require("ada", cost=101)
+
+
+async def test_tasks_are_let_in_in_the_order_of_arrival_and_a_cancelled_one_uses_nothing() -> None:
+    clock = ManualClock()
+    limiter = Limiter("search", rate="10/s", burst=1, clock=clock)
+    entered: list[tuple[int, int]] = []
+
+    async def work(number: int) -> None:
+        async with limiter:
+            entered.append((number, clock.now_ms()))
+
+    tasks = [asyncio.create_task(work(number)) for number in range(6)]
+    await spin()
+    assert not limiter.allow()
+    tasks[1].cancel()
+    tasks[3].cancel()
+    for _ in range(40):
+        clock.advance(0.01)
+        await spin()
+
+    assert [(0, 0), (2, 100), (4, 200), (5, 300)] == entered
+    assert limiter.allow()
+
+
+async def test_one_that_is_cancelled_in_the_turn_in_which_it_would_enter_passes_it_on() -> None:
+    clock = ManualClock()
+    limiter = Limiter("search", rate="10/s", burst=1, clock=clock)
+    tasks = [asyncio.create_task(limiter.wait()) for _ in range(3)]
+    await spin()
+    clock.advance(0.1)
+    tasks[1].cancel()
+    await spin()
+
+    assert [True] * 3 == [task.done() for task in tasks]
+
+
+async def test_a_mistake_of_one_that_waits_is_not_that_of_the_next() -> None:
+    limiter = Limiter("search", rate="1/s", clock=(clock := ManualClock()))
+    limiter.require()
+    tasks = [asyncio.create_task(limiter.wait(cost=cost)) for cost in (1, -1, 1)]
+    for _ in range(2):
+        await spin()
+        clock.advance(1)
+    await spin()
+
+    assert [type(None), BadRequest, type(None)] == [type(task.exception()) for task in tasks]
+
+
+async def test_who_would_wait_too_long_is_refused() -> None:
+    clock = ManualClock()
+    limiter = Limiter("search", rate="10/s", burst=1, clock=clock)
+    await limiter.wait()
+
+    with pytest.raises(RateLimited, match=r"free in 0\.1 s"):
+        await limiter.wait(timeout=0.09)
+    first = asyncio.create_task(limiter.wait(timeout=0.1))
+    second = asyncio.create_task(limiter.wait(timeout=0.1))
+    await spin()
+    clock.advance(0.1)
+    await first
+    with pytest.raises(RateLimited):
+        await second
+    clock.advance(0.1)
+    assert limiter.allow()
+
+
+def test_unused_keys_are_forgotten_and_used_ones_are_not() -> None:
+    clock = ManualClock()
+    limiter = Limiter("search", rate="1/s", burst=10, clock=clock)
+    assert limiter.allow("busy", 10)
+    for number in range(1_000):
+        limiter.allow(str(number))
+        clock.advance(0.1)
+        assert limiter.allow("busy") == (number % 10 == 9)
+
+    assert len(limiter._recent) + len(limiter._older) <= 202
+
+
+async def test_events_tell_when_refusals_begin_and_end() -> None:
+    clock = ManualClock()
+    limiter = Limiter("search", rate="1/s", burst=1, clock=clock)
+    events = limiter.events()
+    reading = asyncio.create_task(anext(events))
+    await spin()
+    for _ in range(4):
+        limiter.allow("ada")
+    clock.advance(1)
+    limiter.allow("ada")
+    limiter.allow("ada")
+    clock.advance(1)
+    limiter.allow("bob")
+    clock.advance(1)
+    limiter.allow("bob")
+
+    told = [await reading, *[await anext(events) for _ in range(3)]]
+    assert [LimitingStarted("ada", 1.0), LimitingEnded("ada", 3), LimitingStarted("ada", 1.0), LimitingEnded("ada", 1)] == told
+
+
+async def test_who_waits_again_and_again_is_one_event() -> None:
+    clock = ManualClock()
+    limiter = Limiter("their-api", rate="1/s", clock=clock)
+    told = []
+
+    async def read() -> None:
+        async for event in limiter.events():
+            told.append(event)
+
+    reading = asyncio.create_task(read())
+    await spin()
+    limiter.require()
+    for _ in range(5):
+        waiting = asyncio.create_task(limiter.wait())
+        await spin()
+        clock.advance(1)
+        await waiting
+        assert not limiter.allow()
+    clock.advance(1)
+    assert limiter.allow()
+    await spin()
+
+    assert [LimitingStarted, LimitingEnded] == [type(event) for event in told]
+    reading.cancel()
+
+
+def test_its_repr_says_the_worst_period_and_where_it_holds() -> None:
+    assert "<Limiter search 100/min burst=20 gcra: at most 119 in any minute, in this process>" == repr(
+        Limiter("search", rate="100/min", burst=20)
+    )
+    assert "<Limiter their-api 2/10s sliding-log: at most 2 in any 10 s, in this process>" == repr(
+        Limiter("their-api", rate="2/10 s", exact=True)
+    )
+
+
+@pytest.mark.parametrize("rate", ["100", "0/s", "1/0s", "5/fortnight", "-1/s", "1.5/s", "", "100/ms", "1/301day", "1" * 5_000 + "/s", 100])
+def test_a_rate_that_is_none_is_refused(rate: str) -> None:
+    with pytest.raises(BadRequest, match="a rate is "):
+        Limiter("search", rate=rate)
+
+
+@pytest.mark.parametrize(("count", "period_s"), [(0, 60), (-5, 1), (5, 0), (5, 0.5), (1 << 64, 1)])
+def test_a_rate_in_numbers_is_checked_too(count: int, period_s: int) -> None:
+    with pytest.raises(BadRequest, match="a rate is "):
+        Rate(count, period_s)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"exact": True, "algorithm": "gcra"}, {"exact": True, "burst": 5}, {"burst": 0}, {"algorithm": "warm-up"}, {"algorithm": "luck"}],
+)
+def test_settings_that_do_not_go_together_are_refused(settings: dict[str, object]) -> None:
+    with pytest.raises(BadRequest):
+        Limiter("search", rate="1/s", **settings)
+
+
+async def test_above_a_function_it_lets_calls_wait_or_refuses_them() -> None:
+    clock = ManualClock()
+    limiter = Limiter("search", rate="1/s", clock=clock)
+
+    @limiter
+    async def search(what: str) -> str:
+        return f"found {what}"
+
+    @limiter
+    def look_up(what: str) -> str:
+        return f"found {what}"
+
+    assert "found this" == look_up("this")
+    with pytest.raises(RateLimited):
+        look_up("that")
+    searching = asyncio.create_task(search("that"))
+    await spin()
+    assert not searching.done()
+    clock.advance(1)
+    assert "found that" == await searching
+
+
+@pytest.mark.parametrize("algorithm", ["gcra", "token-bucket", "fixed-window", "sliding-counter", "sliding-log"])
+def test_nothing_is_given_back_by_a_cost_below_0(algorithm: str) -> None:
+    limiter = Limiter("search", rate="5/min", algorithm=algorithm)
+
+    with pytest.raises(BadRequest, match="a cost is 0 or more"):
+        limiter.allow(cost=-1)
+    assert [True, False] == [limiter.allow(cost=5), limiter.allow()]

@@ -1,0 +1,23 @@
+"""Well-formed messages that make no sense stop no node, whatever its engine."""
+
+import pytest
+
+from quorate.protocols.engines import ENGINES
+from quorate.protocols.simulation.engines import load
+from quorate.protocols.simulation.fuzzing import fuzz
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_messages_that_make_no_sense_stop_no_node(engine: str) -> None:
+    for seed in range(4):
+        world = fuzz(load(engine), seed)
+
+        assert world.forged_count > 500
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("seeds", [range(4, 16), pytest.param(range(16, 100), marks=pytest.mark.exhaustive)], ids=["some", "many"])
+def test_nor_do_those_of_many_seeds(engine: str, seeds: range) -> None:
+    for seed in seeds:
+        fuzz(load(engine), seed)

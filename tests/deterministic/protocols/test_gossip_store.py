@@ -1,0 +1,178 @@
+"""The store of gossip: copies become equal in whatever order they meet, and forget what was removed."""
+
+from collections.abc import Sequence
+from random import Random
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from quorate.protocols.gossip.store import HASH_BYTES, KEPT_S, LEAVES, NEWS_MAX, Cell, Store
+
+NAMES = st.sampled_from(("x", "y"))
+KEYS = st.sampled_from((b"a", b"b", b"c"))
+WRITES = st.one_of(
+    st.tuples(st.just("put"), NAMES, KEYS, st.one_of(st.none(), st.binary(max_size=2))),
+    st.tuples(st.just("add"), NAMES, st.integers(-3, 3)),
+    st.tuples(st.just("include"), NAMES, KEYS),
+    st.tuples(st.just("exclude"), NAMES, KEYS),
+)
+STEPS = st.lists(st.tuples(st.integers(0, 2), st.one_of(WRITES, st.integers(0, 2))), max_size=25)
+"""A copy writes, or hears all that another one has."""
+Held = tuple[dict[bytes, bytes], int, set[bytes]]
+
+
+def held(store: Store) -> list[Held]:
+    """All that programs see of it."""
+    return [(dict(store.entries(name)), store.total(name), set(store.elements(name))) for name in ("x", "y")]
+
+
+def exchange(left: Store, right: Store) -> None:
+    """What a Sync does, both ways."""
+    for giver, taker in ((left, right), (right, left)):
+        reached, cells = giver.missing(taker.digest(), taker.hashes())
+        for cell in cells:
+            taker.merge(cell)
+        taker.reach(reached)
+
+
+def copies(steps: Sequence[tuple[int, object]]) -> list[Store]:
+    stores = [Store(writer) for writer in (1, 2, 3)]
+    for at, step in steps:
+        if isinstance(step, int):
+            exchange(stores[at], stores[step])
+        else:
+            method, *arguments = step
+            getattr(stores[at], method)(*arguments)
+    return stores
+
+
+def cells(*stores: Store) -> list[Cell]:
+    """All, removed ones too."""
+    unlike_any = bytes(range(HASH_BYTES)) * LEAVES
+    return [cell for store in stores for cell in store.missing((), unlike_any)[1]]
+
+
+@settings(max_examples=150)
+@given(STEPS)
+def test_copies_that_have_met_are_equal(steps: list[tuple[int, object]]) -> None:
+    stores = copies(steps)
+    for _ in range(2):
+        for left, right in ((0, 1), (1, 2), (2, 0)):
+            exchange(stores[left], stores[right])
+
+    assert held(stores[0]) == held(stores[1]) == held(stores[2])
+    assert stores[0].root == stores[1].root == stores[2].root
+
+
+@settings(max_examples=150)
+@given(STEPS, st.randoms(use_true_random=False))
+def test_a_merge_may_be_done_in_any_order_and_again(steps: list[tuple[int, object]], rng: Random) -> None:
+    all_cells = cells(*copies(steps))
+    one, other = Store(8), Store(9)
+    for cell in all_cells:
+        one.merge(cell)
+    for cell in rng.sample(all_cells * 2, 2 * len(all_cells)):
+        other.merge(cell)
+
+    assert (held(one), one.root) == (held(other), other.root)
+    assert [False] * len(all_cells) == [one.merge(cell) for cell in all_cells]
+
+
+def test_the_last_writer_wins() -> None:
+    one, other = Store(1), Store(2)
+    one.put("flags", b"dark", b"on")
+    exchange(one, other)
+    other.put("flags", b"dark", b"off")
+    exchange(one, other)
+
+    assert {b"dark": b"off"} == dict(one.entries("flags"))
+
+
+def test_a_counter_loses_no_addition_of_two_sides() -> None:
+    one, other = Store(1), Store(2)
+    one.add("signups", 2)
+    exchange(one, other)
+    one.add("signups", 3)
+    other.add("signups", -1)
+    exchange(one, other)
+
+    assert (4, 4) == (one.total("signups"), other.total("signups"))
+
+
+def test_an_addition_wins_over_a_removal_that_had_not_seen_it() -> None:
+    one, other = Store(1), Store(2)
+    one.include("online", b"ada")
+    exchange(one, other)
+    other.exclude("online", b"ada")
+    one.include("online", b"ada")
+    exchange(one, other)
+
+    assert (True, True) == (one.has_element("online", b"ada"), other.has_element("online", b"ada"))
+    one.exclude("online", b"ada")
+    exchange(one, other)
+    assert (False, False) == (one.has_element("online", b"ada"), other.has_element("online", b"ada"))
+
+
+def test_only_what_is_newer_is_sent() -> None:
+    one, other = Store(1), Store(2)
+    for number in range(100):
+        one.put("flags", b"%d" % number, b"on")
+    exchange(one, other)
+    one.put("flags", b"7", b"off")
+
+    [cell] = one.missing(other.digest(), other.hashes())[1]
+    assert (b"7", b"off") == (cell.key, cell.value)
+
+
+def test_hashes_find_what_digests_hide() -> None:
+    """The middle one overrides a write of the first, tells the last one that it has all writes of the first, and dies."""
+    first, middle, last = Store(1), Store(2), Store(3)
+    first.put("flags", b"dark", b"on")
+    exchange(first, middle)
+    middle.put("flags", b"dark", b"off")
+    last.reach(first.digest())
+    assert first.digest() == last.digest()
+
+    exchange(first, last)
+
+    assert b"on" == last.entry("flags", b"dark")
+
+
+def test_a_large_difference_goes_in_pieces() -> None:
+    one, other = Store(1), Store(2)
+    for number in range(100):
+        one.put("files", b"%d" % number, bytes(50_000))
+    rounds = 0
+    while one.root != other.root:
+        exchange(one, other)
+        rounds += 1
+
+    assert 5 <= rounds <= 6
+
+
+def test_what_was_removed_is_forgotten_after_a_day_everywhere() -> None:
+    one, other = Store(1), Store(2)
+    one.put("flags", b"dark", b"on")
+    one.include("online", b"ada")
+    one.put("flags", b"dark", None)
+    one.exclude("online", b"ada")
+    one.collect(KEPT_S // 2)
+    for cell in cells(one):
+        other.merge(cell)
+    assert [KEPT_S // 2] * 2 == [cell.age_s for cell in cells(other)], "it goes on from the age that it had"
+    one.put("counters", b"a", None)
+
+    one.collect(KEPT_S)
+    other.collect(KEPT_S // 2)
+
+    assert [["counters"], []] == [[cell.name for cell in cells(store)] for store in (one, other)]
+    one.collect(2 * KEPT_S)
+    assert (0, ()) == (one.size_bytes, one.digest())
+
+
+def test_news_is_bounded() -> None:
+    store = Store(1)
+    for number in range(NEWS_MAX + 5):
+        store.put("flags", b"%d" % number, b"")
+
+    assert NEWS_MAX == len(store.news)

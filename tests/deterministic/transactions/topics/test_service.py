@@ -1,0 +1,81 @@
+"""What the leader keeps of its clients, with connections that only note what they are told."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from typing import cast
+
+from msgpack import packb
+
+from quorate.cluster.runtime.replica import Replica
+from quorate.cluster.runtime.services import HostingNode, NoSettings
+from quorate.cluster.wire.rpc import ServerConnection
+from quorate.transactions.topics.delivery import LEFT_MS
+from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.service import GROUP as TOPICS
+from quorate.transactions.topics.service import TopicsService
+from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
+
+
+class Connection:
+    takes_more = True
+
+    def __init__(self) -> None:
+        self.at_end: list[Callable[[], None]] = []
+        self.is_notified = asyncio.Event()
+
+    def reply(self, id: int, result: object) -> None: ...
+
+    def notify(self, method: str, params: object) -> None:
+        self.is_notified.set()
+
+
+@asynccontextmanager
+async def leading(log: Log, coordinator: object = None) -> AsyncIterator[TopicsService]:
+    node = SimpleNamespace(
+        name="n1", clock=SimpleNamespace(now_ms=lambda: log.now_ms), unix_ms=lambda: log.now_ms, replica=lambda group: coordinator
+    )
+    service = TopicsService(cast(HostingNode, node), NoSettings())
+    lead = asyncio.create_task(service.lead(cast(Replica, SimpleNamespace(group=TOPICS, machine=log.machine))))
+    await asyncio.sleep(0)
+    try:
+        yield service
+    finally:
+        lead.cancel()
+        await asyncio.wait([lead])
+
+
+def consume(service: TopicsService, connection: Connection, number: int) -> None:
+    handler = service.methods()["topics_consume"].handler
+    handler(cast(ServerConnection, connection), 1, number, "w1", number, TOPIC, GROUP, 100, 0, packb([]))
+
+
+async def test_loops_that_come_and_go_leave_nothing_at_their_connection() -> None:
+    log, connection = Log(), Connection()
+    log.write(Operation.JOIN, TOPIC, GROUP)
+    async with leading(log) as service:
+        for number in range(10):
+            consume(service, connection, number)
+            service.methods()["topics_leave"].handler(cast(ServerConnection, connection), 2, number)
+
+        assert 1 == len(connection.at_end)
+        connection.at_end[0]()
+
+
+async def test_messages_are_delivered_while_the_coordinator_does_not_answer() -> None:
+    log, connection, is_asked = Log(), Connection(), asyncio.Event()
+
+    async def query(query: bytes, *, timeout: float) -> bytes:
+        is_asked.set()
+        await asyncio.Event().wait()
+        return b""
+
+    log.write(Operation.JOIN, TOPIC, GROUP)
+    log.write(Operation.HOLD, gid(1), "w2", "", 0, [row("m1")])
+    log.now_ms += LEFT_MS
+    async with leading(log, SimpleNamespace(query=query)) as service, asyncio.timeout(10):
+        await is_asked.wait()
+        consume(service, connection, 1)
+        log.write(Operation.SEND, [row("m2")])
+        await connection.is_notified.wait()

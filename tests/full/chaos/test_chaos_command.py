@@ -1,0 +1,172 @@
+"""`quorate chaos` as a person types it, on a cluster that `quorate up --proxy --faults` began. However it ends, nothing stays broken."""
+
+import json
+import signal
+import subprocess
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from quorate.cluster.local import LocalCluster
+from tests.support.terminal import Terminal
+from tests.support.waiting import doubling, until
+
+
+class ChaosTerminal(Terminal):
+    def chaos(self, *words: str) -> dict[str, Any]:
+        answer = self.json("chaos", *words)
+        assert isinstance(answer, dict)
+        return answer
+
+    def hold(self, *words: str) -> "subprocess.Popen[str]":
+        """A fault in the foreground; returns when the command has said what it holds."""
+        running = self.begin("chaos", *words)
+        assert running.stdout is not None
+        assert "Ctrl-C ends it" in running.stdout.readline()
+        return running
+
+    @property
+    def cluster(self) -> LocalCluster:
+        return LocalCluster.open(self.directory, attached=False)
+
+
+@pytest.fixture(scope="module")
+def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChaosTerminal]:
+    made = ChaosTerminal(tmp_path_factory.mktemp("chaos") / "cluster")
+    up = made("up", "--proxy", "--faults", "--detach")
+    try:
+        assert 0 == up.code, up
+        yield made
+    finally:
+        made("down", "--wipe", "--yes")
+
+
+def test_links_are_cut_looked_at_and_healed_by_their_id(terminal: ChaosTerminal) -> None:
+    told = terminal.chaos("isolate", "leader", "--for", "5m")
+    [leader] = told["nodes"]
+    status = terminal.chaos("status")
+    healed = terminal.chaos("heal", told["id"])
+    again = terminal("chaos", "heal", told["id"])
+    unknown = terminal("chaos", "heal", "nobody-1")
+
+    assert {f"{leader}>{other}" for other in ("n1", "n2", "n3") if other != leader} <= set(told["links"])
+    assert {name for name, link in status["links"].items() if link["does"] == "cut"} == set(told["links"])
+    assert {"id": told["id"], "ended": "healed"} == healed
+    assert (0, f"{told['id']} is healed.\n") == (again.code, again.out)
+    assert (2, True) == (unknown.code, "no fault transaction 'nobody-1'" in unknown.err)
+
+
+def test_a_fault_whose_time_is_over_is_no_error_to_heal(terminal: ChaosTerminal) -> None:
+    for seconds in doubling(0.2, "frames are delayed"):
+        told = terminal.chaos("delay", "1ms", "--for", f"{seconds}s", "--hold")
+        if told["touched"]["frames delayed"] > 0:
+            break
+    late = terminal("chaos", "heal", told["id"])
+
+    assert told["ended"] is True
+    assert late.out in (f"{told['id']} had expired already.\n", f"{told['id']} is healed.\n")
+
+
+def test_disks_and_clocks_are_broken_and_heal_says_which(terminal: ChaosTerminal) -> None:
+    terminal.chaos("slow-disk", "n2", "3ms", "--for", "5m")
+    terminal.chaos("clock", "n3", "-300ms", "--for", "5m")
+    status = terminal.chaos("status")
+    healed = terminal.chaos("heal")
+
+    assert {"sync_delay_ms": 3} == status["nodes"]["n2"]["disk"]
+    assert -300 == status["nodes"]["n3"]["clock_offset_ms"]
+    assert (True, ["n2"], ["n3"], 9) == tuple(healed[name] for name in ("healed", "disks", "clocks", "probed"))
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_ends_a_pause_early(terminal: ChaosTerminal, number: signal.Signals) -> None:
+    with terminal.hold("pause", "n1", "--for", "5m") as running:
+        assert terminal.cluster.record.nodes["n1"].paused
+        running.send_signal(number)
+
+        assert 0 == running.wait(60)
+    assert not terminal.cluster.record.nodes["n1"].paused
+
+
+async def test_a_paused_node_goes_on_although_the_command_was_killed(terminal: ChaosTerminal) -> None:
+    with terminal.hold("pause", "n1", "--for", "5m") as running:
+        assert terminal.cluster.record.nodes["n1"].paused
+        running.kill()
+    await until(lambda: not terminal.cluster.record.nodes["n1"].paused, "n1 goes on")
+
+
+def test_a_killed_node_is_back_however_the_command_ends_and_stays_when_it_has_ended(terminal: ChaosTerminal) -> None:
+    with terminal.hold("kill", "one-follower", "--for", "5m") as running:
+        [dead] = [name for name in terminal.cluster.names if not terminal.cluster.is_running(name)]
+        running.send_signal(signal.SIGINT)
+
+        assert 0 == running.wait(60)
+    terminal.cluster.wait_ready(dead)
+
+
+async def test_what_only_an_act_can_end_is_ended_although_the_command_was_killed(terminal: ChaosTerminal) -> None:
+    """A dead node, and a member that was taken out. A second heal finds nothing: they are back for good."""
+    cluster = terminal.cluster
+    with terminal.hold("kill", "n3", "--for", "5m") as running:
+        assert not cluster.is_running("n3")
+        running.kill()
+    await until(lambda: cluster.is_running("n3"), "n3 is started again")
+    cluster.wait_ready("n3")
+    with terminal.hold("remove", "n3", "--for", "5m") as running:
+        assert "n3" not in voters(cluster)
+        running.kill()
+    await until(lambda: "n3" in voters(cluster), "n3 votes again")
+
+
+@pytest.mark.parametrize("verb", ["kill", "wipe-disk", "stop", "restart", "flip-bit"])
+async def test_a_node_is_back_for_good_although_the_command_was_killed_while_its_fault_began(terminal: ChaosTerminal, verb: str) -> None:
+    cluster = terminal.cluster
+    pid = cluster.pid("n3")
+    with terminal.begin("chaos", verb, "n3", "--for", "5m") as running:
+        await until(lambda: cluster.pid("n3") != pid, "the fault begins")
+        running.kill()
+    await until(lambda: (said := cluster.statuses()["n3"]) is not None and said.ready, "n3 is ready")
+    healed = terminal.chaos("heal")
+
+    assert (True, [], [], []) == tuple(healed[name] for name in ("healed", "started", "replaced", "rejoined"))
+
+
+async def test_a_member_votes_again_although_the_command_was_killed_while_it_became_a_learner(terminal: ChaosTerminal) -> None:
+    with terminal.begin("chaos", "learner", "n3", "--for", "5m") as running:
+        await until(lambda: "n3" not in voters(terminal.cluster), "n3 is taken out")
+        running.kill()
+    await until(lambda: "n3" in voters(terminal.cluster), "n3 votes again")
+
+
+async def test_the_end_of_an_older_fault_leaves_that_of_another_command_alone(terminal: ChaosTerminal) -> None:
+    with terminal.hold("slow-disk", "n2", "20ms", "--hold", "--for", "5m") as older:
+        terminal.chaos("slow-disk", "n2", "50ms", "--for", "5m")
+        older.send_signal(signal.SIGINT)
+
+        assert 0 == older.wait(60)
+    assert {"sync_delay_ms": 50} == terminal.chaos("status")["nodes"]["n2"]["disk"]
+    terminal.chaos("heal")
+
+
+def voters(cluster: LocalCluster) -> set[str]:
+    """As the node that leads knows them."""
+    said = [each.groups["default"] for each in cluster.statuses().values() if each is not None]
+    return {member.name for group in said if group.role == "leader" for member in group.members if member.voter}
+
+
+def test_events_are_followed(terminal: ChaosTerminal) -> None:
+    with terminal.begin("chaos", "events", "--since", "0", "--json") as following:
+        told = terminal.chaos("cut", "n1:n2", "--for", "100ms")
+        assert following.stdout is not None
+        seen = set()
+        for line in following.stdout:
+            event = json.loads(line)
+            if event.get("id") == told["id"]:
+                seen.add(event["event"])
+            if "expired" in seen:
+                break
+        following.send_signal(signal.SIGINT)
+
+        assert 0 == following.wait(60)
+    assert {"faults", "expired"} == seen

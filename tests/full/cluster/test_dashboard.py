@@ -1,0 +1,72 @@
+"""The page at a glance of a real node: while others of its cluster die, and while locks and transactions are in use."""
+
+import asyncio
+import re
+from html import unescape
+from pathlib import Path
+
+from quorate import Lock, connect
+from quorate.cluster.local import LocalCluster
+from quorate.primitives.survey import survey
+from quorate.transactions import Coordinator
+from tests.support.http import fetch
+from tests.support.waiting import until
+
+
+async def line_about(cluster: LocalCluster, subject: str, beginning: str) -> str:
+    """Waits until the line of this subject on the page of n1 begins so."""
+    line = ""
+
+    def is_there() -> bool:
+        nonlocal line
+        found = re.search(rf"<dt>{subject}</dt>\s*<dd>(?:<a [^>]*>)?([^<]*)", fetch(cluster, "n1"))
+        line = unescape(found[1]) if found else ""
+        return line.startswith(beginning)
+
+    await until(is_there, f"the page says {subject}: {beginning}")
+    return line
+
+
+async def test_the_page_tells_how_many_more_may_fail(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "cluster") as cluster:
+        cluster.start()
+        cluster.wait_ready()
+
+        def page() -> str:
+            return fetch(cluster, "n1")
+
+        await until(lambda: "<b>1</b> more may fail" in page(), "one more may fail")
+        cluster.kill("n2")
+        await until(lambda: "<b>0</b> more may fail" in page(), "no more may fail")
+        none_spare = 'quorate_spare_voters{group="default"} 0.0'
+        await until(lambda: none_spare in fetch(cluster, cluster.wait_leader(), "/metrics"), "so in its metrics")
+        cluster.kill("n3")
+        await until(lambda: "cannot write" in page(), "the cluster cannot write")
+
+
+async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_transaction(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        async with connect(cluster.endpoints, timeout=60) as client, Coordinator(client) as tx:
+
+            async def wait_for_the_lock() -> None:
+                async with Lock("invoice/42", on=client, ttl=300):
+                    pass
+
+            async with (
+                asyncio.TaskGroup() as tasks,
+                Lock("a lock without waiters", on=client, ttl=300),
+                Lock("invoice/42", on=client, ttl=300),
+            ):
+                tasks.create_task(wait_for_the_lock())
+                async with tx.begin(timeout=300) as transaction:
+                    await transaction.announce()
+                    locks = await line_about(cluster, "Locks", "2 held, ")
+                    transactions = await line_about(cluster, "Transactions", "1 unfinished")
+                [_, invoice], _ = await survey(client)
+            await line_about(cluster, "Locks", "none is held")
+            await line_about(cluster, "Transactions", "none is unfinished")
+
+    assert f"2 held, 1 waiting, most for invoice/42, held by {invoice.holders[0].who}" == locks
+    assert re.fullmatch(r"1 unfinished, the oldest since \d[\d.]* (ms|s|min)", transactions), transactions

@@ -1,0 +1,41 @@
+"""Frames whose bits were changed and whose checksums are right, as only a node that lies sends them, on a cluster of real nodes."""
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+from quorate import connect
+from quorate.cluster.chaos.injector import ClusterView, FaultInjector
+from quorate.cluster.chaos.vocabulary import parse
+from quorate.cluster.local import LocalCluster
+from quorate.cluster.local.probe import has_stopped
+from quorate.cluster.wire.errors import QuorateError
+from tests.support.waiting import until
+
+FORGED = 50
+"""Frames: enough for one of most types."""
+
+
+def heard_enough(view: ClusterView) -> bool:
+    """So many forged frames, or one that stopped a replica: of three that stop nobody sends any more."""
+    stopped = any(has_stopped(node.status) for node in view.nodes.values() if node.status is not None)
+    return stopped or sum(link.counts["corrupted"] for link in view.links.values()) >= FORGED
+
+
+async def test_forged_frames_end_no_process_and_every_node_answers(tmp_path: Path) -> None:
+    """A replica that finds its invariants broken may stop, and says so."""
+    with LocalCluster.create(tmp_path, proxied=True) as lied_to:
+        lied_to.start()
+        lied_to.wait_ready()
+        pids = [lied_to.pid(name) for name in lied_to.names]
+        async with FaultInjector(lied_to) as injector, connect(lied_to.endpoints, timeout=1) as client:
+            injection = await injector.begin(parse("corrupt 20% --part forged"), ttl_s=60)
+            async with asyncio.timeout(60):
+                while not heard_enough(await injector.status()):
+                    with suppress(QuorateError):
+                        await client.put("k", "v" * 50)
+            await injector.end(injection)
+        await until(lambda: all(lied_to.statuses().values()), "every node answers")
+
+        assert injection.touched["frames damaged"] > 0
+        assert pids == [lied_to.pid(name) for name in lied_to.names]

@@ -1,0 +1,64 @@
+"""The manifest against the schemas of Kubernetes, and its pods as processes on loopback addresses of their own."""
+
+import os
+import re
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+
+from tests.support.deploy.manifest import OBJECTS, SET
+from tests.support.documentation.pages import blocks, page
+from tests.support.documentation.tours import Tour
+from tests.support.waiting import until
+
+POD = SET["template"]["spec"]
+[CONTAINER] = POD["containers"]
+DOMAIN = "{name}.{namespace}.svc".format(**OBJECTS["Service"]["metadata"])
+ADDRESSES = {f"quorate-{number}": f"127.77.{os.getpid() % 256}.{number + 1}" for number in range(SET["replicas"])}
+
+
+def start_pod(name: str, tour: Tour) -> subprocess.Popen[bytes]:
+    root = tour.folder / name
+    volumes = {"data": root / "data", "config": root, "tls": tour.folder / "certificates"}
+    here = {mount["mountPath"]: str(volumes[mount["name"]]) for mount in CONTAINER["volumeMounts"]}
+    here |= {f"{pod}.{DOMAIN}": address for pod, address in ADDRESSES.items()} | {"0.0.0.0": ADDRESSES[name], "$(QUORATE_NODE)": name}
+
+    def local(text: str) -> str:
+        return re.sub("|".join(map(re.escape, here)), lambda found: here[found[0]], text)
+
+    (root / "data" / "lost+found").mkdir(parents=True)
+    (volumes["tls"] / f"{name}.key").chmod(POD["volumes"][1]["secret"]["defaultMode"])
+    for file, text in OBJECTS["ConfigMap"]["data"].items():
+        (root / file).write_text(local(text))
+    variables = {each["name"]: local(each.get("value", name)) for each in CONTAINER["env"]}
+    return subprocess.Popen(["quorate", *map(local, CONTAINER["args"])], env=tour.environment | variables)
+
+
+def passes(pod: str, probe: str) -> bool:
+    asked = CONTAINER[probe]["httpGet"]
+    [port] = [each["containerPort"] for each in CONTAINER["ports"] if each["name"] == asked["port"]]
+    try:
+        return httpx.get(f"http://{ADDRESSES[pod]}:{port}{asked['path']}", timeout=30, trust_env=False).is_success
+    except httpx.ConnectError:
+        return False
+
+
+async def test_the_pods_form_a_cluster_and_stay_alive_without_a_quorum(tmp_path: Path) -> None:
+    tour = Tour(tmp_path)
+    [commands] = [block.body for block in blocks(page("docs/deployment.md")) if "kubectl apply" in block.body]
+    tour.run(commands.partition("kubectl")[0], codes=[0])
+    with ExitStack() as running:
+        pods = [running.enter_context(start_pod(name, tour)) for name in ADDRESSES]
+        for pod in pods:
+            running.callback(pod.kill)
+        await until(lambda: all(passes(name, "readinessProbe") for name in ADDRESSES), "all are ready")
+        quorate = f"quorate --endpoints {ADDRESSES['quorate-0']}:7001 --authority certificates/authority.pem"
+        tour.run(f"{quorate} put greeting hello", codes=[5])
+        tour.run(f"{quorate} --certificate certificates/admin.pem put greeting hello", codes=[0])
+
+        for pod in pods[1:]:
+            pod.kill()
+        await until(lambda: not passes("quorate-0", "readinessProbe"), "the last one is not ready")
+        assert passes("quorate-0", "livenessProbe") and passes("quorate-0", "startupProbe")

@@ -1,0 +1,47 @@
+"""The unit that a node prints, in the program that reads it, and the notice that the node serves."""
+
+import shutil
+import socket
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.local import LocalCluster
+from tests.support.documentation.pages import page
+
+CONFIG = """
+cluster = "shop"
+node = "n1"
+data = "/var/lib/quorate"
+peer.listen = "127.0.0.1:7101"
+client.listen = "127.0.0.1:7001"
+members.n1 = { number = 1, peer = "127.0.0.1:7101", client = "127.0.0.1:7001" }
+"""
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed: apt-get install systemd")
+def test_systemd_has_nothing_to_say_against_the_unit(tmp_path: Path) -> None:
+    quorate, config, unit = Path(sys.executable).with_name("quorate"), tmp_path / "node 1.toml", tmp_path / "quorate.service"
+    config.write_text(CONFIG)
+    printed = subprocess.run([quorate, "node", "--config", config, "--print-unit"], capture_output=True, text=True, timeout=60)
+    unit.write_text(printed.stdout)
+    checked = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, timeout=60)
+
+    shipped = page("deploy/quorate.service").replace("/usr/local/bin/quorate", str(quorate))
+    assert shipped.replace("/etc/quorate/n1.toml", f"'{config}'") == printed.stdout, printed.stderr
+    assert [] == [line for line in (checked.stdout + checked.stderr).splitlines() if "quorate" in line]
+
+
+def test_systemd_is_told_once_the_node_serves(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
+        notices.bind(str(tmp_path / "notices"))
+        notices.settimeout(60)
+        cluster.start(environment={"NOTIFY_SOCKET": str(tmp_path / "notices")})
+        notice = notices.recv(100)
+
+        assert b"READY=1" == notice
+        with urllib.request.urlopen(f"http://{cluster.http_address('n1')}/ready", timeout=30) as answer:
+            assert 200 == answer.status

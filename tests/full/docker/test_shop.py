@@ -1,0 +1,72 @@
+"""The example shop: each of its containers is killed while customers order in every way, and no order happens by halves."""
+
+import json
+import subprocess
+import time
+import urllib.request
+from collections.abc import Iterator
+
+import pytest
+
+from tests.full.docker.compose import TEST_S, Compose, missing
+
+PARTS = ("shop", "warehouse", "bank", "postgresql", "mariadb", "rabbitmq", "n1")
+PATIENCE_S = 90.0
+"""Until there are further orders of every way, after a death on a busy machine."""
+
+pytestmark = [
+    pytest.mark.timeout(TEST_S),
+    pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}"),
+]
+
+
+@pytest.fixture
+def compose() -> Iterator[Compose]:
+    """Its images stay, as with a person who tries the example: the databases' takes a minute to build."""
+    compose = Compose("examples/shop/docker-compose.yml", PARTS)
+    try:
+        compose.build("shop", "postgresql")
+        compose.up()
+        yield compose
+    finally:
+        compose.destroy()
+
+
+def docker(*arguments: str) -> str:
+    return subprocess.run(
+        ["docker", *arguments], check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=180
+    ).stdout
+
+
+def wait_for_orders(compose: Compose) -> None:
+    """Until there are more of each way than at the call."""
+    before: dict[str, int] = {}
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        try:
+            with urllib.request.urlopen(f"http://127.0.0.1:{compose.control}/orders", timeout=10) as answer:
+                orders = {way: len(of_way) for way, of_way in json.load(answer).items()}
+        except OSError:
+            orders = {}
+        before = before or orders
+        if orders and all(count > before[way] for way, count in orders.items()):
+            return
+        assert time.monotonic() < deadline, f"no further orders: {before}, {orders}\n{compose.run('logs', '--tail', '40')}"
+        time.sleep(0.2)
+
+
+def test_each_order_happens_everywhere_or_nowhere_whichever_part_is_killed(compose: Compose) -> None:
+    customers = f"{compose.project}-customers"
+    compose.run("run", "--detach", "--name", customers, "customers", "--seconds", "3600")
+    wait_for_orders(compose)
+    for part in PARTS:
+        compose.kill(part)
+        compose.run("start", part)
+        wait_for_orders(compose)
+    compose.wait_healthy()  # orders go on without the broker, but their messages can only arrive once it is back
+    docker("kill", "--signal", "INT", customers)
+    code = docker("wait", customers)
+    table = docker("logs", customers)
+
+    assert "0" == code.strip(), table
+    assert 7 == table.count("right"), table

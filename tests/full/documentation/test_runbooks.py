@@ -1,0 +1,196 @@
+"""Every block of docs/runbooks.md, as it stands, on one cluster with TLS that meets one trouble after the other."""
+
+import json
+import re
+import shutil
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from quorate import connect
+from quorate.cluster.local import LocalCluster
+from tests.support.documentation.pages import blocks, page
+from tests.support.documentation.tours import Tour
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.timeout(600)]
+
+BLOCKS = {
+    (section.splitlines()[0], number): block.body
+    for section in page("docs/runbooks.md").split("\n### ")
+    for number, block in enumerate(blocks(section))
+}
+
+
+class Operator(Tour):
+    def __init__(self, folder: Path, cluster: LocalCluster) -> None:
+        super().__init__(folder)
+        self.cluster, self.untried = cluster, set(BLOCKS)
+        self.tls = cluster.directory.certificates_path
+        shutil.copytree(self.tls, folder / "certificates")
+        self.environment |= {
+            "QUORATE_ENDPOINTS": cluster.endpoints,
+            "QUORATE_AUTHORITY": f"{self.tls}/authority.pem",
+            "QUORATE_CERTIFICATE": f"{self.tls}/admin.pem",
+            "TLS": str(self.tls),
+            "HOST": "127.0.0.1",
+            "BACKUP": "merged.backup",
+            "AFTER": "0",
+        }
+
+    def follow(self, title: str, number: int = 0, *, node: str = "n2", code: int = 0) -> str:
+        self.untried.discard((title, number))
+        self.environment |= {
+            "NODE": node,
+            "METRICS": f"https://{self.cluster.http_address(node)}/metrics",
+            "CONFIG": str(self.cluster.directory.config_path(node)),
+            "DATA": str(self.cluster.data_path(node)),
+        }
+        return self.run(f"set -euo pipefail\n{BLOCKS[title, number]}", codes=[code])
+
+    async def wait_for(self, command: str, words: str) -> None:
+        await until(lambda: words in self.run(f"{command} && echo succeeded", codes=range(6)), f"{command}: {words}")
+
+
+async def while_all_nodes_run(operator: Operator) -> None:
+    assert "n2 leads" in operator.follow("Leaders change often")
+    assert "leads now" in operator.follow("A slow disk")
+    assert "MATCH" in operator.follow("A node is behind")
+    operator.follow("Corrupt frames")
+    operator.follow("Transactions do not finish")
+    assert "is whole" in operator.follow("No recent backup")
+
+
+async def certificates_and_secrets(operator: Operator) -> None:
+    shutil.copy(operator.tls / "n1.key", operator.tls / "n2.key")
+    await operator.wait_for("! quorate certificates show", "succeeded")
+    assert "n2.key" in operator.follow("TLS files are unusable", code=1)
+    curl = f"curl -s --cacert $TLS/authority.pem --cert $TLS/admin.pem --key $TLS/admin.key https://{operator.cluster.http_address('n1')}/"
+    await operator.wait_for(curl, "n2.key")  # the page of another node shows it too
+    operator.follow("A certificate ends")
+    await operator.wait_for("quorate certificates show", "succeeded")
+    operator.follow("Handshakes fail")
+
+    operator.run("quorate user add shop", codes=[0])
+    operator.follow("A secret is lost")
+    assert "may not read" in operator.run("env -u QUORATE_CERTIFICATE quorate --token-file shop.token get payroll", codes=[5])
+    assert "payroll" in operator.follow("Requests are refused")
+    operator.run("echo the-leaked-password | tee leaked.password | quorate user password shop", codes=[0])
+    operator.follow("A secret is lost", 1)
+    as_shop = "env -u QUORATE_CERTIFICATE quorate --user shop --password-file {}.password get payroll"
+    assert "not known here" in operator.run(as_shop.format("leaked"), codes=[5])
+    assert "may not read" in operator.run(as_shop.format("shop"), codes=[5])
+    operator.follow("A secret is lost", 2)
+
+
+async def an_administrator_is_replaced(operator: Operator) -> None:
+    cluster, title = operator.cluster, "An administrator's key is lost"
+    operator.run("quorate certificates create lost --signed-by certificates --user ada", codes=[0])
+    operator.run("quorate --certificate lost/ada.pem user add ada", codes=[0])
+    assert "take it out of access.administrators" in operator.run("quorate user remove ada", codes=[2])
+
+    operator.follow(title)
+    for name in cluster.names:
+        operator.follow(title, 1, node=name)
+        # A local cluster writes the file anew at each start.
+        cluster.configure(name, {"access": tomllib.loads(cluster.directory.config_path(name).read_text())["access"]})
+        cluster.restart(name)
+        cluster.wait_ready()
+    assert "ada" in operator.follow(title, 2)
+    operator.follow(title, 3)
+
+    assert "there is no user ada" in operator.run("quorate --certificate lost/ada.pem user list", codes=[5])
+
+
+async def nodes_fail(operator: Operator) -> None:
+    cluster = operator.cluster
+    cluster.kill("n2", "n3")
+    await until(lambda: cluster.leader() is None, "nobody leads")
+    assert "Start or check n2" in operator.follow("No leader", code=3)
+    cluster.start("n3")
+    cluster.wait_ready("n1", "n3")
+    assert "0 more may fail" in operator.follow("A node is down")
+
+    cluster.wipe("n2")
+    cluster.start("n2")
+    await operator.wait_for("quorate status", "other disk")
+    operator.follow("One disk is lost")
+    await operator.wait_for("quorate status", "1 more may fail")
+    operator.follow("Low on disk")  # tests/full/cluster/test_low_disk.py has disks that are
+    operator.run("quorate put cache/1 x", codes=[0])
+    operator.follow("Low on disk", 1)
+
+
+async def two_disks_are_lost(operator: Operator) -> None:
+    """n3 survives, without the last write."""
+    cluster = operator.cluster
+    async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=30) as client:
+        kept = await client.put("x", "kept")
+        await until(lambda: cluster.status("n3", timeout_s=30).groups["default"].revision >= kept.revision, "n3 has it")
+        cluster.stop("n3")
+        lost = await client.put("x", "lost")
+    cluster.kill()
+    cluster.wipe("n1")
+    cluster.wipe("n2")
+
+    assert "may be missing, though they were acknowledged" in operator.follow("A majority is lost", node="n3")
+    assert "survivor-n3.backup" in operator.follow("A majority is lost", 1)
+    restore_all(operator)
+
+    async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=30) as client:
+        read = (await client.get("x")).text
+        assert lost.revision < (await client.put("x", "new")).revision
+    for tail, verdict in (("info", "VALID"), ("ok", "INVALID")):
+        write_history(operator.folder / "history.jsonl", ("write", "kept", "ok"), ("write", "lost", tail), ("read", read, "ok"))
+        assert verdict == operator.run("quorate verify history.jsonl").split()[0]
+
+
+def restore_all(operator: Operator) -> None:
+    """Notes the revision for the next time."""
+    printed = [operator.follow("All data is lost", node=name) for name in operator.cluster.names]
+    operator.environment["AFTER"] = re.findall(r"give --after (\d+)", printed[0])[0]
+    operator.cluster.start()
+    operator.cluster.wait_ready()
+    operator.follow("All data is lost", 1)
+
+
+async def the_same_backup_is_needed_again(operator: Operator) -> None:
+    cluster = operator.cluster
+    before = json.loads(operator.run("quorate put x before --json", codes=[0]))["revision"]
+    cluster.kill()
+    restore_all(operator)
+
+    assert before < json.loads(operator.run("quorate put x after --json", codes=[0]))["revision"]
+
+
+def write_history(file: Path, *operations: tuple[str, str, str]) -> None:
+    lines: list[dict[str, object]] = [{"quorate": "history", "version": 1, "model": "register"}]
+    for process, (function, value, outcome) in enumerate(operations):
+        argument, result = (value, None) if function == "write" else (None, value)
+        for kind, carried in (("invoke", argument), (outcome, result)):
+            lines.append({"type": kind, "process": process, "f": function, "key": "x", "value": carried, "time": len(lines)})
+    file.write_text("".join(json.dumps(line) + "\n" for line in lines))
+
+
+async def test_every_runbook_works_as_it_stands(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "nodes") as cluster:
+        cluster.secure()
+        cluster.configure_all({"access": {"administrators": ["admin", "ada"]}})
+        cluster.start()
+        cluster.wait_ready()
+        operator = Operator(tmp_path, cluster)
+        for trouble in (
+            while_all_nodes_run,
+            certificates_and_secrets,
+            an_administrator_is_replaced,
+            nodes_fail,
+            two_disks_are_lost,
+            the_same_backup_is_needed_again,
+        ):
+            await trouble(operator)
+        cluster.kill("n2")
+        cluster.wait_leader()
+        assert "no member any more" in operator.follow("A machine is lost")
+
+    assert set() == operator.untried

@@ -1,0 +1,16 @@
+"""The program that watches real processes for minutes works; here it watches a few for a moment."""
+
+import subprocess
+import sys
+
+from tests.support.paths import ROOT
+
+
+def test_a_killed_process_is_the_only_one_that_is_taken_for_dead() -> None:
+    script = ROOT / "scripts" / "primitives" / "gossip_endurance.py"
+    command = [sys.executable, str(script), "--processes", "4", "--minutes", "0.01"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=150)
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+    assert "taken for dead: nobody" in done.stdout
+    assert "m03 was killed: 3 of 3 others know" in done.stdout

@@ -1,0 +1,151 @@
+"""`quorate lock`, `elect` and `locks` as a person and a script use them: real processes on a real cluster."""
+
+import os
+import pty
+import signal
+import time
+from pathlib import Path
+
+from tests.support.primitives.lock_command import Holder, is_alive, shell
+from tests.support.terminal import COMMAND, RUN_S, Terminal
+
+__all__ = ["shell"]
+
+
+def test_the_exit_code_is_the_command_s_or_tells_why_it_did_not_run(shell: Terminal, tmp_path: Path) -> None:
+    (tmp_path / "text").write_text("no program")
+    holder = Holder(shell, "lock", "codes")
+    assert holder.child
+
+    assert (124, "", True) == ((busy := shell("lock", "codes", "-t", "0", "--", "true")).code, busy.out, "is held by" in busy.err)
+    assert 124 == shell("lock", "codes", "--timeout", "0.1", "--", "true").code
+    assert 7 == shell("lock", "free", "--", "sh", "-c", "exit 7").code
+    assert 127 == shell("lock", "free", "--", str(tmp_path / "nothing")).code
+    assert 126 == shell("lock", "free", "--", str(tmp_path / "text")).code
+    assert 125 == shell("lock", "free", "--data", str(tmp_path / "no cluster"), "--", "true").code
+    assert 2 == shell("lock", "free", "--shared", "--permits", "2", "--", "true").code
+    holder.process.terminate()
+    assert (128 + signal.SIGTERM, "") == holder.end()
+    assert not is_alive(holder.child)
+
+
+def test_permits_and_shared_holders_run_side_by_side(shell: Terminal) -> None:
+    holders = [Holder(shell, "lock", "gpu", "--permits", "2") for _ in range(2)]
+    holders += [Holder(shell, "lock", "config", "--shared") for _ in range(2)]
+
+    assert all(holder.fence for holder in holders)
+    assert 124 == shell("lock", "gpu", "--permits", "2", "-t", "0", "--", "true").code
+    assert 124 == shell("lock", "config", "-t", "0", "--", "true").code
+    table = shell("locks").out.splitlines()
+    assert [("lock", "config")] * 2 + [("semaphore", "gpu")] * 2 == [tuple(row.split()[:2]) for row in table[1:]]
+    for holder in holders:
+        holder.process.terminate()
+    assert {143} == {holder.end()[0] for holder in holders}
+
+
+def test_a_lock_that_is_taken_away_ends_the_command_and_lets_the_next_one_in(shell: Terminal) -> None:
+    holder = Holder(shell, "lock", "broken")
+    child = holder.child
+    taken = shell("locks", "--break", "broken")
+    code, said = holder.end()
+
+    assert (0, f"taken from {os.uname().nodename} (pid {holder.process.pid})\n") == taken[:2]
+    assert (125, True) == (code, "taken away by an operator" in said)
+    assert not is_alive(child)
+    assert 0 == shell("lock", "broken", "-t", "0", "--", "true").code
+    assert (1, "nobody holds broken\n") == shell("locks", "--break", "broken")[:2]
+
+
+def test_scripts_that_wait_for_each_other_are_shown(shell: Terminal, tmp_path: Path) -> None:
+    script = f"echo in $QUORATE_FENCE; until test -e {tmp_path}/go; do sleep 0.05; done; {' '.join(COMMAND)} lock {{}} -- true"
+    pairs = (("left", "right"), ("right", "left"))
+    holders = [Holder(shell, "lock", mine, script=script.format(other)) for mine, other in pairs]
+    assert all(holder.fence for holder in holders)
+    (tmp_path / "go").touch()
+    deadline = time.monotonic() + RUN_S
+    while not (found := shell.json("locks")["deadlocks"]):
+        assert time.monotonic() < deadline
+    [circle] = found
+
+    assert {"left", "right"} == {wait["name"] for wait in circle}
+    assert "deadlock: " in shell("locks").out
+    for holder in holders:
+        holder.process.terminate()
+    assert {holder.end()[0] for holder in holders} <= {0, 143}, "the second may have gone on when the first had ended"
+
+
+def test_the_next_one_leads_when_the_leader_dies(shell: Terminal) -> None:
+    watching = shell.begin("elect", "scheduler", "--watch")
+    assert watching.stdout is not None
+    assert "nobody leads\n" == watching.stdout.readline()
+    first = Holder(shell, "elect", "scheduler", "--ttl", "1")
+    child = first.child
+    assert str(first.fence) == watching.stdout.readline().split()[0]
+
+    # Nothing here waits for a process to start: the first one need not keep so short a lease meanwhile.
+    waiting = shell.begin("elect", "scheduler", "--", "sh", "-c", "echo in $QUORATE_FENCE; exit 5")
+    first.process.kill()
+    out, _ = waiting.communicate(timeout=RUN_S)
+
+    assert 5 == waiting.returncode
+    assert int(out.split()[1]) > first.fence
+    assert not is_alive(child)
+    while watching.stdout.readline().split()[0] != out.split()[1]:
+        pass  # nobody leads
+    watching.send_signal(signal.SIGINT)
+    watching.communicate(timeout=RUN_S)
+    assert 0 == watching.returncode
+
+
+def test_a_leader_whose_leadership_is_taken_away_stands_again(shell: Terminal) -> None:
+    leader = Holder(shell, "elect", "again")
+    child = leader.child
+    assert 0 == shell("locks", "--break", "again").code
+    assert leader.process.stdout is not None
+    later = int(leader.process.stdout.readline().split()[1])
+
+    assert later > leader.fence
+    assert not is_alive(child)
+    leader.process.terminate()
+    assert 143 == leader.end()[0]
+
+
+def test_a_command_reads_from_the_terminal_and_gets_ctrl_c(shell: Terminal) -> None:
+    pid, terminal = pty.fork()
+    if not pid:
+        script = "read line; echo got $line; trap 'echo interrupted; exit 9' INT; kill -TSTP $$; echo ready; sleep 600 & wait"
+        os.execve(COMMAND[0], [*COMMAND, "lock", "terminal", "--ttl", "2", "--", "sh", "-c", script], shell.environment)
+    said = b""
+
+    def read_until(words: bytes) -> None:
+        nonlocal said
+        while words not in said:
+            said += os.read(terminal, 1024)
+
+    os.write(terminal, b"hello\n")
+    read_until(b"got hello")
+    read_until(b"ready")
+    os.write(terminal, b"\x03")
+    read_until(b"interrupted")
+    _, status = os.waitpid(pid, 0)
+    os.close(terminal)
+
+    assert 9 == os.waitstatus_to_exitcode(status)
+
+
+def test_who_is_ended_while_it_waits_leaves_nothing_behind_that_others_wait_for(shell: Terminal) -> None:
+    holder = Holder(shell, "lock", "left")
+    assert holder.fence
+    waiting = shell.begin("lock", "left", "--ttl", "600", "--", "true")
+    wait_until_listed(shell, "left", 1)
+    waiting.terminate()
+    assert (143, ("", "")) == (waiting.wait(RUN_S), waiting.communicate())
+    wait_until_listed(shell, "left", 0)
+    holder.process.terminate()
+    holder.end()
+
+
+def wait_until_listed(shell: Terminal, name: str, waiting: int) -> None:
+    deadline = time.monotonic() + RUN_S
+    while [waiting] != [len(line["waiting"]) for line in shell.json("locks")["locks"] if line["name"] == name]:
+        assert time.monotonic() < deadline, f"there are not {waiting}"

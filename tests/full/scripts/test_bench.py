@@ -1,0 +1,29 @@
+"""A short run of scripts/bench measures live nodes."""
+
+import json
+import os
+from pathlib import Path
+
+from tests.support.bench import bench
+
+
+def test_a_short_run_writes_a_row_for_each_cell_and_finds_every_write_again(tmp_path: Path) -> None:
+    file, data = tmp_path / "rows.json", tmp_path / "data"
+    data.mkdir()
+    done = bench("--quick", "--ops", "write,read", "--in-flight", "16", "--secs", "1", "--rounds", "1", "--json", file, "--data", data)
+    assert done.returncode == 0, done.stderr
+    rows = [json.loads(line) for line in file.read_text().splitlines()]
+    cells = {row["op"]: row for row in rows if row["op"] in ("write", "read")}
+
+    assert [("machine", "environment"), ("quorate", "write"), ("quorate", "read"), ("quorate", "verify")] == [
+        (row["system"], row["op"]) for row in rows
+    ]
+    for row in cells.values():
+        assert ("quorate", 16, 0, 0) == (row["system"], row["in_flight"], row["round"], row["errors"])
+        assert row["ops_per_s"] > 0
+        assert 0 < row["p50_ms"] <= row["p99_ms"] <= row["max_ms"]
+        assert {"leader", "follower1", "follower2", "client"} == set(row["cpu_cores"])
+    assert min(cells["write"]["fsyncs_per_s"].values()) > 0
+    assert 0 == rows[-1]["lost"]
+    assert rows[-1]["acknowledged"] > rows[-1]["keys"] == 10_000
+    assert [] == os.listdir(data)

@@ -1,0 +1,6 @@
+"""One real cluster for all tests of transactions that need one, and its HTTP ports as curl uses them."""
+
+from tests.full.transactions.live_cluster import nodes, stock, world
+from tests.support.cluster.cli.command import quorate
+
+__all__ = ["nodes", "quorate", "stock", "world"]

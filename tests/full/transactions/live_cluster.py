@@ -1,0 +1,103 @@
+"""A cluster of real processes for tests of transactions, and a client of its HTTP ports."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import NamedTuple
+
+import aiohttp
+import pytest
+
+from quorate import connect
+from quorate.cluster.local import LocalCluster
+from quorate.cluster.local.ports import free_ports
+from tests.full.transactions.web_service import WebService
+
+SOON_S = 20.0
+POLL_S = 0.02
+
+
+class World(NamedTuple):
+    cluster: LocalCluster
+    port: int
+    """Where the nodes expect the service."""
+    nodes: list[str]
+    """HTTP addresses; the first one leads the coordinator."""
+
+
+@pytest.fixture(scope="session")
+def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    folder = tmp_path_factory.mktemp("http")
+    [port] = free_ports(1, folder)
+    settings = {"services": {"transactions": {"services": {"stock": f"http://127.0.0.1:{port}"}, "hosts": ["cluster.example"]}}}
+    with LocalCluster.create(folder / "cluster", settings=settings) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        yield World(cluster, port, asyncio.run(http_addresses(cluster.endpoints)))
+
+
+async def http_addresses(endpoints: str) -> list[str]:
+    """That of the coordinator's leader first."""
+    async with connect(endpoints, group="_transactions") as client:
+        leader = (await client.status()).node
+        addresses = {member.name: (await client.status(member.name)).http_address for member in await client.members()}
+    return [addresses.pop(leader), *addresses.values()]
+
+
+class Asked(NamedTuple):
+    status: int
+    body: dict[str, object]
+
+
+class Node:
+    """The HTTP port of a node, as curl uses it."""
+
+    def __init__(self, session: aiohttp.ClientSession, address: str) -> None:
+        self._session = session
+        self.address = address
+
+    async def post(self, path: str, body: object = None, **headers: str) -> Asked:
+        async with self._session.post(f"http://{self.address}{path}", json=body or {}, headers=headers) as answer:
+            return Asked(answer.status, await answer.json())
+
+    async def get(self, path: str) -> Asked:
+        async with self._session.get(f"http://{self.address}{path}") as answer:
+            return Asked(answer.status, await answer.json())
+
+    async def page(self) -> str:
+        async with self._session.get(f"http://{self.address}/transactions", headers={"Accept": "text/html"}) as answer:
+            assert answer.content_type == "text/html"
+            return await answer.text()
+
+    async def begin(self, timeout: float = 30) -> str:
+        status, body = await self.post("/transactions", {"timeout": timeout})
+        assert status == 201, body
+        return str(body["gid"])
+
+    async def until(self, path: str, is_it: Callable[[dict[str, object]], object]) -> dict[str, object]:
+        """What the node answers, once that is as wanted."""
+        async with asyncio.timeout(SOON_S):
+            while True:
+                _, told = await self.get(path)
+                if is_it(told):
+                    return told
+                await asyncio.sleep(POLL_S)
+
+    async def told(self, gid: str, is_it: Callable[[dict[str, object]], object]) -> dict[str, object]:
+        return await self.until(f"/transactions/{gid}", is_it)
+
+    async def finished(self, gid: str) -> dict[str, object]:
+        """Once every branch has done what was decided."""
+        return await self.told(gid, lambda told: told.get("finished"))
+
+
+@pytest.fixture
+async def nodes(world: World) -> AsyncIterator[list[Node]]:
+    async with aiohttp.ClientSession() as session:
+        yield [Node(session, address) for address in world.nodes]
+
+
+@pytest.fixture
+async def stock(world: World) -> AsyncIterator[WebService]:
+    service = WebService()
+    async with service.listen(world.port):
+        yield service

@@ -1,0 +1,153 @@
+"""The bank and the lists under chaos: real nodes, applications and databases; and what their checks must find."""
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from quorate.cluster.chaos import scenario_files
+from quorate.cluster.chaos.cluster_under_test import ClusterUnderTest
+from quorate.cluster.chaos.load import named
+from quorate.cluster.chaos.run import ChaosRun, RunOptions
+from quorate.cluster.chaos.scenario import Load
+from quorate.cluster.local import LocalCluster
+from quorate.cluster.local.directory import merged
+from quorate.cluster.local.process import node_command
+from quorate.cluster.runtime.clock import BootClock
+from quorate.cluster.verify.checks import check
+from quorate.cluster.verify.recorder import Recorder
+from quorate.cluster.verify.verdict import Answer, Budget, Verdict
+from quorate.transactions.chaos.bank import ADDRESSES, BankWorkload
+from quorate.transactions.chaos.lists import ListsWorkload
+from quorate.transactions.chaos.workload import TransactionsWorkload
+from tests.support.databases import PostgreSQL, Server, running
+from tests.support.runs import contradicts_nothing
+
+LOAD = Load(clients=6, rate=200, timeout_s=3.0)
+POLL_S = 0.05
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with LocalCluster.create(tmp_path_factory.mktemp("bank") / "cluster", settings=BankWorkload.settings) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        yield cluster
+
+
+async def business(
+    kind: type[TransactionsWorkload], cluster: LocalCluster, *, transactions: int, disturbed_s: float = 0.0
+) -> list[Verdict]:
+    """So many transactions, with faults meanwhile; then the verdicts of the audit and of the history's checker."""
+    clock = BootClock()
+    addresses = {name: cluster.client_address(name) for name in cluster.names}
+    with Recorder(now_ns=clock.now_ns, facts=kind.facts()) as recorder:
+        async with kind(LOAD, addresses, recorder, clock, 5) as workload:
+            workload.start()
+            await workload.disturb(disturbed_s, print)
+            while workload.meter.acknowledged < transactions:
+                workload.check()
+                await asyncio.sleep(POLL_S)
+            await workload.stop()
+            await workload.read_back("n1", 5)
+            return [*workload.verdicts(), check(recorder.history(), kind.models[0], Budget(30))]
+
+
+async def test_money_only_moves_while_applications_and_databases_are_killed(cluster: LocalCluster) -> None:
+    verdicts = await business(BankWorkload, cluster, transactions=100, disturbed_s=6)
+
+    assert [Answer.VALID, Answer.VALID] == [verdict.answer for verdict in verdicts], verdicts
+
+
+async def test_lists_in_several_groups_are_strictly_serializable_while_applications_are_killed(cluster: LocalCluster) -> None:
+    verdicts = await business(ListsWorkload, cluster, transactions=500, disturbed_s=4)
+
+    assert [Answer.VALID, Answer.VALID] == [verdict.answer for verdict in verdicts], verdicts
+
+
+@pytest.mark.parametrize("rule", ["validates_reads", "locks"])
+async def test_without_a_rule_of_the_groups_the_lists_are_not_serializable(tmp_path: Path, rule: str) -> None:
+    def command(config: Path) -> list[str]:
+        interpreter, _, _, *arguments = node_command(config, attached=True)
+        return [interpreter, str(Path(__file__).with_name("node_without_a_rule.py")), rule, *arguments]
+
+    with LocalCluster.create(tmp_path / "cluster", settings=ListsWorkload.settings, command=command) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        _, history = await business(ListsWorkload, cluster, transactions=500)
+
+    assert Answer.INVALID is history.answer, history
+
+
+class FaultyBank(BankWorkload):
+    program = "tests.full.transactions.faulty_application"
+    finished_within_s = 3.0
+
+    @classmethod
+    def databases(cls) -> dict[str, str]:
+        return {"postgresql": ""}
+
+
+@pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql")
+@pytest.mark.parametrize(
+    ("fault", "found"),
+    [("forgets", "prepared in postgresql"), ("rolls back", ", and not in postgresql")],
+)
+async def test_a_participant_that_does_not_do_what_was_decided_is_found(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, fault: str, found: str
+) -> None:
+    monkeypatch.setenv("FAULT", fault)
+    audit, _ = await business(FaultyBank, cluster, transactions=10)
+
+    assert Answer.INVALID is audit.answer
+    assert found in audit.reason
+
+
+class GivenDatabase(BankWorkload):
+    @classmethod
+    def databases(cls) -> dict[str, str]:
+        return {name: address for name, address in super().databases().items() if address}
+
+
+@pytest.fixture
+def postgresql() -> Iterator[Server]:
+    """Not the shared server, in which other tests make databases meanwhile."""
+    with running(PostgreSQL, "") as server:
+        yield server
+
+
+async def test_a_server_that_runs_already_is_used_and_left_as_it_was(
+    cluster: LocalCluster, postgresql: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(ADDRESSES["postgresql"], postgresql.url("postgres", "asyncpg"))
+    engine = create_async_engine(postgresql.url("postgres", "asyncpg"))
+
+    async def databases() -> set[str]:
+        async with engine.connect() as connection:
+            return set((await connection.execute(text("SELECT datname FROM pg_database"))).scalars())
+
+    before = await databases()
+    audit, _ = await business(GivenDatabase, cluster, transactions=30)
+    after = await databases()
+    await engine.dispose()
+
+    assert (Answer.VALID, "postgresql, default, savings") == (audit.answer, audit.facts["places"]), audit
+    assert before == after
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("workload", "model"), [("transactions", "bank"), ("transactions-lists", "list-append")])
+async def test_transactions_survive_what_their_scenario_does_to_them(tmp_path: Path, workload: str, model: str) -> None:
+    kind = named(workload)
+    scenario = scenario_files.find(kind.scenario)
+    settings = merged(kind.settings, scenario.settings)
+    stand = ClusterUnderTest.of(replace(scenario, settings=settings), "raft", tmp_path / "cluster")
+    order = RunOptions(scenario, "raft", 1, scenario.duration_s, tmp_path, "", Budget(60.0, 3_000_000), workload)
+    made = await ChaosRun(order, stand, print).run()
+
+    assert contradicts_nothing(made.verdict.value), made.reasons
+    assert {model: Answer.VALID, "transactions": Answer.VALID} == {verdict.model: verdict.answer for verdict in made.checks}

@@ -1,0 +1,129 @@
+"""`quorate transactions`, on a real cluster, with a branch that nobody can finish."""
+
+import asyncio
+import json
+import re
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from quorate import connect
+from quorate.transactions.administration import Administration
+from quorate.transactions.errors import Outcome
+from quorate.transactions.records import Branch, Mode
+from quorate.transactions.row_locks import row_key
+from tests.full.transactions.live_cluster import World
+from tests.support.cluster.cli.command import Command, Ran
+
+UNKNOWN = "0" * 32
+
+
+@pytest.fixture
+def typed(world: World, quorate: Command) -> Command:
+    return lambda *words: quorate("transactions", *words, environment={"QUORATE_ENDPOINTS": world.cluster.endpoints})
+
+
+async def _left(endpoints: str, *, decide: bool) -> str:
+    async with connect(endpoints) as client:
+        log = Administration(client)
+        gid = await log.begin_without_caller(lasts=60)
+        await log.register(gid, [Branch("bank", Mode.XA, "bank")], timeout=5)
+        if decide:
+            assert await log.decide(gid, commit=True, ready=["bank"], timeout=5) == (Outcome.COMMITTED, "")
+        return gid
+
+
+@pytest.fixture
+def undecided(world: World) -> str:
+    return asyncio.run(_left(world.cluster.endpoints, decide=False))
+
+
+@pytest.fixture
+def stuck(world: World, typed: Command) -> Iterator[str]:
+    """Committed, and no process runs that has declared the database."""
+    gid = asyncio.run(_left(world.cluster.endpoints, decide=True))
+    yield gid
+    typed("resolve", gid, "bank", "committed", "--reason", "the test is over")
+
+
+def test_what_is_stuck_is_listed_first_and_says_who_is_awaited(typed: Command, undecided: str, stuck: str) -> None:
+    listed = typed()
+
+    rows = [re.split("  +", line) for line in listed.out.splitlines()[1:]]
+    gid, decided, _, *why = rows[0]
+    assert (stuck, "committed", ["database bank", "no connected process can finish it"]) == (gid, decided, why)
+    assert undecided in [row[0] for row in rows[1:]]
+    assert 0 == typed("rollback", undecided).code
+
+
+def test_a_transaction_is_shown_with_its_branches_until_it_is_resolved(typed: Command, stuck: str) -> None:
+    before = json.loads(typed("show", stuck, "--json").out)
+    text = typed("show", stuck).out
+    resolved = typed("resolve", stuck, "bank", "committed", "--reason", "looked at the balance")
+    after = typed("show", stuck)
+
+    assert ("committed", False) == (before["state"], before["finished"])
+    assert "waits for database bank" in text and "BRANCH" in text
+    assert (0, "branch bank is resolved\n") == (resolved.code, resolved.out)
+    assert (0, "committed; every branch has carried that out\n") == (after.code, after.out)
+
+
+def test_locks_and_retries_go_by_the_database(typed: Command, stuck: str) -> None:
+    locks = json.loads(typed("locks", "--json").out)
+
+    assert ("bank", stuck) in [(lock["database"], lock["gid"]) for lock in locks]
+    assert 0 == typed("retry", "--database", "bank").code
+    assert 0 == typed("retry", stuck).code
+    assert (1, "nothing is waiting there\n") == typed("retry", "--database", "shop")[:2]
+
+
+def test_rows_that_are_locked_are_named(typed: Command, world: World) -> None:
+    gid = asyncio.run(_locked(world.cluster.endpoints))
+    locks = {lock["gid"]: lock for lock in json.loads(typed("locks", "--json").out)}
+    shown = typed("locks").out
+    typed("rollback", gid)
+
+    assert ("shop", "shop.1", "item 1, item 2, item 3 and 1 more") == tuple(locks[gid][name] for name in ("database", "branch", "rows"))
+    assert "item 1, item 2, item 3 and 1 more" in shown
+
+
+async def _locked(endpoints: str) -> str:
+    """A transaction that has changed four rows, and is undecided."""
+    async with connect(endpoints) as client:
+        log = Administration(client)
+        gid = await log.begin_without_caller(lasts=60)
+        keys = [row_key("shop", "item", (number,)) for number in range(1, 5)]
+        assert 0 == await log.lock(gid, Branch("shop.1", Mode.AT, "shop"), keys, lasts=None, phases=2, timeout=5)
+        return gid
+
+
+def test_only_what_is_undecided_is_rolled_back(typed: Command, undecided: str, stuck: str) -> None:
+    rolled_back = typed("rollback", undecided, "--reason", "the import was stopped")
+    refused = typed("rollback", stuck)
+
+    assert (0, "rolled back: the import was stopped\n") == rolled_back[:2]
+    assert 5 == refused.code
+    assert "cannot be taken back" in refused.err
+
+
+MISTAKES: list[tuple[list[str], int, str]] = [
+    (["show", "abc"], 2, "32 hexadecimal digits"),
+    (["show", UNKNOWN], 1, ""),
+    (["rollback", UNKNOWN], 1, ""),
+    (["retry"], 2, "name a transaction, or a database"),
+    (["resolve", UNKNOWN, "bank", "maybe", "--reason", "x"], 2, "`committed` or `rolled-back`"),
+    (["resolve", UNKNOWN, "bank", "committed", "--reason", "x"], 5, "nothing to resolve"),
+    (["doctor", "--database", "bank=postgresql://me:secret@host/bank"], 2, "others can read on a command line"),
+    (["explain", "DELETE FROM item", "--database", "postgresql://me:secret@host/bank"], 2, "can be read by others"),
+    (["explain", "TRUNCATE TABLE item", "--database", "sqlite://"], 2, "TRUNCATE"),
+    (["work", "--database", "bank=env:NO_SUCH_VARIABLE"], 2, "NO_SUCH_VARIABLE is empty"),
+    (["work", "--database", "bank=file:/bin/true"], 2, "its address cannot be read"),
+]
+
+
+@pytest.mark.parametrize(("words", "code", "said"), MISTAKES, ids=[" ".join(each[0][:3]) for each in MISTAKES])
+def test_a_mistake_has_its_exit_code_and_a_sentence(typed: Callable[..., Ran], words: list[str], code: int, said: str) -> None:
+    ran = typed(*words)
+
+    assert code == ran.code, ran
+    assert said in ran.err

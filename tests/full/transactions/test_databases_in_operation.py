@@ -1,0 +1,122 @@
+"""`quorate transactions doctor` and `work`, on real databases in which a dead process has left a prepared branch."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+import uuid
+from collections.abc import AsyncIterator
+from typing import Any, NamedTuple
+
+import pytest
+from msgpack import packb
+from sqlalchemy import make_url, text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from quorate import connect
+from quorate.transactions.administration import Administration
+from quorate.transactions.databases.database import SqlDatabase
+from quorate.transactions.errors import Outcome
+from quorate.transactions.records import Branch, Mode
+from quorate.transactions.resources import BranchId
+from tests.full.transactions.live_cluster import Node, World
+from tests.support.cluster.cli.command import Command
+from tests.support.databases import KINDS, mariadb, postgresql
+from tests.support.transactions.databases.account import Account, new_account
+
+__all__ = ["mariadb", "postgresql"]
+
+
+class Bank(NamedTuple):
+    """A database with one balance, at first 0."""
+
+    account: Account
+    endpoints: str
+
+    async def leave(self, *, is_registered: bool) -> str:
+        """Prepare a branch that makes the balance 5, and go away; committed, if the log is to know it. The transaction's id."""
+        async with connect(self.endpoints) as client:
+            log = Administration(client)
+            await log.open()
+            database = SqlDatabase("bank", self.account.url)
+            await database.open(log.id)
+            gid = await log.begin_without_caller(lasts=60) if is_registered else log.new_gid()
+            work = await database.begin(BranchId(log.id, gid, "bank"), timeout=10)
+            if is_registered:
+                await log.register(gid, [Branch("bank", Mode.XA, "bank", details=packb(dict(work.details)))], timeout=5)
+            await work.session.execute(text("UPDATE account SET balance = 5"))
+            await work.prepare()
+            await database.close()
+            if is_registered:
+                assert await log.decide(gid, commit=True, ready=["bank"], timeout=5) == (Outcome.COMMITTED, "")
+        return gid
+
+    async def read(self) -> int:
+        engine = create_async_engine(self.account.url)
+        async with engine.connect() as connection:
+            balance = await connection.scalar(text("SELECT balance FROM account"))
+        await engine.dispose()
+        return int(balance)
+
+
+@pytest.fixture(params=KINDS)
+async def bank(request: pytest.FixtureRequest, world: World) -> AsyncIterator[Bank]:
+    async with new_account(request.getfixturevalue(request.param)) as account:
+        yield Bank(account, world.cluster.endpoints)
+
+
+async def examined(quorate: Command, bank: Bank, url: str, *words: str) -> tuple[int, list[dict[str, Any]]]:
+    """The doctor's exit code, and what it has found."""
+    words = "transactions", "doctor", "--database", "bank=env:BANK", "--json", *words
+    ran = await asyncio.to_thread(quorate, *words, environment={"QUORATE_ENDPOINTS": bank.endpoints, "BANK": url})
+    return ran.code, json.loads(ran.out)
+
+
+async def test_the_doctor_names_missing_rights_before_any_program_has_used_the_database(bank: Bank, quorate: Command) -> None:
+    user = f"u{uuid.uuid4().hex[:8]}"
+    url = make_url(bank.account.url)
+    is_postgresql = url.get_backend_name() == "postgresql"
+    await bank.account.execute(f"CREATE USER {user}" if is_postgresql else f"CREATE USER {user} IDENTIFIED BY 'secret'")
+    if not is_postgresql:
+        await bank.account.execute(f"GRANT SELECT, UPDATE ON account TO {user}")
+    address = url.set(username=user).render_as_string(hide_password=False)
+    code, [settings, tables] = await examined(quorate, bank, address)
+    await bank.account.execute(*tables["detail"].partition("run: ")[2].strip(";").split("; "))
+
+    assert (1, True, False) == (code, settings["is_fine"], tables["is_fine"])
+    code, [*_, tables] = await examined(quorate, bank, address)
+    assert (0, "tables", True) == (code, tables["what"], tables["is_fine"])
+
+
+async def test_the_doctor_finds_a_branch_that_nobody_will_finish_and_ends_it_when_asked(bank: Bank, quorate: Command) -> None:
+    async def doctor(*words: str) -> tuple[int, list[tuple[str, bool]]]:
+        code, found = await examined(quorate, bank, bank.account.url, *words)
+        return code, [(each["what"], each["is_fine"]) for each in found]
+
+    unused = await doctor()
+    await bank.leave(is_registered=False)
+    found, finished, healthy = await doctor(), await doctor("--finish-orphans"), await doctor()
+
+    assert (0, [("settings", True), ("tables", True)]) == unused
+    fit = [("settings", True), ("tables and rights", True)]
+    assert [(1, [*fit, ("orphan", False)]), (0, [*fit, ("orphan", True)]), (0, [*fit, ("orphans", True)])] == [found, finished, healthy]
+    assert 0 == await bank.read()
+
+
+async def test_the_worker_finishes_what_a_dead_process_has_left(bank: Bank, nodes: list[Node]) -> None:
+    gid = await bank.leave(is_registered=True)
+    command = [sys.executable, "-m", "quorate.cluster.cli.main", "transactions", "work", "--database", "bank=env:BANK"]
+    environment = os.environ | {"QUORATE_ENDPOINTS": bank.endpoints, "BANK": bank.account.url}
+    worker = await asyncio.create_subprocess_exec(*command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    try:
+        assert worker.stdout is not None
+        assert b"finishing branches in bank; Ctrl-C ends it\n" == await worker.stdout.readline()
+        await nodes[0].finished(gid)
+    finally:
+        worker.send_signal(signal.SIGINT)
+        said, complaints = await worker.communicate()
+
+    assert 5 == await bank.read()
+    assert (0, b"", b"") == (worker.returncode, said, complaints)

@@ -1,0 +1,182 @@
+"""Transactions over the HTTP port of real nodes, with a service that they call back."""
+
+import asyncio
+from collections.abc import Callable
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from quorate.transactions.coordinator import Coordinator
+from quorate.transactions.errors import Outcome
+from tests.full.transactions.live_cluster import Node, World
+from tests.full.transactions.web_service import WebService, listening
+from tests.support.waiting import doubling
+
+RESERVE = {"service": "stock", "action": "reserve", "arguments": {"n": 3}}
+
+
+async def test_a_branch_is_tried_and_confirmed_whichever_node_is_asked(nodes: list[Node], stock: WebService) -> None:
+    gid = await nodes[1].begin()
+    registered = await nodes[2].post(f"/transactions/{gid}/branches", RESERVE)
+    committed = await nodes[1].post(f"/transactions/{gid}/commit")
+    told = await nodes[0].finished(gid)
+
+    assert (201, 200) == (registered.status, committed.status)
+    assert "committed" == committed.body["outcome"] == told["outcome"]
+    assert ["/reserve", "/reserve/confirm"] == stock.paths(gid)
+    assert {(registered.body["branch"], '{"n": 3}')} == {(call.branch, str(call.arguments).replace("'", '"')) for call in stock.calls}
+
+
+async def test_one_definite_no_cancels_all_other_branches(nodes: list[Node], stock: WebService) -> None:
+    stock.answers["/pack"] = [409]
+    gid = await nodes[0].begin()
+    await nodes[0].post(f"/transactions/{gid}/branches", RESERVE)
+    await nodes[0].post(f"/transactions/{gid}/branches", RESERVE | {"action": "pack"})
+    committed = await nodes[0].post(f"/transactions/{gid}/commit")
+    await nodes[0].finished(gid)
+
+    assert 409 == committed.status
+    assert {"gid": gid, "outcome": "rolled back", "reason": "service stock answered 409 to POST /pack: sold out"} == committed.body
+    assert ["/pack", "/reserve", "/reserve/cancel"] == sorted(stock.paths(gid))
+
+
+async def test_what_is_no_answer_is_asked_again_and_a_redirection_is_none(nodes: list[Node], stock: WebService) -> None:
+    stock.answers["/reserve"] = [425, 500]
+    stock.answers["/reserve/confirm"] = [302, 425, 500]
+    gid = await nodes[1].begin()
+    await nodes[1].post(f"/transactions/{gid}/branches", RESERVE)
+    committed = await nodes[1].post(f"/transactions/{gid}/commit")
+    await nodes[1].finished(gid)
+
+    assert 200 == committed.status
+    assert ["/reserve"] * 3 + ["/reserve/confirm"] * 4 == stock.paths(gid)
+
+
+async def test_a_service_that_is_away_is_named_as_awaited_until_it_is_back(world: World, nodes: list[Node]) -> None:
+    gid = await nodes[1].begin()
+    await nodes[1].post(f"/transactions/{gid}/branches", RESERVE | {"try": False, "branch": "mine"})
+    await nodes[1].post(f"/transactions/{gid}/commit")
+
+    told = await nodes[1].told(gid, lambda told: told["awaited"][0]["error"])
+    async with WebService().listen(world.port):
+        await nodes[1].finished(gid)
+
+    [awaited] = told["awaited"]
+    assert ("mine", "service stock", 1) == (awaited["branch"], awaited["participant"], awaited["worker_count"])
+    assert "service stock cannot be reached" in str(awaited["error"])
+
+
+async def test_a_request_that_is_repeated_does_nothing_twice(nodes: list[Node], stock: WebService) -> None:
+    gid = await nodes[0].begin()
+    registered = [await node.post(f"/transactions/{gid}/branches", RESERVE | {"branch": "first"}) for node in nodes]
+    committed = [await node.post(f"/transactions/{gid}/commit") for node in nodes]
+    late = await nodes[0].post(f"/transactions/{gid}/branches", RESERVE)
+    rolled_back = await nodes[0].post(f"/transactions/{gid}/rollback")
+    await nodes[0].finished(gid)
+
+    assert [(201, {"branch": "first"})] * 3 == registered
+    assert ["committed"] * 3 == [answer.body["outcome"] for answer in committed]
+    assert (409, "Closed") == (late.status, late.body["error"]["code"])
+    assert (409, "committed") == (rolled_back.status, rolled_back.body["outcome"])
+    assert ["/reserve", "/reserve/confirm"] == stock.paths(gid)
+
+
+async def test_what_nobody_decides_is_cancelled_after_its_deadline(nodes: list[Node], stock: WebService) -> None:
+    for timeout in doubling(0.3, "a branch is registered before the deadline"):
+        gid = await nodes[1].begin(timeout=timeout)
+        if (await nodes[1].post(f"/transactions/{gid}/branches", RESERVE)).status == 201:
+            break
+    told = await nodes[1].finished(gid)
+
+    assert "rolled back" == told["outcome"]
+    assert ["/reserve/cancel"] == stock.paths(gid)
+
+
+BAD: list[tuple[str, Callable[[str], tuple[str, object]], str]] = [
+    ("a service that is not configured", lambda gid: (f"/{gid}/branches", RESERVE | {"service": "http://x"}), "there are: stock"),
+    ("an action that leads elsewhere", lambda gid: (f"/{gid}/branches", RESERVE | {"action": "../admin"}), "action"),
+    ("a field that does not exist", lambda gid: (f"/{gid}/branches", RESERVE | {"url": "http://x"}), "url"),
+    ("a try without cancel", lambda gid: (f"/{gid}/branches", RESERVE | {"cancel": False}), "needs `cancel`"),
+    ("arguments that are too large", lambda gid: (f"/{gid}/branches", RESERVE | {"arguments": {"x": "y" * 70_000}}), "at most 65536"),
+    ("an id that is none", lambda gid: ("/1234/commit", {}), "32 hexadecimal digits"),
+    ("a time that is none", lambda gid: ("", {"timeout": -1}), "timeout"),
+]
+
+
+@pytest.mark.parametrize(("request_of", "words"), [each[1:] for each in BAD], ids=[each[0] for each in BAD])
+async def test_a_mistake_is_refused_with_a_sentence(nodes: list[Node], request_of: Callable[[str], tuple[str, object]], words: str) -> None:
+    path, body = request_of(await nodes[0].begin(timeout=1))
+    answer = await nodes[0].post(f"/transactions{path}", body)
+
+    assert 400 == answer.status
+    assert words in answer.body["error"]["message"]
+
+
+FOREIGN = [
+    ({"Host": "evil.example"}, 403),
+    ({"Origin": "http://evil.example"}, 403),
+    ({"Origin": "null"}, 403),
+    ({"Origin": "http://127.0.0.1:1"}, 403),
+    ({"Content-Type": "text/plain"}, 415),
+    ({"Host": "cluster.example:80"}, 201),
+    ({"Origin": "https://cluster.example"}, 201),
+]
+
+
+@pytest.mark.parametrize(("headers", "status"), FOREIGN, ids=str)
+async def test_only_pages_and_names_that_are_known_change_something(nodes: list[Node], headers: dict[str, str], status: int) -> None:
+    answer = await nodes[0].post("/transactions", {"timeout": 1}, **headers)
+
+    assert status == answer.status, answer
+
+
+async def test_a_service_in_another_language_takes_part_in_the_transaction_of_a_python_program(world: World, nodes: list[Node]) -> None:
+    called = []
+
+    async def answer(request: web.Request) -> web.Response:
+        """As docs/transactions-operation.md tells such a service to do."""
+        gid = request.headers["Quorate-Transaction"].partition(";")[0]
+        called.append(request.path)
+        if request.path != "/order":
+            return web.Response()
+        registered = await nodes[2].post(f"/transactions/{gid}/branches", RESERVE | {"try": False})
+        return web.Response(headers={"Quorate-Transaction": f"{gid}; branches=1; voted={registered.body['branch']}"})
+
+    async with listening(answer, world.port), Coordinator(world.cluster.endpoints) as tx:
+        async with aiohttp.ClientSession(middlewares=[tx.aiohttp_client]) as session, tx.begin(timeout=20) as deal:
+            await session.post(f"http://127.0.0.1:{world.port}/order")
+        await nodes[0].finished(deal.gid)
+
+    assert Outcome.COMMITTED == deal.outcome
+    assert ["/order", "/reserve/confirm"] == called
+
+
+async def test_without_a_leader_a_node_shows_what_it_has_itself(world: World, nodes: list[Node], stock: WebService) -> None:
+    gid = await nodes[0].begin(timeout=60)
+    await nodes[0].post(f"/transactions/{gid}/branches", RESERVE)
+    [alone, *others] = world.cluster.names
+    node = nodes[world.nodes.index(world.cluster.http_address(alone))]
+    await node.told(gid, lambda told: told.get("branches"))
+    await asyncio.to_thread(world.cluster.kill, *others)
+    try:
+        listed = await node.until("/transactions", lambda told: told["stale"])  # one that led needs a moment to notice
+        page = await node.page()
+    finally:
+        await asyncio.to_thread(world.cluster.start, *others)
+        await asyncio.to_thread(world.cluster.wait_ready)
+    await node.post(f"/transactions/{gid}/rollback")
+    await node.finished(gid)
+
+    assert gid in [each["gid"] for each in listed["transactions"]]
+    assert "The leader of the coordinator does not answer" in page
+
+
+async def test_browsers_get_a_page_and_programs_get_json(nodes: list[Node]) -> None:
+    gid = await nodes[0].begin()
+    listed = [await node.get("/transactions") for node in nodes]
+    page = await nodes[1].page()
+    await nodes[0].post(f"/transactions/{gid}/rollback")
+
+    assert [True] * 3 == [gid in [each["gid"] for each in answer.body["transactions"]] for answer in listed]
+    assert gid in page and "whoever began it, to decide" in page

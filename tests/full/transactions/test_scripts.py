@@ -1,0 +1,55 @@
+"""The programs of scripts/transactions: each shows a problem on a naive coordinator, and what Quorate does about it."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.databases import PostgreSQL
+from tests.support.paths import ROOT
+
+pytestmark = [
+    pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql"),
+]
+
+FOLDER = ROOT / "scripts" / "transactions"
+RUN_S = 120.0
+
+
+def play(name: str, *words: str) -> dict[str, list[str]]:
+    """The printed table: the cells of each row, by the first."""
+    done = subprocess.run([sys.executable, str(FOLDER / f"{name}.py"), *words], capture_output=True, text=True, timeout=RUN_S, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    rows = [re.split(r" {2,}", line.strip()) for line in done.stdout.splitlines()]
+    return {first: rest for first, *rest in rows}
+
+
+def test_a_lock_is_held_as_long_as_a_naive_payment_lasts_and_no_longer_than_a_deadline() -> None:
+    said = play("long_locks", "--seconds", "2")
+
+    assert ["committed", "rolled back", "committed", "committed"] == [said[name][1] for name in list(said)[1:]]
+    waits = [float(said[name][0].removesuffix(" s")) for name in list(said)[1:]]
+    assert waits[0] > waits[1] > max(waits[2:])
+
+
+def test_a_participant_that_was_away_is_told_the_decision_later() -> None:
+    said = play("second_phase", "--seconds", "1.5")
+
+    assert [["1,000", "1,100", "1"], ["900", "1,100", "0"]] == [said["naive"], said["quorate"]]
+
+
+def test_the_death_of_a_coordinator_locks_rows_for_ever_unless_others_have_its_log() -> None:
+    said = play("coordinator_dies", "--seconds", "1")
+
+    assert ["longer than 1 s", "1,000", "1,000"] == said["naive"]
+    assert not said["quorate"][0].startswith("longer")
+    assert ["1,000", "1,000"] == said["quorate"][1:]
+
+
+def test_every_mode_but_none_keeps_the_total() -> None:
+    said = play("modes", "--seconds", "0.5")
+
+    totals = {name: cells[2] for name, cells in said.items() if name != "MODE"}
+    uncoordinated, messages = totals.pop("no coordination"), totals.pop("messages")
+    assert ("1,900", "1,900", {"2,000"}) == (uncoordinated, messages, set(totals.values()))

@@ -1,0 +1,152 @@
+"""Messages on a cluster of real nodes, of which the leader is killed, and between processes that die at the worst moment."""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from secrets import token_hex
+
+import pytest
+
+from quorate import connect
+from quorate.cluster.local import LocalCluster
+from quorate.cluster.wire.errors import QuorateError, Unavailable
+from quorate.transactions import Coordinator, Outcome
+from quorate.transactions.administration import Administration
+from quorate.transactions.resources import TOPICS, BranchId, Finished
+from quorate.transactions.topics.administration import TopicsAdministration
+from quorate.transactions.topics.branch import TopicsResource
+from quorate.transactions.topics.service import GROUP
+from tests.support.transactions.topics.shop import Shop
+from tests.support.waiting import PATIENCE_S
+
+ORDERS = 150
+LASTS_S = 60
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with LocalCluster.create(tmp_path_factory.mktemp("topics") / "cluster") as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        yield cluster
+
+
+class Forgetful(TopicsResource):
+    """Of a process that dies after its local commit: it tells nobody."""
+
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
+        raise Unavailable("this process is dead")
+
+
+def shop_of(cluster: LocalCluster, folder: Path, topic: str) -> Shop:
+    return Shop(folder, Coordinator(cluster.endpoints), topic)
+
+
+@pytest.mark.parametrize("has_worker", [True, False])
+async def test_messages_of_a_dead_process_are_delivered_if_its_database_has_committed_and_dropped_if_not(
+    cluster: LocalCluster, tmp_path: Path, has_worker: bool
+) -> None:
+    """By another program with the same database, or by `quorate transactions work`."""
+    topic = f"left {has_worker}"
+    dead = shop_of(cluster, tmp_path, topic)
+    dead.tx._messages = dead.tx._participants.resources[TOPICS] = Forgetful()
+    await dead.create()
+    async with dead.tx:
+        assert Outcome.COMMITTED == await dead.order(1)
+        held = await dead.tx._messages.begin(BranchId(dead.tx._opened().id, dead.tx._opened().new_gid(), TOPICS), timeout=LASTS_S)
+        held.decider = dead.database._resource.identity
+        held.add(topic, {"order": 2}, key="", id="")
+        await held.prepare()  # and its database has never heard of it
+
+    async with Coordinator(cluster.endpoints) as stranger:
+        other = shop_of(cluster, tmp_path / "another", topic)  # its database has the same name, and knows nothing
+        (tmp_path / "another").mkdir()
+        async with other.tx:
+            await other.create()
+            assert "none is connected" in await why_held(stranger)
+
+    living = shop_of(cluster, tmp_path, topic)
+    if has_worker:
+        worker = Coordinator(cluster.endpoints)
+        worker.finish_branches_in("shop", living.database.engine.url.render_as_string())
+        async with worker, asyncio.timeout(PATIENCE_S):
+            await no_more_held(worker)
+    async with living.tx, asyncio.timeout(PATIENCE_S):
+        found = await anext(living.tx.messages(topic, group="billing"))
+        await no_more_held(living.tx)
+
+        assert {"order": 1} == found.body
+        assert [{"order": 1}] == await living.messages()
+        assert [1] == await living.orders()
+
+
+async def no_more_held(tx: Coordinator) -> None:
+    """Once no message waits for its transaction."""
+    assert tx._cluster is not None
+    topics = TopicsAdministration(tx._cluster, "", token_hex)
+    while (await topics.survey()).held_count:  # noqa: ASYNC110  (they are decided by themselves)
+        await asyncio.sleep(0.02)
+
+
+async def why_held(tx: Coordinator) -> str:
+    assert tx._cluster is not None
+    found = await TopicsAdministration(tx._cluster, "", token_hex).survey()
+    return found.why(found.held[0])
+
+
+async def test_the_nodes_deliver_what_the_coordinator_has_committed_though_no_process_is_left(cluster: LocalCluster) -> None:
+    dead = Coordinator(cluster.endpoints)
+    dead._messages = dead._participants.resources[TOPICS] = Forgetful()
+    keys = dead.keys()
+    async with dead:
+        async with dead.begin() as deal:
+            await keys.put("seat", "12A")
+            await deal.send("seats", "12A")
+        with pytest.raises(LookupError):
+            async with dead.begin() as other:
+                await keys.put("seat", "12B")
+                await other.send("seats", "12B")
+                raise LookupError
+        held = await dead._messages.begin(BranchId(dead._opened().id, dead._opened().new_gid(), TOPICS), timeout=LASTS_S)
+        held.add("seats", "13A", key="", id="")
+        await held.prepare()  # and the coordinator has never heard of it
+
+    async with connect(cluster.endpoints) as client, asyncio.timeout(PATIENCE_S):
+        topics = TopicsAdministration(client, "", token_hex)
+        while (await topics.survey()).held_count:  # noqa: ASYNC110  (they are decided by themselves)
+            await asyncio.sleep(0.02)
+        while (await Administration(client).survey(limit=1)).total:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+        assert [1] == [topic.message_count for topic in (await topics.survey()).topics if topic.name == "seats"]
+
+
+async def test_every_order_is_billed_though_the_leader_is_killed(cluster: LocalCluster, tmp_path: Path) -> None:
+    shop = shop_of(cluster, tmp_path, "busy")
+    await shop.create()
+    billed: set[int] = set()
+    async with shop.tx, connect(cluster.endpoints, group=GROUP) as client:
+
+        async def bill() -> None:
+            async for message in shop.tx.messages("busy", group="billing"):
+                billed.add(message.body["order"])
+                await message.done()
+
+        async def order(number: int) -> None:
+            try:
+                await shop.order(number)
+            except QuorateError as error:
+                print(f"order {number}: {error}")
+
+        billing = asyncio.create_task(bill())
+        for number in range(ORDERS):
+            if number == ORDERS // 3:
+                await asyncio.to_thread(cluster.kill, (await client.status()).node)
+            await order(number)
+        ordered = set(await shop.orders())
+        async with asyncio.timeout(PATIENCE_S):
+            while billed != ordered:  # noqa: ASYNC110  (they come by themselves)
+                await asyncio.sleep(0.02)
+        billing.cancel()
+
+    assert len(ordered) > ORDERS // 2

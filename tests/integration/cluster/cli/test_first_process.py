@@ -1,0 +1,45 @@
+"""As the first process of a container: it ends upon signals from its first moment, and can kill itself."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child", "--")
+"""Runs a command as PID 1 of a namespace of its own."""
+
+SLOW_START = """
+import sys, time
+from quorate.cluster.cli.main import main
+
+class Importing:
+    def find_spec(self, name, path, target=None):
+        if name == "quorate.cluster.cli.application":
+            print("importing", flush=True)
+            time.sleep(3600)
+
+sys.meta_path.insert(0, Importing())
+main(["node"])
+"""
+
+
+def test_a_signal_that_comes_while_modules_are_imported_ends_it() -> None:
+    with subprocess.Popen([*CONTAINER, sys.executable, "-c", SLOW_START], stdout=subprocess.PIPE, text=True) as outside:
+        assert outside.stdout is not None
+        assert "importing\n" == outside.stdout.readline()
+        first = int(Path(f"/proc/{outside.pid}/task/{outside.pid}/children").read_text())
+        os.kill(first, signal.SIGTERM)
+        try:
+            code = outside.wait(10)
+        finally:
+            outside.kill()
+
+    assert 128 + signal.SIGTERM == code
+
+
+def test_it_can_kill_itself() -> None:
+    program = "from quorate.cluster.runtime.first_process import kill_self; kill_self(); print('still here')"
+    ran = subprocess.run([*CONTAINER, sys.executable, "-c", program], capture_output=True, text=True, check=False)
+
+    assert (128 + signal.SIGKILL, "", "") == (ran.returncode, ran.stdout, ran.stderr)

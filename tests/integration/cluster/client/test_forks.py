@@ -1,0 +1,91 @@
+"""A client that was copied by fork() refuses in the child, and works on in the parent as if nothing had happened."""
+
+import asyncio
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from quorate.cluster.client import Client
+from tests.support.cluster.client.fake import FakeCluster, until
+from tests.support.forks import in_child
+
+KEYS = 50
+
+
+@pytest.fixture
+def served() -> Iterator[FakeCluster]:
+    """A cluster in a thread with an event loop of its own: it does not see that the test's loop is copied."""
+    loop = asyncio.new_event_loop()
+    serving = threading.Thread(target=loop.run_forever)
+    serving.start()
+    cluster = FakeCluster("n1")
+    asyncio.run_coroutine_threadsafe(cluster.__aenter__(), loop).result()
+    yield cluster
+    asyncio.run_coroutine_threadsafe(cluster.__aexit__(), loop).result()
+    loop.call_soon_threadsafe(loop.stop)
+    serving.join()
+    loop.close()
+
+
+@pytest.fixture
+def loop() -> Iterator[asyncio.AbstractEventLoop]:
+    loop = asyncio.new_event_loop()
+    yield loop
+    loop.close()
+
+
+async def write_all(client: Client, values: list[str]) -> None:
+    await asyncio.gather(*(client.put(f"k{number}", value) for number, value in enumerate(values)))
+
+
+async def read_all(client: Client) -> list[str | None]:
+    items = await asyncio.gather(*(client.get(f"k{number}") for number in range(KEYS)))
+    return [item and item.text for item in items]
+
+
+async def refusals(client: Client) -> list[str]:
+    asked = (client.get("k1"), client.put("k1", "lost"), client.status("n1"), anext(client.watch("k1")), client.lease(ttl=1)._grant())
+    return [f"{type(answer).__name__}: {answer}" for answer in await asyncio.gather(*asked, return_exceptions=True)]
+
+
+def test_parent_and_child_go_on_with_the_same_loop_and_no_answer_goes_astray(served: FakeCluster, loop: asyncio.AbstractEventLoop) -> None:
+    client = loop.run_until_complete(Client(served.endpoints).start())
+    values = [str(number) for number in range(KEYS)]
+    loop.run_until_complete(write_all(client, values))
+    reading = loop.create_task(read_all(client))
+    loop.run_until_complete(until(lambda: client._network.open_connections()[0].in_flight))  # their answers come after the fork
+
+    told = in_child(lambda: loop.run_until_complete(refusals(client)))
+
+    assert isinstance(told, list)
+    assert [True] * 5 == ["connect anew in the child" in refusal for refusal in told], told
+    assert values == loop.run_until_complete(reading)
+    assert values == loop.run_until_complete(read_all(client))
+    loop.run_until_complete(client.close())
+
+
+async def test_a_child_can_close_its_copy_in_a_loop_of_its_own_and_take_a_new_one(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+
+    async def close_and_begin() -> str:
+        await client.close()
+        async with Client("127.0.0.1:1", timeout=0.01) as own:
+            return type(own).__name__
+
+    assert "Client" == in_child(lambda: asyncio.run(close_and_begin()))
+
+
+async def test_a_client_that_has_not_begun_before_the_fork_begins_after_it(cluster: FakeCluster) -> None:
+    client = Client("127.0.0.1:1", timeout=0.01)
+
+    name, text = in_child(lambda: asyncio.run(client.start()))  # type: ignore[misc]
+
+    assert ("Unavailable", True) == (name, "refuses the connection" in text)
+
+
+async def test_a_lease_counts_as_lost_in_the_child_alone(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+    async with client.lease(ttl=10) as lease:
+        assert True is in_child(lease.lost.is_set)
+        assert not lease.lost.is_set()

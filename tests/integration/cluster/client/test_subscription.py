@@ -1,0 +1,96 @@
+"""Methods of services and their notifications: asked at the leader, in order, and never with a silent gap."""
+
+import asyncio
+
+import pytest
+
+from quorate.cluster.client.subscription import QUIET_MS, WAITING_MAX
+from quorate.cluster.wire.errors import BadRequest, NotLeader, Overloaded, Unavailable, Uncertain
+from tests.support.cluster.client.fake import FakeCluster, spin, until
+
+
+async def test_a_method_is_called_once_at_the_leader() -> None:
+    async with FakeCluster("n1", "n2") as cluster:
+        client = await cluster.connected()
+        cluster["n1"].errors.append(NotLeader())
+        answer = await cluster.finish(client.call("follow", 7, "news"))
+        assert "follows news" == answer
+
+        cluster["n1"].holds.add("follow")
+        lost = asyncio.create_task(client.call("follow", 8, "news"))
+        await until(lambda: cluster["n1"].held_count)
+        cluster["n1"].drop_connections()
+        with pytest.raises(Uncertain, match=r"follow may have been carried out: .*; find out whether it was before asking again"):
+            await cluster.finish(lost)
+        with pytest.raises(BadRequest, match="unknown method 'fellow'"):
+            await cluster.finish(client.call("fellow"))
+
+    assert [7, 7, 8] == [number for number, _ in cluster["n1"].asked("follow")]
+
+
+async def test_notifications_come_in_order_to_the_subscription_that_asked_for_them() -> None:
+    async with FakeCluster("n1") as cluster:
+        client = await cluster.connected()
+        async with client.subscribe("follow", "news", end="unfollow") as news, client.subscribe("follow", "sport", end="unfollow") as sport:
+            cluster["n1"].tell("news", 1, "rain")
+            cluster["n1"].tell("sport", 0)
+            cluster["n1"].tell("news", 2, "sun")
+
+            assert ("follows news", "follows sport") == (news.reply, sport.reply)
+            assert [[1, "rain"], [2, "sun"], [0]] == [await anext(news), await anext(news), await anext(sport)]
+        await until(lambda: not cluster["n1"].followers)
+
+
+async def test_it_begins_at_the_leader_and_ends_what_an_earlier_attempt_may_have_begun() -> None:
+    async with FakeCluster("n1", "n2") as cluster:
+        client = await cluster.connected()
+        cluster["n1"].errors.append(Unavailable())
+        subscription = client.subscribe("follow", "news", end="unfollow")
+        await cluster.finish(subscription.__aenter__())
+        [(_, number)] = cluster["n1"].followers
+        await subscription.__aexit__(None, None, None)
+        await until(lambda: not cluster["n1"].followers)
+
+    assert [(number - 1,), (number,)] == cluster["n1"].asked("unfollow")
+
+
+async def test_after_a_lost_connection_what_had_arrived_is_read_and_then_comes_an_error() -> None:
+    async with FakeCluster("n1") as cluster:
+        client = await cluster.connected()
+        async with client.subscribe("follow", "news", end="unfollow") as news:
+            cluster["n1"].tell("news", 1)
+            await spin()
+            cluster["n1"].drop_connections()
+            await spin()
+
+            assert [1] == await anext(news)
+            with pytest.raises(Unavailable, match="is lost; subscribe anew"):
+                await anext(news)
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_a_quiet_node_that_leads_no_longer_is_an_error_and_one_that_leads_is_not(is_silent: bool) -> None:
+    async with FakeCluster("n1", "n2") as cluster:
+        client = await cluster.connected()
+        async with client.subscribe("follow", "news", end="unfollow") as news:
+            reading = asyncio.ensure_future(anext(news))
+            await cluster.timing.advance(3 * QUIET_MS)
+            assert not reading.done()
+            cluster.lead("n2")
+            cluster["n1"].is_silent = is_silent
+
+            with pytest.raises(Unavailable, match="subscribe anew"):
+                await cluster.finish(reading)
+
+
+async def test_a_reader_that_is_too_slow_is_told_so() -> None:
+    async with FakeCluster("n1") as cluster:
+        client = await cluster.connected()
+        async with client.subscribe("follow", "news", end="unfollow") as news:
+            for number in range(WAITING_MAX + 1):
+                cluster["n1"].tell("news", number)
+            await until(lambda: news._failure)
+
+            assert list(range(WAITING_MAX)) == [(await anext(news))[0] for _ in range(WAITING_MAX)]
+            with pytest.raises(Overloaded, match="read faster"):
+                await anext(news)

@@ -1,0 +1,391 @@
+"""Starting, finding, pausing and ending processes that stand in for nodes."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tomllib
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.local import LocalCluster, LocalError, NoLocalCluster
+from quorate.cluster.local.probe import Silent
+from quorate.cluster.local.process import Identity, _identity_by_ps, identity_of, is_running
+from quorate.cluster.runtime.config_loading import load
+from quorate.cluster.wire.errors import Unavailable
+from tests.integration.cluster.local.scripted import scripted, wait_ended
+from tests.support.forks import in_child
+from tests.support.paths import ROOT
+
+
+def test_a_cluster_starts_is_ready_and_knows_its_leader(cluster: LocalCluster) -> None:
+    assert ("n1", "n2", "n3") == cluster.start()
+    cluster.wait_ready()
+
+    assert "n1" == cluster.wait_leader()
+    assert all(cluster.is_running(name) for name in cluster.names)
+    assert () == cluster.start(), "what runs is left alone"
+    assert 3 == len(cluster.endpoints.split(","))
+
+
+def test_kill_9_and_a_new_start(cluster: LocalCluster) -> None:
+    cluster.start()
+    first = cluster.pid("n2")
+
+    cluster.kill("n2")
+
+    assert -signal.SIGKILL == cluster.exit_code("n2")
+    assert 0 == cluster.pid("n2")
+    assert ("n2",) == cluster.start()
+    cluster.wait_ready("n2")
+    assert cluster.pid("n2") not in (0, first)
+
+
+def test_a_graceful_stop_ends_with_0(cluster: LocalCluster) -> None:
+    cluster.start()
+    cluster.wait_ready()
+
+    cluster.stop()
+
+    assert [0, 0, 0] == [cluster.exit_code(name) for name in cluster.names]
+
+
+def test_a_node_that_does_not_stop_is_killed(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "c", nodes=1, settings={"script": {"deaf": True}}, command=scripted()) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+
+        cluster.stop(timeout_s=0.1)
+
+        assert -signal.SIGKILL == cluster.exit_code("n1")
+
+
+def test_a_paused_node_does_not_answer_and_can_be_resumed_or_stopped(cluster: LocalCluster) -> None:
+    cluster.start()
+    cluster.wait_ready()
+
+    cluster.pause("n1")
+
+    assert cluster.record.nodes["n1"].paused
+    assert cluster.statuses(timeout_s=0.1)["n1"] is None
+    cluster.resume("n1")
+    assert cluster.status("n1").ready
+    cluster.pause("n1")
+    cluster.stop("n1")
+    assert 0 == cluster.exit_code("n1")
+
+
+def test_every_node_that_does_not_work_is_brought_back(cluster: LocalCluster) -> None:
+    """n1 is well, n2 was killed, the replica of n3 has stopped although its process lives."""
+    cluster.configure("n3", {"script": {"failed": True}})
+    cluster.start()
+    cluster.wait_ready()
+    first = {name: cluster.pid(name) for name in cluster.names}
+    cluster.kill("n2")
+    cluster.configure("n3", {"script": {"failed": False}})
+
+    assert () == cluster.start("n1", "n3"), "their processes run"
+    assert ("n2", "n3") == cluster.bring_back()
+    cluster.wait_ready()
+    assert {"n1"} == {name for name in cluster.names if cluster.pid(name) == first[name]}
+    assert () == cluster.bring_back()
+
+
+def test_a_node_that_was_taken_out_starts_only_where_it_is_named(cluster: LocalCluster) -> None:
+    cluster.directory.record_removed("n3", removed=True)
+
+    assert ("n1", "n2") == cluster.start()
+    cluster.wait_ready()
+    assert () == cluster.bring_back()
+    assert ("n3",) == cluster.bring_back("n3")
+    assert cluster.client_address("n3") not in cluster.endpoints
+    cluster.stop()
+    assert not cluster.is_running("n3")
+
+
+def test_a_node_that_accepts_connections_and_answers_nothing_is_brought_back(cluster: LocalCluster) -> None:
+    cluster.configure("n2", {"script": {"mute": True}})
+    cluster.start("n2")
+    hanging = cluster.pid("n2")
+    while True:
+        with suppress(Unavailable):  # it listens not yet
+            with pytest.raises(Silent):
+                cluster.status("n2", timeout_s=0.05)
+            break
+
+    assert ("n2",) == cluster.bring_back("n2", silent_s=0.05)
+    assert hanging != cluster.pid("n2")
+
+
+def test_a_paused_node_goes_on_when_it_is_brought_back(cluster: LocalCluster) -> None:
+    cluster.start()
+    cluster.wait_ready()
+    first = cluster.pid("n2")
+    cluster.pause("n2")
+
+    assert ("n2",) == cluster.bring_back("n2")
+    cluster.wait_ready("n2")
+    assert first == cluster.pid("n2")
+
+
+def test_a_node_that_ends_at_once_is_reported_with_the_end_of_its_log(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "c", nodes=1, settings={"script": {"exit": 7}}, command=scripted()) as cluster:
+        cluster.start()
+        wait_ended(cluster.record.nodes["n1"].pid)
+
+        with pytest.raises(LocalError, match=r"n1 ended with exit code 7(.|\n)*the disk is on fire"):
+            cluster.wait_ready()
+
+
+def test_a_deadline_that_passes_names_the_node(cluster: LocalCluster) -> None:
+    cluster.start()
+    cluster.wait_ready()
+    cluster.pause("n2")
+
+    with pytest.raises(LocalError, match=r"n2 is not ready after 0\.01 s: "):
+        cluster.wait_ready("n2", timeout_s=0.01)
+
+
+def test_everything_is_found_again_through_the_directory(cluster: LocalCluster) -> None:
+    cluster.start()
+    cluster.wait_ready()
+
+    again = LocalCluster.open(cluster.directory.path)
+
+    assert (cluster.endpoints, cluster.pid("n2")) == (again.endpoints, again.pid("n2"))
+    again.kill("n2")
+    assert not cluster.is_running("n2")
+
+
+def test_a_forked_child_that_leaves_the_block_ends_nothing_of_its_parents(cluster: LocalCluster) -> None:
+    cluster.start()
+    cluster.wait_ready()
+
+    def leave() -> int:
+        with cluster:
+            pass
+        return cluster.pid("n1")
+
+    assert cluster.pid("n1") == in_child(leave)
+
+
+def test_attached_nodes_end_with_their_starter_though_a_forked_child_of_it_lives_on(tmp_path: Path) -> None:
+    program = f"""
+import os, sys, time
+from pathlib import Path
+from quorate.cluster.local import LocalCluster
+from tests.integration.cluster.local.scripted import scripted
+cluster = LocalCluster.create({str(tmp_path / "c")!r}, nodes=1, command=scripted())
+cluster.start()
+cluster.wait_ready()
+child = os.fork()
+if not child:
+    os.close(1)
+    sys.stdin.read()
+    os._exit(0)
+print(cluster.pid("n1"), flush=True)
+os._exit(0)
+"""
+    starter = subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT)
+    assert starter.stdin is not None and starter.stdout is not None
+    with starter.stdin:  # the child lives until this is closed
+        wait_ended(int(starter.stdout.read()))
+    starter.stdout.close()
+    starter.wait()
+
+
+def test_a_pid_that_belongs_to_somebody_else_by_now_is_not_taken_for_the_node(cluster: LocalCluster) -> None:
+    mine = identity_of(os.getpid())
+    assert mine is not None
+    with cluster.directory.changing() as record:
+        record.nodes["n1"] = replace(record.nodes["n1"], pid=mine.pid, started="another/1")
+
+    assert not cluster.is_running("n1")
+    cluster.kill("n1")
+    assert is_running(mine)
+
+
+@pytest.mark.skipif(shutil.which("ps") is None, reason="no ps on this machine")
+def test_processes_are_told_apart_without_proc_too() -> None:
+    mine = _identity_by_ps(os.getpid())
+
+    assert mine == _identity_by_ps(os.getpid())
+    assert mine is not None and mine.started
+    child = subprocess.Popen([sys.executable, "-c", ""])
+    child.wait()
+    assert _identity_by_ps(child.pid) is None
+
+
+def test_a_zombie_does_not_run() -> None:
+    child = subprocess.Popen([sys.executable, "-c", ""])
+    wait_ended(child.pid)
+
+    assert not is_running(Identity(child.pid, "anything"))
+    child.wait()
+
+
+def test_attached_nodes_end_with_whoever_started_them_even_by_kill_9(tmp_path: Path) -> None:
+    program = (
+        "import sys; from pathlib import Path; from quorate.cluster.local import LocalCluster\n"
+        "from tests.integration.cluster.local.scripted import scripted\n"
+        "cluster = LocalCluster.create(Path(sys.argv[1]), nodes=2, command=scripted())\n"
+        "cluster.start(); cluster.wait_ready(); print('ready', flush=True); sys.stdin.read()\n"
+    )
+    root = ROOT
+    starter = subprocess.Popen(
+        [sys.executable, "-c", program, str(tmp_path / "c")], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=root
+    )
+    assert starter.stdout is not None and b"ready\n" == starter.stdout.readline()
+    cluster = LocalCluster.open(tmp_path / "c")
+    pids = [cluster.pid(name) for name in cluster.names]
+    assert all(pids)
+
+    starter.kill()
+    starter.communicate()
+
+    for pid in pids:
+        wait_ended(pid)
+
+
+def test_detached_nodes_live_on(tmp_path: Path) -> None:
+    program = (
+        "import sys; from pathlib import Path; from quorate.cluster.local import LocalCluster\n"
+        "from tests.integration.cluster.local.scripted import scripted\n"
+        "cluster = LocalCluster.create(Path(sys.argv[1]), nodes=1, attached=False, command=scripted(attached=False))\n"
+        "cluster.start(); cluster.wait_ready()\n"
+    )
+    subprocess.run([sys.executable, "-c", program, str(tmp_path / "c")], cwd=ROOT, check=True)
+
+    with LocalCluster.open(tmp_path / "c") as cluster:
+        assert cluster.status("n1").ready
+
+
+def test_a_node_is_known_although_its_starter_was_killed_at_the_next_one(tmp_path: Path) -> None:
+    program = (
+        "import os, sys; from pathlib import Path; from quorate.cluster.local import LocalCluster\n"
+        "from tests.integration.cluster.local.scripted import scripted\n"
+        "command = lambda config: os.kill(os.getpid(), 9) if 'n2' in str(config) else scripted(attached=False)(config)\n"
+        "LocalCluster.create(Path(sys.argv[1]), nodes=2, attached=False, command=command).start()\n"
+    )
+    ran = subprocess.run([sys.executable, "-c", program, str(tmp_path / "c")], cwd=ROOT, check=False)
+    assert -signal.SIGKILL == ran.returncode
+
+    with LocalCluster.open(tmp_path / "c", command=scripted()) as cluster:
+        assert [True, False] == [cluster.is_running(name) for name in cluster.names]
+        assert ("n2",) == cluster.start()
+        cluster.wait_ready()
+
+
+def test_a_node_whose_starter_was_killed_before_he_noted_its_pid_is_found_and_ends(cluster: LocalCluster) -> None:
+    cluster.start()
+    cluster.wait_ready()
+    pid = cluster.pid("n1")
+    with cluster.directory.changing() as record:
+        record.nodes["n1"] = replace(record.nodes["n1"], pid=0, started="", spawning=True)
+
+    again = LocalCluster.open(cluster.directory.path, command=scripted())
+
+    assert pid == again.pid("n1")
+    assert () == again.start()
+    again.kill("n1")
+    wait_ended(pid)
+
+
+def test_the_configuration_of_a_node_is_one_that_a_node_accepts(cluster: LocalCluster) -> None:
+    cluster.configure("n2", {"timing": {"lease_ms": 200}, "faults": {"files": True}})
+    cluster.configure_all({"timing": {"lease_ms": 300, "heartbeat_ms": 50}})
+    cluster.start()
+
+    config = load(cluster.directory.node_path("n2") / "node.toml")
+
+    assert ("n2", 200, 50, True) == (config.node, config.timing.lease_ms, config.timing.heartbeat_ms, config.faults.files)
+    assert {"n1", "n2", "n3"} == set(config.members)
+    assert 300 == load(cluster.directory.node_path("n1") / "node.toml").timing.lease_ms
+
+
+def test_one_more_node_waits_to_be_added_and_is_no_founder(cluster: LocalCluster) -> None:
+    name = cluster.add_node()
+    cluster.start(name)
+
+    values = tomllib.loads((cluster.directory.node_path(name) / "node.toml").read_text("utf-8"))
+
+    assert ("n4", True) == (name, values["join"])
+    assert {"n1", "n2", "n3"} == set(values["members"])
+
+
+def test_a_second_cluster_in_one_directory_is_refused(cluster: LocalCluster) -> None:
+    with pytest.raises(LocalError, match="already holds a local cluster"):
+        LocalCluster.create(cluster.directory.path)
+
+
+def test_a_directory_without_a_cluster_says_how_to_get_one(tmp_path: Path) -> None:
+    with pytest.raises(NoLocalCluster, match="start one with `quorate up`"):
+        LocalCluster.open(tmp_path / "nothing")
+
+
+@pytest.mark.parametrize("text", ["not json", '{"format": 99}', '{"format": 1, "nodes": {"n1": {"colour": 1}}}', '{"format": 1}'])
+def test_a_damaged_record_is_named(tmp_path: Path, text: str) -> None:
+    (tmp_path / "cluster.json").write_text(text)
+
+    with pytest.raises(LocalError, match=r"cluster\.json"):
+        LocalCluster.open(tmp_path)
+
+
+def test_a_wiped_node_has_lost_its_data_and_nothing_else(cluster: LocalCluster) -> None:
+    cluster.data_path("n2").mkdir(parents=True)
+    (cluster.data_path("n2") / "log").write_bytes(b"x")
+    cluster.start("n2")
+
+    with pytest.raises(LocalError, match="n2 runs"):
+        cluster.wipe("n2")
+    cluster.kill("n2")
+    cluster.wipe("n2")
+
+    assert not cluster.data_path("n2").exists()
+    assert cluster.log_path("n2").exists()
+
+
+def test_a_wipe_that_was_killed_leaves_no_half_disk(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node refuses one: it was the end of `wipe-disk` for good."""
+    data = cluster.data_path("n2")
+    data.mkdir(parents=True)
+    (data / "log").write_bytes(b"x")
+    with monkeypatch.context() as killed:
+        killed.setattr("shutil.rmtree", lambda *args, **options: None)
+        cluster.wipe("n2")
+
+    assert not data.exists()
+
+    data.mkdir()
+    cluster.wipe("n2")
+
+    assert [] == [each.name for each in data.parent.iterdir() if each.name.startswith("data")]
+
+
+def test_destroy_leaves_nothing_but_what_is_not_its_own(cluster: LocalCluster) -> None:
+    cluster.start()
+    (cluster.directory.path / "notes.txt").write_text("mine")
+
+    cluster.destroy()
+
+    assert ["notes.txt"] == [path.name for path in cluster.directory.path.iterdir()]
+
+
+def test_an_unknown_node_is_named_with_those_that_exist(cluster: LocalCluster) -> None:
+    with pytest.raises(LocalError, match=r"no node 'n9' in this cluster; it has n1, n2, n3"):
+        cluster.kill("n9")
+
+
+def test_only_one_up_holds_a_directory(cluster: LocalCluster) -> None:
+    other = LocalCluster.open(cluster.directory.path)
+    cluster.directory.hold_up()
+
+    with pytest.raises(LocalError, match=rf"another `quorate up` \(pid {os.getpid()}\)"):
+        other.directory.hold_up()
+    assert other.directory.up_is_held()
+    cluster.directory.release_up()
+    assert not other.directory.up_is_held()

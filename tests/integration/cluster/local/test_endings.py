@@ -1,0 +1,69 @@
+"""Which nodes ended by themselves: those that nobody here had told to."""
+
+import os
+import signal
+
+from quorate.cluster.local import LocalCluster
+from tests.integration.cluster.local.scripted import wait_ended
+
+
+def end_from_outside(cluster: LocalCluster, name: str) -> None:
+    pid = cluster.pid(name)
+    os.kill(pid, signal.SIGKILL)
+    wait_ended(pid)
+
+
+def test_what_was_told_to_end_is_no_ending_of_its_own(cluster: LocalCluster) -> None:
+    cluster.start()
+    cluster.wait_ready()
+    cluster.kill("n1")
+    cluster.stop("n2")
+    cluster.start()
+    cluster.restart("n3")
+
+    assert () == cluster.endings.unexpected
+
+
+def test_a_process_that_ended_by_itself_is_found_even_when_another_was_started_in_its_place(cluster: LocalCluster) -> None:
+    cluster.start()
+    cluster.wait_ready()
+    with cluster.log_path("n2").open("a") as log:
+        log.write('AssertionError: two leaders of one term\n{"level": "info", "event": "peer lost"}\n')
+    end_from_outside(cluster, "n2")
+    cluster.start("n2")
+    with cluster.log_path("n2").open("a") as log:
+        log.write("started anew\n")
+    [found] = cluster.endings.unexpected
+
+    assert ("n2", "its process ended") == (found.node, found.what)
+    assert found.log[-1].endswith("AssertionError: two leaders of one term")
+
+
+def test_a_process_that_ended_by_itself_is_found_even_when_it_is_killed_afterwards(cluster: LocalCluster) -> None:
+    cluster.start()
+    end_from_outside(cluster, "n3")
+    cluster.kill()
+
+    assert ["n3"] == [found.node for found in cluster.endings.unexpected]
+
+
+def test_each_process_counts_once_and_one_that_was_never_seen_alive_does_not(cluster: LocalCluster) -> None:
+    cluster.start()
+    end_from_outside(cluster, "n1")
+    later = LocalCluster.open(cluster.directory.path, attached=False)
+    for _ in range(2):
+        for each in (cluster, later):
+            each.endings.check("n1", each.record.nodes["n1"].identity)
+
+    assert (1, 0) == (len(cluster.endings.unexpected), len(later.endings.unexpected))
+
+
+def test_a_replica_that_stopped_counts_unless_its_process_was_told_to_end(cluster: LocalCluster) -> None:
+    cluster.start()
+    identity = cluster.record.nodes["n1"].identity
+    cluster.endings.stopped("n1", identity, "default: stopped: OSError: no space.")
+    cluster.kill()
+    cluster.endings.stopped("n1", identity, "again")
+    cluster.endings.stopped("n2", cluster.record.nodes["n2"].identity, "too late")
+
+    assert ["its replica stopped: default: stopped: OSError: no space"] == [found.what for found in cluster.endings.unexpected]

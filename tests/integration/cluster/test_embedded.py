@@ -1,0 +1,181 @@
+"""A node inside a program: it keeps what it acknowledged, whatever ends the program, and leaves the rest of the process alone."""
+
+import asyncio
+import gc
+import logging
+import os
+import resource
+import signal
+import socket
+import sys
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+
+import pytest
+import uvloop
+
+from quorate import embedded
+from quorate.cluster.runtime.services import groups_of_services
+from quorate.cluster.storage.errors import DirectoryInUse
+from tests.support.forks import in_child
+from tests.support.waiting import PATIENCE_S, POLL_S
+
+
+async def read(data: Path, key: str) -> str | None:
+    async with embedded(data) as client:
+        item = await client.get(key)
+        return item and item.text
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_the_next_start_finds_what_was_written(run: Callable[[Coroutine[object, object, object]], object], tmp_path: Path) -> None:
+    async def write() -> None:
+        async with embedded(tmp_path / "data") as client:
+            await asyncio.gather(*(client.put(f"k{number}", str(number)) for number in range(100)))
+
+    run(write())
+
+    assert "99" == run(read(tmp_path / "data", "k99"))
+
+
+async def test_a_second_one_in_the_same_process_is_refused_until_the_first_is_closed(tmp_path: Path) -> None:
+    async with embedded(tmp_path / "data") as client:
+        await client.put("k", "first")
+        with pytest.raises(DirectoryInUse):
+            await embedded(tmp_path / "data")
+
+    assert "first" == await read(tmp_path / "data", "k")
+
+
+async def test_a_cancelled_user_leaves_a_directory_that_opens_at_once(tmp_path: Path) -> None:
+    written = asyncio.Event()
+
+    async def use() -> None:
+        async with embedded(tmp_path / "data") as client:
+            await client.put("k", "kept")
+            written.set()
+            await asyncio.Event().wait()
+
+    using = asyncio.create_task(use())
+    await written.wait()
+    using.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await using
+
+    assert "kept" == await read(tmp_path / "data", "k")
+
+
+async def test_a_cancelled_start_leaves_nothing_behind(tmp_path: Path) -> None:
+    before = asyncio.all_tasks()
+    for rounds in range(8):
+        starting = asyncio.ensure_future(embedded(tmp_path / "data").__aenter__())
+        for _ in range(rounds):
+            await asyncio.sleep(0)
+        starting.cancel()
+        await asyncio.gather(starting, return_exceptions=True)
+
+        assert before == asyncio.all_tasks()
+    assert None is await read(tmp_path / "data", "k")
+
+
+async def test_after_fork_the_child_is_refused_and_the_parent_goes_on(tmp_path: Path) -> None:
+    async with embedded(tmp_path / "data") as client:
+        await client.put("k", "of the parent")
+
+        async def ask() -> object:
+            try:
+                return await client.get("k")
+            finally:
+                await client.close()
+
+        told = in_child(lambda: asyncio.run(ask()))
+        own = in_child(lambda: asyncio.run(read(tmp_path / "other", "k")))
+        item = await client.get("k")
+
+    assert isinstance(told, list)
+    assert "run in the parent process" in told[1]
+    assert None is own
+    assert item is not None
+    assert "of the parent" == item.text
+
+
+async def test_a_child_that_lives_on_does_not_keep_the_directory(tmp_path: Path) -> None:
+    reading, writing = os.pipe()
+    async with embedded(tmp_path / "data"):
+        child = os.fork()
+        if not child:
+            os.close(writing)
+            os.read(reading, 1)  # until the parent closes the pipe
+            os._exit(0)
+    try:
+        assert None is await read(tmp_path / "data", "k")
+    finally:
+        os.close(writing)
+        os.close(reading)
+        await asyncio.to_thread(os.waitpid, child, 0)
+
+
+def settings_of_process() -> list[object]:
+    numbers = [number for number in signal.Signals if number not in (signal.SIGKILL, signal.SIGSTOP)]
+    return [
+        [signal.getsignal(number) for number in numbers],
+        signal.pthread_sigmask(signal.SIG_BLOCK, ()),
+        gc.get_threshold(),
+        gc.get_freeze_count(),
+        sys.getswitchinterval(),
+        resource.getrlimit(resource.RLIMIT_NOFILE),
+        type(asyncio.get_event_loop_policy()),
+        logging.getLogger().handlers[:],
+        logging.getLogger("quorate").level,
+    ]
+
+
+def internet_sockets() -> list[str]:
+    found = []
+    for name in os.listdir("/proc/self/fd"):
+        try:
+            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+                with socket.socket(fileno=os.dup(int(name))) as copy:
+                    if copy.family != socket.AF_UNIX:
+                        found.append(repr(copy))
+        except OSError:
+            pass  # the folder's own file, which is closed by now
+    return found
+
+
+async def test_it_opens_no_port_and_changes_no_setting_of_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUORATE_ENGINE", "zab")
+    settings, sockets = settings_of_process(), internet_sockets()
+    async with embedded(tmp_path / "data") as client:
+        status = await client.status()
+
+        assert "raft" == status.engine
+        assert settings == settings_of_process()
+        assert sockets == internet_sockets()
+
+
+async def test_it_hosts_and_leads_the_groups_of_installed_services(tmp_path: Path) -> None:
+    """At the first start they are founded when the default group has its leader."""
+    wanted = dict.fromkeys(["default", *groups_of_services().keys() - {"_access"}], "leader")
+    async with embedded(tmp_path / "data") as client, asyncio.timeout(PATIENCE_S):
+        while True:
+            groups = (await client.status()).groups
+            if wanted == {name: group.role for name, group in groups.items()}:
+                return
+            await asyncio.sleep(POLL_S)
+
+
+async def test_a_closed_one_refuses(tmp_path: Path) -> None:
+    async with embedded(tmp_path / "data") as client:
+        pass
+
+    with pytest.raises(Exception, match="its node has ended"):
+        await client.put("k", "late")
+
+
+async def test_its_log_lines_go_to_the_logging_of_the_program(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "quorate")
+    async with embedded(tmp_path / "data"):
+        pass
+
+    assert {"quorate"} == {record.name for record in caplog.records if "log opened" in record.getMessage()}

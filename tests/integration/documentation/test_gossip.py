@@ -1,0 +1,14 @@
+"""The picture of the page is what the simulation gives today."""
+
+import subprocess
+import sys
+
+from tests.support.documentation.pages import page
+from tests.support.paths import ROOT
+
+
+def test_the_picture_is_from_a_run() -> None:
+    script = ROOT / "scripts" / "primitives" / "gossip_spread.py"
+    drawn = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, check=True, timeout=120).stdout
+
+    assert drawn == page("docs/gossip.svg"), "python scripts/primitives/gossip_spread.py > docs/gossip.svg"

@@ -1,0 +1,19 @@
+"""The examples of locks in other people's servers, each against a real one."""
+
+import pytest
+
+from tests.support.databases import Server
+from tests.support.documentation.examples import ELSEWHERE, PRINTED, run
+from tests.support.documentation.pages import blocks, page
+from tests.support.lock_servers import redis_server, zookeeper_server
+
+__all__ = ["redis_server", "zookeeper_server"]
+
+
+@pytest.mark.parametrize("place", ["RedisPlace", "ZooKeeperPlace"])
+async def test_the_example_prints_what_the_page_says(place: str, redis_server: Server, zookeeper_server: Server) -> None:
+    [code] = [block.body for block in blocks(page("docs/locks.md"), "python") if f"{place}(" in block.body]
+    assert ELSEWHERE.search(code)
+    addressed = code.replace("port=6379", f"port={redis_server.port}").replace(":2181", f":{zookeeper_server.port}")
+
+    assert PRINTED.findall(code) == (await run(addressed, {"__name__": "__main__"})).splitlines()

@@ -1,0 +1,30 @@
+"""The pages about transactions are true: their programs run as they stand, on a real cluster, PostgreSQL and MariaDB, and print what the
+pages show."""
+
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.local.ports import free_ports
+from quorate.transactions import Coordinator
+from tests.support.documentation.examples import EMBEDDED
+from tests.support.documentation.pages import page
+from tests.support.documentation.programs import play
+from tests.support.documentation.tours import Tour
+
+
+@pytest.mark.parametrize("name", EMBEDDED)
+def test_a_program_without_a_server_prints_what_the_page_shows(name: str, tmp_path: Path) -> None:
+    play(Tour(tmp_path), page(name))
+
+
+async def test_a_database_that_is_away_at_the_start_is_a_warning_of_the_programs_own_log(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    [port] = free_ports(1, tmp_path)
+    tx = Coordinator(data=tmp_path)
+    tx.database("bank", f"postgresql://app@127.0.0.1:{port}/bank", mode="xa")
+    async with tx:
+        pass
+
+    assert [("quorate", "WARNING")] == [(record.name, record.levelname) for record in caplog.records]

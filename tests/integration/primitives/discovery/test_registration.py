@@ -1,0 +1,120 @@
+"""An instance is registered while its block runs, whatever becomes of its lease, and only while its checks succeed."""
+
+import asyncio
+
+import pytest
+
+from quorate import BadRequest, Here, Instance, ManualClock, Registration, Service
+from tests.support.cluster.client.fake import FakeCluster, spin
+
+
+async def addresses(service: Service) -> list[str]:
+    await spin()
+    return [instance.address for instance in await service.instances()]
+
+
+async def test_a_registration_whose_lease_was_lost_is_made_again() -> None:
+    here = Here()
+    billing = Service("billing", on=here)
+    async with Registration("billing", address="10.0.0.1:80", on=here):
+        assert ["10.0.0.1:80"] == await addresses(billing)
+        here.cut_off()
+        assert ["10.0.0.1:80"] == await addresses(billing)
+
+    assert [] == await addresses(billing)
+
+
+async def test_an_instance_is_found_only_while_its_checks_succeed() -> None:
+    clock = ManualClock()
+    here = Here(clock=clock)
+    billing = Service("billing", on=here)
+    works = False
+
+    async def check() -> bool:
+        if works is None:
+            raise ConnectionError
+        return works
+
+    async with Registration("billing", address="10.0.0.1:80", check=check, check_every=5, on=here):
+        found = [await addresses(billing)]
+        works = True
+        clock.advance(1)
+        found.append(await addresses(billing))
+        works = None
+        clock.advance(5)
+        found.append(await addresses(billing))  # one check may fail
+        clock.advance(5)
+        found.append(await addresses(billing))
+        works = True
+        clock.advance(1)
+        found.append(await addresses(billing))
+
+    there = ["10.0.0.1:80"]
+    assert [[], there, there, [], there] == found
+
+
+async def test_a_plain_function_is_a_check_too() -> None:
+    here = Here()
+    async with Registration("billing", address="10.0.0.1:80", check=lambda: True, on=here):
+        assert ["10.0.0.1:80"] == await addresses(Service("billing", on=here))
+
+
+async def test_a_url_is_asked_whether_the_instance_works() -> None:
+    here = Here()
+    billing = Service("billing", on=here)
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        works = b"/health " in await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 %d It is so\r\n\r\n" % (204 if works else 500))
+        writer.close()
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        well = Registration("billing", address=address, check=f"http://{address}/health", on=here)
+        ill = Registration("billing", address="127.0.0.1:1", check=f"http://{address}/", on=here)
+        async with well, ill:
+            found = await anext(found async for found in billing.watch() if found)
+
+    assert [address] == [instance.address for instance in found]
+
+
+async def test_a_process_that_begins_anew_at_the_same_address_is_one_instance() -> None:
+    here = Here()
+    billing = Service("billing", on=here)
+    before = Registration("billing", address="10.0.0.1:80", on=here)
+    await before.__aenter__()
+    async with Registration("billing", address="10.0.0.1:80", tags=["v2"], on=here):
+        both = await billing.instances()
+        await before.__aexit__(None, None, None)
+
+        assert [Instance("10.0.0.1:80", tags=("v2",))] == both
+        assert ["10.0.0.1:80"] == await addresses(billing)
+
+
+@pytest.mark.parametrize(
+    "name, address", [("Billing", "a:1"), ("node", "a:1"), ("a.b", "a:1"), ("billing", "a"), ("billing", "0.0.0.0:80")]
+)
+def test_what_nobody_could_find_or_reach_is_refused(name: str, address: str) -> None:
+    with pytest.raises(BadRequest):
+        Registration(name, address=address, on=Here())
+
+
+async def test_instances_stay_known_while_the_cluster_is_away_and_new_ones_are_found_after_it() -> None:
+    async with FakeCluster("n1", "n2", "n3") as cluster:
+        client = await cluster.client().start()
+        billing = Service("billing", on=client)
+        async with Registration("billing", address="10.0.0.1:80", on=client):
+            before = await billing.instances()
+            for node in cluster.nodes.values():
+                node.crash()
+            await spin()
+            away = await billing.instances()
+            for node in cluster.nodes.values():
+                await node.start()
+            await cluster.timing.advance(1_000)  # until it is tried again
+            async with Registration("billing", address="10.0.0.2:80", on=client):
+                await cluster.timing.advance(1_000)
+                found = await billing.instances()
+
+    assert [Instance("10.0.0.1:80")] == before == away
+    assert [Instance("10.0.0.1:80"), Instance("10.0.0.2:80")] == found

@@ -1,0 +1,245 @@
+"""Gossip on real sockets of this machine."""
+
+import asyncio
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import AsyncExitStack, suppress
+from random import Random
+
+import pytest
+import uvloop
+from prometheus_client import CollectorRegistry
+
+from quorate import BadRequest, Changed, Died, Gossip, Joined, Left, ManualClock, NameTaken, TooLarge
+from quorate.primitives.gossip.metrics import export
+from quorate.primitives.gossip.sockets import Sockets
+from quorate.protocols.gossip import Event
+from tests.support.primitives.gossip.members import PATIENCE_S, gossip, until
+
+
+class Cable(Sockets):
+    """One that can be pulled out."""
+
+    is_out = False
+
+    def send(self, to: str, data: bytes, *, is_stream: bool) -> None:
+        if not self.is_out:
+            super().send(to, data, is_stream=is_stream)
+
+    def on_datagram(self, sender: str, data: bytes) -> None:
+        if not self.is_out:
+            super().on_datagram(sender, data)
+
+
+async def until_told(events: AsyncIterator[Event], kind: type[Event]) -> str:
+    """Of whom."""
+    async with asyncio.timeout(PATIENCE_S):
+        async for event in events:
+            if isinstance(event, kind):
+                return event.peer.name
+    raise AssertionError("events never end")
+
+
+async def test_members_learn_of_each_other_and_share_what_they_write() -> None:
+    async with gossip("web-1", tags={"zone": "a"}) as one, gossip("web-2", one) as two, gossip("web-3", two) as three:
+        one.map("flags")["dark"] = "on"
+        for each in (one, two, three):
+            each.counter("signups").add(1)
+            each.set("online").add(each.name)
+        await until(lambda: all(len(each.members) == 3 and each.counter("signups").value == 3 for each in (one, two, three)))
+        await until(lambda: {"web-1", "web-2", "web-3"} == set(three.set("online")) and len(three.map("flags")))
+
+        assert {"dark": "on"} == dict(three.map("flags"))
+        assert (one.address, {"zone": "a"}) == (three.members["web-1"].address, three.members["web-1"].tags)
+
+
+async def test_programs_are_told_who_comes_changes_leaves_and_dies() -> None:
+    cable = Cable()
+    async with gossip("watcher") as watcher, AsyncExitStack() as others:
+        events = watcher.events()
+        async with gossip("short", watcher) as short:
+            assert "short" == await until_told(events, Joined)
+            short.retag({"zone": "b"})
+            assert "short" == await until_told(events, Changed)
+            assert {"zone": "b"} == watcher.members["short"].tags
+        assert "short" == await until_told(events, Left)
+
+        await others.enter_async_context(gossip("cut", watcher, network=cable))
+        assert "cut" == await until_told(events, Joined)
+        cable.is_out = True
+        assert "cut" == await until_told(events, Died)
+        cable.is_out = False
+        assert "cut" == await until_told(events, Joined)
+
+
+async def test_who_begins_to_read_late_is_told_first_who_is_there() -> None:
+    async with gossip("one") as one, gossip("two", one):
+        await until(lambda: len(one.members) == 2)
+
+        assert "two" == await until_told(one.events(), Joined)
+
+
+async def test_a_value_that_fits_no_datagram_arrives_too() -> None:
+    async with gossip("one") as one, gossip("two", one) as two:
+        await until(lambda: len(one.members) == 2)
+        one.map("files")["large"] = bytes(60_000)
+        await until(lambda: "large" in two.map("files"))
+
+        assert bytes(60_000) == two.map("files")["large"]
+
+
+async def test_what_a_node_writes_before_it_leaves_stays() -> None:
+    async with gossip("one") as one:
+        async with gossip("two", one) as two:
+            await until(lambda: len(one.members) == 2)
+            two.map("flags")["dark"] = "on"
+            two.map("files")["large"] = bytes(60_000)
+
+        assert {"dark", "large"} == {*one.map("flags"), *one.map("files")}
+
+
+async def test_malformed_packets_are_counted_and_dropped() -> None:
+    async with gossip("one") as one:
+        host, port = "127.0.0.1", int(one.address.rpartition(":")[2])
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
+            sender.sendto(b"\xc1 what is this?", (host, port))
+        reader, writer = await asyncio.open_connection(host, port)
+        writer.write(b"GET / HTTP/1.1\r\n\r\n")  # its first letters would be the length of a frame of a gigabyte
+        with suppress(ConnectionResetError):
+            assert b"" == await reader.read()
+        writer.close()
+        await until(lambda: one.malformed_count == 2)
+        async with gossip("two", one):
+            await until(lambda: len(one.members) == 2)
+
+
+async def test_a_process_that_is_started_again_takes_its_name_over() -> None:
+    cable = Cable()
+    async with gossip("one") as one, AsyncExitStack() as crashed:
+        former = await crashed.enter_async_context(gossip("two", one, network=cable))
+        await until(lambda: "two" in one.members)
+        cable.is_out = True
+        async with gossip("two", one) as again:
+            await until(lambda: one.members["two"].address == again.address != former.address)
+
+
+async def test_two_that_run_under_one_name_are_both_told() -> None:
+    async with gossip("one") as one, gossip("two", one) as two:
+        events = two.events()
+        await until(lambda: "two" in one.members)
+        async with gossip("two", one) as other:
+            told = await asyncio.gather(until_told(events, NameTaken), until_told(other.events(), NameTaken))
+
+    assert ["two", "two"] == told
+
+
+async def test_a_test_can_let_time_pass_at_once() -> None:
+    clock, cable = ManualClock(), Cable()
+    async with Gossip("one", listen="127.0.0.1:0", clock=clock) as one, AsyncExitStack() as others:
+
+        async def until_members(count: int) -> None:
+            while len(one.members) != count:
+                clock.advance(0.1)
+                await asyncio.sleep(0)
+
+        two = Gossip("two", listen="127.0.0.1:0", join=[one.address], clock=clock, network=cable)
+        await others.enter_async_context(two)
+        await until_members(2)
+        cable.is_out = True
+        await until_members(1)
+
+
+def test_it_runs_on_another_event_loop() -> None:
+    async def work() -> int:
+        async with gossip("one") as one, gossip("two", one) as two:
+            two.counter("signups").add(2)
+            await until(lambda: one.counter("signups").value)
+            return one.counter("signups").value
+
+    def run(program: Coroutine[object, object, int]) -> int:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            return runner.run(program)
+
+    assert 2 == run(work())
+
+
+async def test_maps_sets_and_counters_behave_as_pythons() -> None:
+    async with gossip("one") as one:
+        flags, online, signups = one.map("flags"), one.set("online"), one.counter("signups")
+        flags.update(dark="on", limit=7, ratio=0.5, raw=b"\0", ready=True)
+        assert 7 == flags.pop("limit")
+        del flags["raw"]
+        online |= {"ada", 1}
+        online.discard(1)
+        online.discard("nobody")
+        signups.add(3)
+        signups.add(-1)
+
+        assert {"dark": "on", "ratio": 0.5, "ready": True} == dict(flags)
+        assert (["ada"], 1, True, False) == (list(online), len(online), "ada" in online, 1 in online)
+        assert ({"ada", "bob"}, {"ada"}, set()) == (online | {"bob"}, online & {"ada"}, online - {"ada"})
+        assert 2 == signups.value
+        assert "<GossipCounter signups 2>" == repr(signups)
+        with pytest.raises(KeyError):
+            del flags["raw"]
+
+
+async def test_what_cannot_be_sent_is_refused_with_the_reason() -> None:
+    async with gossip("one") as one:
+        with pytest.raises(BadRequest, match="not list"):
+            one.map("flags")["dark"] = ["on"]  # type: ignore[assignment]
+        with pytest.raises(BadRequest, match="cannot be sent"):
+            one.map("flags")["dark"] = 1 << 64
+        with pytest.raises(BadRequest, match="name or key"):
+            one.map("flags")[""] = "on"
+        with pytest.raises(BadRequest, match="name or key"):
+            one.map("\ud800")
+        with pytest.raises(BadRequest, match="name or key"):
+            one.map("flags")[80] = "on"  # type: ignore[index]
+        with pytest.raises(TooLarge, match="65,536 bytes"):
+            one.map("flags")["dark"] = bytes(100_000)
+        with pytest.raises(BadRequest, match="to a counter"):
+            one.counter("signups").add(1 << 63)
+        with pytest.raises(BadRequest, match="512 bytes"):
+            one.retag({"what": "x" * 600})
+
+
+async def test_mistakes_at_the_start_are_explained() -> None:
+    with pytest.raises(BadRequest, match="128 bytes"):
+        Gossip("", listen="127.0.0.1:0")
+    with pytest.raises(BadRequest, match="host:port"):
+        Gossip("one", listen="127.0.0.1:0", join=["somewhere"])
+    with pytest.raises(BadRequest, match="tags are text"):
+        Gossip("one", listen="127.0.0.1:0", tags={"port": 80})  # type: ignore[dict-item]
+    with pytest.raises(BadRequest, match="async with"):
+        _ = Gossip("one", listen="127.0.0.1:0").members
+    with pytest.raises(BadRequest, match="advertise="):
+        async with Gossip("one", listen="0.0.0.0:0"):
+            pass
+    async with Gossip("one", listen="0.0.0.0:0", advertise="127.0.0.1:7946", rng=Random(1)) as one:
+        assert "127.0.0.1:7946" == one.address
+        with pytest.raises(BadRequest, match="once"):
+            await one.__aenter__()
+    async with gossip("one") as one:
+        with pytest.raises(OSError, match="in use"):
+            async with Gossip("two", listen=one.address):
+                pass
+
+
+def test_it_imports_no_client() -> None:
+    code = "import sys; from quorate import Gossip; print(*[name for name in ('aiohttp', 'quorate.cluster.client') if name in sys.modules])"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+
+    assert "" == done.stdout.strip()
+
+
+async def test_an_application_can_export_it_to_prometheus() -> None:
+    registry = CollectorRegistry()
+    async with gossip("one") as one, gossip("two", one):
+        export(one, registry)
+        await until(lambda: len(one.members) == 2)
+
+        names = ("members", "awareness", "suspicions_total", "malformed_total")
+        assert [2, 0, 0, 0] == [registry.get_sample_value(f"quorate_gossip_{name}") for name in names]

@@ -1,0 +1,14 @@
+"""Another process maps keys to the same nodes."""
+
+import subprocess
+import sys
+
+from quorate import Maglev, Rendezvous, Ring
+
+
+def test_another_process_places_keys_in_the_same_way():
+    names = ["a", "b", "c"]
+    code = f"from quorate import Maglev, Rendezvous, Ring; print([kind({names}).node('x') for kind in (Ring, Rendezvous, Maglev)])"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+
+    assert str([kind(names).node("x") for kind in (Ring, Rendezvous, Maglev)]) == done.stdout.strip()

@@ -1,0 +1,98 @@
+"""Workloads of chaos runs with locks, semaphores and queues: their checkers pass what is right, also on live nodes whose leader is killed,
+and refuse what is not."""
+
+import asyncio
+from contextlib import AbstractAsyncContextManager, nullcontext
+
+import pytest
+
+from quorate import Semaphore
+from quorate.cluster.chaos.scenario import Load
+from quorate.cluster.client.scheduling import LoopTiming
+from quorate.cluster.client.transaction import absent
+from quorate.cluster.runtime.clock import BootClock
+from quorate.cluster.service.commands import Comparison, Operation, TxnResult
+from quorate.cluster.verify.checks import check
+from quorate.cluster.verify.recorder import Recorder
+from quorate.cluster.verify.verdict import Answer, Verdict
+from quorate.primitives.chaos import PERMITS, PrimitivesWorkload, QueuesWorkload, SemaphoresWorkload
+from quorate.primitives.places.here import MemoryStore
+from quorate.primitives.places.keys import KeyPlace
+from quorate.primitives.places.place import Place
+from tests.support.primitives.workloads import BUDGET, POLL_S, USES, WORKLOADS
+
+FAST = Load(clients=12, rate=20_000, keys=3)
+
+
+class Yielding(MemoryStore):
+    """As in a cluster, others get their turn before a transaction is carried out."""
+
+    async def transaction(
+        self,
+        comparisons: list[Comparison],
+        then: list[Operation],
+        otherwise: list[Operation] | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> TxnResult:
+        await asyncio.sleep(0)
+        return await super().transaction(comparisons, then, otherwise)
+
+
+class Careless(Yielding):
+    """It gives a job to whoever asks, whether another has it or not."""
+
+    async def transaction(
+        self,
+        comparisons: list[Comparison],
+        then: list[Operation],
+        otherwise: list[Operation] | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> TxnResult:
+        kept = [each for each in comparisons if each != absent(each[1])]
+        return await super().transaction(kept, then, otherwise)
+
+
+async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verdict:
+    """Of a run on this store."""
+
+    class InMemory(kind):  # type: ignore[misc, valid-type]
+        def _connect(self, address: str) -> AbstractAsyncContextManager[Place]:
+            return nullcontext(place)
+
+    place = KeyPlace(store)
+    clock = BootClock()
+    with Recorder(now_ns=clock.now_ns, facts=kind.facts()) as recorder:
+        async with InMemory(FAST, {"n1": ""}, recorder, clock, 1) as workload:
+            workload.start()
+            while workload.meter.acknowledged < USES:
+                workload.check()
+                await asyncio.sleep(POLL_S)
+            await workload.stop()
+            await workload.read_back("n1", 5)
+        return check(recorder.history(), kind.models[0], BUDGET)
+
+
+@pytest.mark.parametrize("kind", WORKLOADS)
+async def test_what_is_right_passes(kind: type[PrimitivesWorkload]) -> None:
+    verdict = await verdict_of(kind, Yielding(LoopTiming()))
+
+    assert Answer.VALID is verdict.answer, verdict
+
+
+async def test_a_semaphore_that_lets_one_more_in_is_found_out() -> None:
+    class OneMore(SemaphoresWorkload):
+        def _semaphore(self, name: str, on: Place, timeout_s: float) -> Semaphore:
+            return Semaphore(name, permits=PERMITS + 1, on=on, timeout=timeout_s)
+
+    verdict = await verdict_of(OneMore, Yielding(LoopTiming()))
+
+    assert Answer.INVALID is verdict.answer, verdict
+
+
+async def test_a_queue_that_gives_a_job_twice_is_found_out() -> None:
+    verdict = await verdict_of(QueuesWorkload, Careless(LoopTiming()))
+
+    assert Answer.INVALID is verdict.answer, verdict
+    assert "was dequeued more often than it was enqueued" in verdict.findings[0].why

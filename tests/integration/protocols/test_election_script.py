@@ -1,0 +1,20 @@
+"""The script that demonstrates the election algorithms runs."""
+
+import subprocess
+import sys
+
+from quorate.protocols.simulation.measuring.agreement import (
+    ALGORITHMS,
+)
+from tests.support.paths import ROOT
+
+SCRIPT = ROOT / "scripts" / "primitives" / "elections.py"
+
+
+def test_the_script_shows_both() -> None:
+    done = subprocess.run([sys.executable, str(SCRIPT)], capture_output=True, text=True, timeout=60, check=False)
+
+    assert 0 == done.returncode, done.stderr
+    rows = {line.split()[0]: line for line in done.stdout.splitlines()}
+    assert all(" and " in rows[name] and rows[name].endswith("taken") for name in ALGORITHMS)
+    assert all(" and " not in rows[name] and "refused" in rows[name] for name in ("raft", "zab"))

@@ -1,0 +1,73 @@
+"""A seed gives the same result in another interpreter, whatever its hash seed is."""
+
+import os
+import subprocess
+import sys
+
+TRACE_OF_A_SEED = """
+from quorate.protocols.simulation import Campaign
+from quorate.protocols.simulation.raft_view import RAFT
+for seed in (3, 21, 43):
+    campaign = Campaign(RAFT, seed, trace=True)
+    result = campaign.run(1500)
+    print(result.events, result.fingerprint, campaign.world.trace.digest, result.violation)
+    print(result.strikes, result.coverage, result.sometimes)
+"""
+
+
+def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
+    """Processes with different string hashing print the same events, fingerprints and texts."""
+    told = set()
+    for hash_seed in ("0", "4242"):
+        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
+        told.add(
+            subprocess.run([sys.executable, "-c", TRACE_OF_A_SEED], env=environment, capture_output=True, text=True, check=True).stdout
+        )
+
+    assert 1 == len(told), told
+
+
+TRACE_OF_A_ZAB_SEED = """
+from quorate.protocols.simulation import Campaign
+from quorate.protocols.simulation.zab_view import ZAB
+for seed in (3, 21, 43):
+    campaign = Campaign(ZAB, seed, trace=True)
+    result = campaign.run(1500)
+    print(result.events, result.fingerprint, campaign.world.trace.digest, result.violation)
+    print(result.strikes, result.coverage, result.sometimes)
+"""
+
+
+def test_a_zab_seed_gives_the_same_trace_under_any_hash_seed() -> None:
+    told = set()
+    for hash_seed in ("0", "4242"):
+        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
+        done = subprocess.run([sys.executable, "-c", TRACE_OF_A_ZAB_SEED], env=environment, capture_output=True, text=True, check=True)
+        told.add(done.stdout)
+
+    assert 1 == len(told), told
+
+
+PRINTS = """
+from quorate.protocols.simulation.engines import load
+from quorate.protocols.simulation.measuring.commits import lone
+from quorate.protocols.simulation.measuring.elections import crash, crash_with_lag
+from quorate.protocols.simulation.measuring.partitions import SHAPES, behaviour
+from quorate.protocols.simulation.network import frame_bytes
+from tests.support.protocols.measured_options import OPTIONS, RAFT, RAFT_OPTIONS
+for engine in OPTIONS:
+    one = load(engine), OPTIONS[engine], frame_bytes, 3
+    print(lone(*one), crash(*one, nodes=5, closes=True), crash_with_lag(*one, nodes=3, lag=100))
+print(behaviour(RAFT, RAFT_OPTIONS, frame_bytes, 3, SHAPES[2]))
+"""
+
+
+def test_a_seed_gives_the_same_figures_whatever_hashes_are() -> None:
+    def said(hash_seed: str) -> str:
+        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
+        return subprocess.run([sys.executable, "-c", PRINTS], capture_output=True, text=True, check=True, env=environment).stdout
+
+    first = said("1")
+
+    assert 5 == len(first.splitlines())
+    assert first == said("2")

@@ -1,0 +1,106 @@
+"""The house keeps its own rules: floors, no path of one machine, and a wheel of exactly the tracked files."""
+
+import ast
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.support.checkout import FLOORS, tracked
+from tests.support.paths import ROOT
+
+IMPURE = frozenset(
+    {"asyncio", "concurrent", "datetime", "io", "logging", "multiprocessing", "os", "pathlib", "secrets", "select", "selectors"}
+    | {"signal", "socket", "ssl", "subprocess", "sys", "tempfile", "threading", "time", "uuid"}
+)
+"""Standard modules that reach a loop, a socket, a disk, a clock, a thread or another process."""
+
+
+def python_sources() -> Iterator[tuple[Path, str]]:
+    """Every tracked Python file, with or without a suffix, and its text."""
+    for path in tracked():
+        if (ROOT / path).is_symlink():
+            continue
+        if path.suffix == ".py":
+            yield path, (ROOT / path).read_text("utf-8")
+        elif path.parts[0] in ("scripts", ".ci") and not path.suffix:
+            text = (ROOT / path).read_text("utf-8")
+            if text.startswith("#!") and "python" in text.partition("\n")[0]:
+                yield path, text
+
+
+class Module(NamedTuple):
+    """What the rules ask of a Python file."""
+
+    path: Path
+    says_what_it_is: bool
+    imports: list[tuple[str, tuple[str, ...]]]
+    """(module, names taken from it) for every import statement, wherever it stands."""
+
+
+@pytest.fixture(scope="module")
+def modules() -> list[Module]:
+    parsed = ((path, ast.parse(text)) for path, text in python_sources())
+    return [Module(path, not tree.body or ast.get_docstring(tree) is not None, [*imports(tree)]) for path, tree in parsed]
+
+
+def imports(tree: ast.Module) -> Iterator[tuple[str, tuple[str, ...]]]:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from ((alias.name, ()) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield "." * node.level + (node.module or ""), tuple(alias.name for alias in node.names)
+
+
+def test_floor_0_imports_only_itself_and_pure_standard_modules(modules: list[Module]) -> None:
+    wrong = [
+        f"{path}: {module}"
+        for path, _, imported in modules
+        if path.parts[0] == "protocols"
+        for module, _ in imported
+        if not module.startswith("quorate.protocols")
+        and ((top := module.partition(".")[0]) not in sys.stdlib_module_names or top in IMPURE)
+    ]
+
+    assert [] == wrong
+
+
+def test_floor_0_takes_no_randomness_but_a_seeded_random(modules: list[Module]) -> None:
+    wrong = [
+        f"{path}: {module} {names}"
+        for path, _, imported in modules
+        if path.parts[0] == "protocols"
+        for module, names in imported
+        if module == "random" and names != ("Random",)
+    ]
+
+    assert [] == wrong
+
+
+def test_the_floors_are_imported_by_their_full_name(modules: list[Module]) -> None:
+    wrong = [
+        f"{path}: {module}"
+        for path, _, imported in modules
+        for module, _ in imported
+        if module.startswith(".") or (path.parts[0] != "tests" and module.partition(".")[0] in FLOORS)
+    ]
+
+    assert [] == wrong
+
+
+def test_every_module_says_what_it_is(modules: list[Module]) -> None:
+    assert [] == [str(module.path) for module in modules if not module.says_what_it_is]
+
+
+def test_no_file_names_a_path_of_one_machine() -> None:
+    paths = tuple("/" + folder + "/" for folder in ("work", "root"))
+    wrong = []
+    for path in tracked():
+        if (ROOT / path).is_symlink():
+            continue
+        text = (ROOT / path).read_bytes().decode("utf-8", "replace")
+        wrong += [f"{path}:{number}" for number, line in enumerate(text.splitlines(), 1) if any(name in line for name in paths)]
+
+    assert [] == wrong

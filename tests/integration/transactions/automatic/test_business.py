@@ -1,0 +1,56 @@
+"""Many transactions at once that move things between rows and fail half-way: in the end nothing is lost, and nothing is left."""
+
+import asyncio
+from contextvars import Context
+from random import Random
+
+from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
+
+from quorate.cluster.wire.errors import QuorateError
+from quorate.transactions.administration import Administration
+from tests.support.transactions.automatic.shop import Shop, Stop
+from tests.support.waiting import PATIENCE_S, POLL_S
+
+ROWS, TELLERS, MOVES = 6, 8, 12
+
+
+async def test_nothing_is_lost_and_nothing_is_left(shop: Shop) -> None:
+    await shop.execute("CREATE TABLE item (id INTEGER PRIMARY KEY, n INT CHECK (n >= 0))")
+    await shop.execute(f"INSERT INTO item VALUES {', '.join(f'({number}, 100)' for number in range(ROWS))}")
+    outcomes: list[str] = []
+
+    async def move(rng: Random) -> None:
+        """In two local transactions, of which the second may never come."""
+        source, target = sorted(rng.sample(range(ROWS), 2))  # in the opposite order two would wait for each other
+        async with shop.tx.begin(timeout=20):
+            for id, change in (source, -7), (target, 7):
+                async with shop.database.session() as session:
+                    await session.execute(text("UPDATE item SET n = n + :change WHERE id = :id"), {"change": change, "id": id})
+                if rng.random() < 0.2:
+                    raise Stop
+
+    async def work(number: int) -> None:
+        rng = Random(number)
+        for _ in range(MOVES):
+            try:
+                await move(rng)
+                outcomes.append("done")
+            except (Stop, QuorateError, DBAPIError) as error:
+                outcomes.append(type(error).__name__)
+
+    async with shop.tx:
+        loop = asyncio.get_running_loop()
+        await asyncio.gather(*(loop.create_task(work(number), context=Context()) for number in range(TELLERS)))
+        async with asyncio.timeout(PATIENCE_S):
+            while unfinished := await left(shop):  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
+
+    assert (0, [(100 * ROWS,)]) == (unfinished, await shop.rows("SELECT sum(n) FROM item"))
+    assert {"done", "Stop"} <= set(outcomes), outcomes
+
+
+async def left(shop: Shop) -> int:
+    """Transactions, undo records."""
+    assert shop.tx._cluster is not None
+    return (await Administration(shop.tx._cluster).survey(limit=10)).total + await shop.records()

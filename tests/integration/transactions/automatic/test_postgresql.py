@@ -1,0 +1,150 @@
+"""What only PostgreSQL has: writes that no statement shows, and images that survive its types and settings."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from sqlalchemy import text
+
+from quorate.cluster.wire.errors import BadRequest, Refused
+from tests.support.databases import Server
+from tests.support.transactions.automatic.shop import Shop, Stop, change, run
+
+FUNCTION = """
+CREATE FUNCTION spend() RETURNS int LANGUAGE sql AS 'UPDATE hidden SET n = n - 1; SELECT 1';
+CREATE FUNCTION harmless() RETURNS int LANGUAGE sql AS 'SELECT 1'
+"""
+TRIGGER = """
+CREATE FUNCTION log() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN UPDATE hidden SET n = n + 1; RETURN NEW; END $$;
+CREATE TRIGGER log AFTER UPDATE ON item FOR EACH ROW EXECUTE FUNCTION log()
+"""
+STAMP = """
+CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.stamp = 'changed'; RETURN NEW; END $$;
+CREATE TRIGGER stamp BEFORE UPDATE ON item FOR EACH ROW EXECUTE FUNCTION stamp()
+"""
+DEFERRED = TRIGGER.replace("CREATE TRIGGER", "CREATE CONSTRAINT TRIGGER").replace("ON item", "ON item DEFERRABLE INITIALLY DEFERRED")
+TABLES = (
+    "CREATE TABLE item (id int PRIMARY KEY, n int, stamp text)",
+    "INSERT INTO item VALUES (1, 10, 'new')",
+    "CREATE TABLE hidden (id int PRIMARY KEY, n int)",
+    "INSERT INTO hidden VALUES (1, 10)",
+    "CREATE TABLE part (id int PRIMARY KEY, item int REFERENCES item ON DELETE CASCADE)",
+    "INSERT INTO part VALUES (1, 1)",
+)
+
+
+@pytest.fixture(params=["asyncpg", "psycopg"])
+async def shop(request: pytest.FixtureRequest, postgresql: Server, tmp_path: Path) -> AsyncIterator[Shop]:
+    shop = Shop("postgresql", postgresql.url(await postgresql.new_database(), request.param), tmp_path / "log")
+    yield shop
+    await shop.close()
+
+
+@pytest.mark.parametrize(
+    ("definition", "statements"),
+    [
+        (FUNCTION, ["SELECT spend()"]),
+        (FUNCTION, ["UPDATE item SET n = 1", "SELECT public.spend()"]),
+        (TRIGGER, ["UPDATE item SET n = 1"]),
+        (DEFERRED, ["UPDATE item SET n = 1"]),
+        ("", ["DELETE FROM item"]),
+    ],
+    ids=["function", "function after an update", "trigger", "deferred trigger", "cascade"],
+)
+async def test_what_no_statement_shows_is_noticed_before_the_commit(shop: Shop, definition: str, statements: list[str]) -> None:
+    await shop.execute(*TABLES, *filter(str.strip, definition.replace("$$;", "$$\n;;").replace("SELECT 1';", "SELECT 1'\n;;").split(";;")))
+    async with shop.tx:
+        with pytest.raises(BadRequest, match="which no statement shows"):
+            async with shop.tx.begin(), shop.database.session() as session:
+                await run(session, *statements)
+
+    assert [(10, 10, 1)] == await shop.rows("SELECT item.n, hidden.n, part.id FROM item, hidden, part")
+
+
+async def test_a_function_that_writes_nothing_and_a_trigger_that_changes_its_own_row_are_fine(shop: Shop) -> None:
+    await shop.execute(
+        *TABLES, *FUNCTION.strip().replace("SELECT 1';", "SELECT 1'\n;;").split(";;"), *STAMP.replace("$$;", "$$\n;;").split(";;")
+    )
+    async with shop.tx:
+        with pytest.raises(Stop):
+            async with shop.tx.begin():
+                async with shop.database.session() as session:
+                    await run(session, "UPDATE item SET n = harmless() + 1")
+                assert [(2, "changed")] == await shop.rows("SELECT n, stamp FROM item")
+                await shop.execute("DROP TRIGGER stamp ON item")
+                raise Stop
+
+    assert [(10, "new")] == await shop.rows("SELECT n, stamp FROM item")
+
+
+TYPES = {
+    "a numeric(30, 10)": "12345678901234567890.0123456789",
+    "b timestamptz": "'2024-03-31 02:30:00.123456+02'",
+    "c timestamp": "'infinity'",
+    "d bytea": r"'\x00ff27'",
+    "e json": """'{"b": 1,  "a": [1, 2]}'""",
+    "f jsonb": """'{"b": 1.50, "a": null}'""",
+    "g text[]": "ARRAY['x,y', NULL, '\"', '']",
+    "h double precision": "0.1::float8 + 0.2::float8",
+    "i real": "0.1",
+    "j interval": "'1 mon -2 days 03:04:05.6'",
+    "k uuid": "'7a1f0c9e-5b5e-4f0e-8c0b-3f6f5f0f9a11'",
+    "l int4range": "'[1,5)'",
+    "m boolean": "true",
+    "n text": "'it''s \\:odd %s %(x)s'",
+    "o char(5)": "'ab'",
+    "p date": "'2024-02-29'",
+    "q time": "'23:59:59.999999'",
+    "r inet": "'10.0.0.1/8'",
+}
+
+
+async def test_every_type_comes_back_as_it_was(shop: Shop) -> None:
+    columns = ", ".join(TYPES)
+    await shop.execute(
+        f"CREATE TABLE item (one int, two text, {columns}, computed int GENERATED ALWAYS AS (one * 2) STORED, "
+        "always int GENERATED ALWAYS AS IDENTITY, PRIMARY KEY (two, one))"
+    )
+    names = ", ".join(column.split()[0] for column in TYPES)
+    await shop.execute(
+        f"INSERT INTO item (one, two, {names}) VALUES (1, 'x', {', '.join(TYPES.values())})", "INSERT INTO item (one, two) VALUES (2, 'x')"
+    )
+    everything = "SELECT item::text FROM item ORDER BY one"
+    before = await shop.rows(everything)
+    async with shop.tx:
+        for statement in (f"UPDATE item SET {', '.join(f'{column.split()[0]} = NULL' for column in TYPES)}", "DELETE FROM item"):
+            with pytest.raises(Stop):
+                async with shop.tx.begin():
+                    async with shop.database.session() as session:
+                        await run(session, "SET LOCAL TimeZone = 'Asia/Tokyo'", statement)
+                    raise Stop
+
+    assert before == await shop.rows(everything)
+
+
+async def test_a_row_is_read_for_update_only_once_it_is_committed(shop: Shop) -> None:
+    await shop.execute(*TABLES)
+    read = text("SELECT n FROM item WHERE id = :id FOR UPDATE")
+    async with shop.tx:
+        async with shop.tx.begin():
+            async with shop.database.session() as session:
+                await run(session, "UPDATE item SET n = 11")
+                assert 11 == await session.scalar(read, {"id": 1})
+            with pytest.raises(Refused, match="which is undecided"):
+                await change(shop, "SELECT n FROM item WHERE id = 1 FOR UPDATE")
+            reading = asyncio.create_task(change(shop, "SELECT n FROM item WHERE id = 1 FOR UPDATE", lock_s=40))
+        await reading
+
+
+async def test_rows_that_others_add_between_are_neither_changed_nor_missed(shop: Shop) -> None:
+    """Many at once, each of which adds to what it finds."""
+    await shop.execute(*TABLES[:2])
+
+    async def add(number: int) -> None:
+        await change(shop, "UPDATE item SET n = n + 1 WHERE n >= 10", lock_s=40)
+
+    async with shop.tx:
+        await asyncio.gather(*map(add, range(20)))
+
+    assert [(30,)] == await shop.rows("SELECT n FROM item")

@@ -1,0 +1,24 @@
+"""A database of its own for each test, on each kind of server and with each driver."""
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from tests.support.databases import DRIVERS, KINDS, Server, mariadb, postgresql
+from tests.support.transactions.databases.account import Account, new_account
+
+__all__ = ["mariadb", "postgresql"]
+
+
+@pytest.fixture(params=KINDS)
+def server(request: pytest.FixtureRequest) -> Server:
+    """One of each kind, shared with other tests."""
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture(params=DRIVERS)
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[Account]:
+    kind, driver = request.param.split("-")
+    server: Server = request.getfixturevalue(kind)
+    async with new_account(server, driver) as account:
+        yield account

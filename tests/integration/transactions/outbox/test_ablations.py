@@ -1,0 +1,59 @@
+"""What the safeguards are for: without each of them, the test that guards it fails."""
+
+import pytest
+from sqlalchemy import ColumnElement, false, true
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+
+from quorate.transactions.databases.connections import Connections
+from quorate.transactions.outbox.inbox import Inbox
+from quorate.transactions.outbox.store import Store
+from tests.integration.transactions.outbox import test_relay, test_store
+
+ROUNDS_MAX = 100
+"""Two claims have to meet."""
+on_sqlite = pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
+
+
+class WithoutLock(Store):
+    async def lock_claims(self, connection: AsyncConnection) -> None:
+        pass
+
+
+class WithoutToken(Store):
+    def _has_lease(self, token: str) -> ColumnElement[bool]:
+        return true()
+
+
+class WithoutOrder(Store):
+    def _is_held_back(self, topic: ColumnElement[str], key: ColumnElement[str]) -> ColumnElement[bool]:
+        return false()
+
+
+class InTransactionOfItsOwn(Inbox):
+    async def first(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
+        async with AsyncSession(self._connections.engine) as own, own.begin():
+            return await super().first(own, consumer, message_id)
+
+
+async def test_without_the_lock_two_relays_claim_a_message(server_shop: Connections) -> None:
+    with pytest.raises(AssertionError):
+        for _ in range(ROUNDS_MAX):
+            await test_store.test_of_simultaneous_claims_one_gets_the_message(server_shop, WithoutLock)
+
+
+@on_sqlite
+async def test_without_the_token_a_late_mark_ends_somebody_elses_lease(shop: Connections) -> None:
+    with pytest.raises(AssertionError):
+        await test_store.test_a_mark_without_the_lease_has_no_effect(shop, WithoutToken)
+
+
+@on_sqlite
+async def test_without_the_order_a_message_overtakes_one_that_is_being_published(shop: Connections) -> None:
+    with pytest.raises(AssertionError):
+        await test_store.test_a_message_holds_back_the_later_ones_of_its_topic_and_key_and_no_others(shop, WithoutOrder)
+
+
+@on_sqlite
+async def test_an_inbox_row_outside_the_transaction_loses_the_effect(shop: Connections) -> None:
+    with pytest.raises(AssertionError):
+        await test_relay.test_an_effect_that_is_rolled_back_leaves_the_message_new(shop, InTransactionOfItsOwn)

@@ -1,0 +1,69 @@
+"""`quorate transactions outbox`, and what it stands on in each database."""
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.wire.errors import Refused
+from quorate.transactions.databases.connections import Connections
+from quorate.transactions.outbox.administration import Administration
+from quorate.transactions.outbox.store import Returned
+from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
+from tests.support.cluster.cli.command import Command, quorate
+
+__all__ = ["quorate"]
+
+
+async def new_backlog(shop: Connections) -> None:
+    """One waits, one is claimed, two were given up."""
+    store = await new_store(shop)
+    await send(shop, store, *(message(number) for number in range(4)))
+    claimed = await store.claim(3, LONG_S)
+    await store.settle([], [Returned(each, "ValueError: no such customer", is_dead=True) for each in claimed[:2]])
+
+
+async def test_an_operator_sees_what_waits_and_sends_dead_letters_again(shop: Connections) -> None:
+    await new_backlog(shop)
+    administration = Administration(shop)
+    before = await administration.survey()
+    again = await administration.retry(["id of 0", "id of 7"])
+    removed = await administration.drop([])
+    after = await administration.survey()
+
+    assert (2, [1], 2) == (before.waiting, list(before.claimed.values()), before.dead)
+    assert {("id of 0", "ValueError: no such customer"), ("id of 1", "ValueError: no such customer")} == {
+        (letter.id, letter.error) for letter in before.dead_letters
+    }
+    assert (1, 1, 3, 0) == (again, removed, after.waiting, after.dead)
+    assert [3, 0] == bodies(await (await new_store(shop)).claim(10, LONG_S))
+
+
+async def test_a_database_without_the_table_says_so(shop: Connections) -> None:
+    with pytest.raises(Refused, match="no local message table"):
+        await Administration(shop).survey()
+
+
+def test_the_command_lists_retries_and_drops(quorate: Command, tmp_path: Path) -> None:
+    url = f"sqlite+aiosqlite:///{tmp_path}/shop.db"
+
+    async def prepare() -> None:
+        shop = Connections("shop", url)
+        await new_backlog(shop)
+        await shop.close()
+
+    asyncio.run(prepare())
+    words = ("transactions", "outbox", "--database", "shop=env:SHOP")
+    listed = quorate(*words, environment={"SHOP": url})
+    known = json.loads(quorate(*words, "--json", environment={"SHOP": url}).out)
+    retried = quorate(*words, "--retry", "id of 0", environment={"SHOP": url})
+    dropped = quorate(*words, "--drop", "all", environment={"SHOP": url})
+    missing = quorate(*words, "--drop", "all", environment={"SHOP": url})
+
+    assert 0 == listed.code, listed
+    assert "shop" in listed.out and "ValueError: no such customer" in listed.out
+    assert [("shop", 2, 2)] == [(each["database"], each["waiting"], each["dead"]) for each in known]
+    assert "1 dead letter will be published again" in retried.out
+    assert "1 dead letter removed" in dropped.out
+    assert (1, 2) == (missing.code, quorate(*words, "--drop", "all", "--retry", "all", environment={"SHOP": url}).code)

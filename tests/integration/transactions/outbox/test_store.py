@@ -1,0 +1,128 @@
+"""The backlog in each database: who may claim a message, and whose mark counts."""
+
+import asyncio
+from secrets import token_hex
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from quorate.transactions.databases.connections import Connections
+from quorate.transactions.outbox.store import Returned, Store
+from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
+
+
+async def test_a_message_comes_out_as_it_was_sent(shop: Connections) -> None:
+    store = await new_store(shop)
+    sent = [message({"café": [1, None]}, key="Zoë"), message(b"\x00\xff" * 100_000)]
+    await send(shop, store, *sent)
+
+    assert sent == [each.message for each in await store.claim(10, LONG_S)]
+
+
+async def test_a_message_is_there_only_if_its_transaction_committed(shop: Connections) -> None:
+    store = await new_store(shop)
+    async with AsyncSession(shop.engine) as session:
+        await store.add(await session.connection(), message(1), 0)
+        await session.rollback()
+
+    assert [] == await store.claim(10, LONG_S)
+
+
+async def test_a_spread_claim_takes_the_oldest_of_each_topic(shop: Connections) -> None:
+    store = await new_store(shop)
+    await send(shop, store, *(message(number, key="one") for number in range(9)), message("new", topic="invoices"))
+
+    assert [0, "new"] == bodies(await store.claim(2, LONG_S, is_spread=True))
+
+
+async def test_a_claimed_message_is_nobody_elses_until_the_lease_ends(shop: Connections) -> None:
+    store = await new_store(shop)
+    await send(shop, store, message(1), message(2))
+
+    assert [1] == bodies(await store.claim(1, LONG_S))
+    assert [2] == bodies(await store.claim(10, 0))
+    [again] = await store.claim(10, LONG_S)
+    assert (2, 2, True) == (again.message.body, again.attempts, again.is_abandoned)
+
+
+async def test_of_simultaneous_claims_one_gets_the_message(shop: Connections, kind: type[Store] = Store) -> None:
+    store, key = await new_store(shop, kind), token_hex(8)
+    await send(shop, store, *(message(number, key=key) for number in range(9)))
+    claims = await asyncio.gather(*(store.claim(1, LONG_S) for _ in range(8)))
+
+    assert [[0]] == [bodies(claimed) for claimed in claims if claimed]
+
+
+async def test_a_mark_without_the_lease_has_no_effect(shop: Connections, kind: type[Store] = Store) -> None:
+    store = await new_store(shop, kind)
+    await send(shop, store, message(1, key="one"), message(2, key="one"))
+    [late] = await store.claim(1, 0)
+    [owned] = await store.claim(1, LONG_S)
+    await store.settle([late], [])
+    await store.settle([], [Returned(late, "refused")])
+    await store.settle([], [Returned(late, "refused", is_dead=True)])
+
+    assert [] == await store.claim(10, LONG_S)  # the second one still waits for the first
+    await store.settle([owned], [])
+    assert [2] == bodies(await store.claim(10, LONG_S))
+
+
+async def test_a_message_holds_back_the_later_ones_of_its_topic_and_key_and_no_others(shop: Connections, kind: type[Store] = Store) -> None:
+    store = await new_store(shop, kind)
+    later = [message(2, key="one"), message(3, key="two"), message(4, key="one", topic="bills"), message(5)]
+    await send(shop, store, message(1, key="one"), *later)
+    [first] = await store.claim(1, LONG_S)
+
+    others = await store.claim(10, LONG_S)
+    await store.settle(others, [Returned(first, "refused", pause_s=LONG_S)])
+
+    assert [3, 4, 5] == bodies(others)
+    assert [] == await store.claim(10, LONG_S)
+
+
+async def test_what_is_returned_comes_again_with_its_attempts_and_a_dead_letter_does_not(shop: Connections) -> None:
+    store = await new_store(shop)
+    await send(shop, store, message(1), message(2), message(3))
+    tried, untried, dead = await store.claim(10, LONG_S)
+    await store.settle([], [Returned(tried, "refused"), Returned(untried, is_tried=False), Returned(dead, "refused", is_dead=True)])
+
+    assert [(1, 2), (2, 1)] == [(each.message.body, each.attempts) for each in await store.claim(10, LONG_S)]
+    async with shop.engine.connect() as connection:
+        letters = (await connection.execute(text("SELECT id, attempts, last_error FROM quorate_dead_letters"))).all()
+    assert [("id of 3", 1, "refused")] == letters
+
+
+async def test_a_delayed_message_is_not_due(shop: Connections) -> None:
+    store = await new_store(shop)
+    await send(shop, store, message(1), delay_s=LONG_S)
+    await send(shop, store, message(2))
+
+    assert [2] == bodies(await store.claim(10, LONG_S))
+
+
+async def test_a_message_that_commits_after_later_ones_is_not_skipped(server_shop: Connections) -> None:
+    store = await new_store(server_shop)
+    async with AsyncSession(server_shop.engine) as session:
+        await store.add(await session.connection(), message("first number, last commit"), 0)
+        await send(server_shop, store, message("later number"))
+        claimed = await store.claim(10, LONG_S)
+        await store.settle(claimed, [])
+        await session.commit()
+
+    assert ["later number"] == bodies(claimed)
+    assert ["first number, last commit"] == bodies(await store.claim(10, LONG_S))
+
+
+async def test_relays_that_start_together_make_the_tables_once(shop: Connections) -> None:
+    await asyncio.gather(*(Store(shop).create() for _ in range(4)))
+
+    assert [] == await Store(shop).claim(1, LONG_S)
+
+
+@pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
+async def test_a_claim_is_in_the_order_of_sending(shop: Connections) -> None:
+    store = await new_store(shop)
+    await send(shop, store, *(message(number) for number in range(20)))
+
+    assert list(range(20)) == bodies(await store.claim(100, LONG_S))

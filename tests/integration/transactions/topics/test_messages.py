@@ -1,0 +1,150 @@
+"""Messages and a local transaction, with the coordinator in the test's own process."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.exc import OperationalError
+
+from quorate.cluster.wire.errors import BadRequest, Unavailable
+from quorate.transactions import Coordinator, Outcome, RolledBack
+from tests.support.transactions.topics.shop import Shop
+
+
+@pytest.fixture
+async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
+    shop = Shop(tmp_path)
+    await shop.create()
+    async with shop.tx:
+        yield shop
+
+
+async def test_a_message_is_visible_if_and_only_if_the_local_transaction_committed(shop: Shop) -> None:
+    outcome = await shop.order(1)
+    with pytest.raises(LookupError):
+        async with shop.tx.begin() as deal:
+            await deal.send("orders", {"order": 2})
+            await shop.insert(2)
+            raise LookupError("no such customer")
+    with pytest.raises(RolledBack, match="UNIQUE"):
+        async with shop.tx.begin() as deal:
+            await deal.send("orders", {"order": 3})
+            try:
+                await shop.insert(1)
+            except Exception as error:
+                assert "UNIQUE" in str(error)
+
+    assert Outcome.COMMITTED == outcome
+    assert [1] == await shop.orders()
+    assert [{"order": 1}] == await shop.messages()
+
+
+@pytest.mark.parametrize("other", ["keys", "action", "database", "service"])
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_beside_a_local_session_there_are_only_messages(tmp_path: Path, other: str, is_first: bool) -> None:
+    shop = Shop(tmp_path)
+    bank = shop.tx.database("bank", f"sqlite+aiosqlite:///{tmp_path}/bank.db", mode="local")
+    keys = shop.tx.keys()
+    calls: list[str] = []
+
+    @shop.tx.action
+    async def book(seat: str) -> None:
+        calls.append(f"booked {seat}")
+
+    @book.cancel
+    async def give_back(seat: str) -> None:
+        calls.append(f"gave back {seat}")
+
+    async def work() -> None:
+        match other:
+            case "keys":
+                await keys.put("seat", "12A")
+            case "action":
+                await book("12A")
+            case "database":
+                async with bank.session() as session:
+                    await session.execute(text("CREATE TABLE paid (id INT)"))
+            case "service":
+                await shop.tx._current().announce()
+
+    await shop.create()
+    async with shop.tx:
+        with pytest.raises((BadRequest, RolledBack), match='mode="local": nothing would undo'):
+            async with shop.tx.begin() as deal:
+                await deal.send("orders", 1)
+                if is_first:
+                    await work()
+                await shop.insert(1)
+                if not is_first:
+                    await work()
+
+        assert [] == await shop.orders() + await shop.messages()
+        assert calls in ([], ["booked 12A", "gave back 12A"])
+
+
+async def test_the_outcome_of_a_transaction_that_only_the_topics_know_can_be_asked_for(shop: Shop) -> None:
+    async with shop.tx.begin() as deal:
+        await deal.send("orders", 1)
+        await shop.insert(1)
+    async with shop.tx.begin() as alone:
+        await alone.send("orders", 2)
+
+    assert [Outcome.COMMITTED] * 2 == [await shop.tx.outcome(each.gid) for each in (deal, alone)]
+
+
+async def test_a_session_that_cannot_work_fails_the_whole(shop: Shop) -> None:
+    with pytest.raises(OperationalError):
+        async with shop.tx.begin() as deal:
+            await deal.send("orders", 1)
+            async with shop.database.session() as session:
+                await session.execute(text("SELECT nonsense"))
+
+    assert [] == await shop.messages()
+
+
+@pytest.mark.parametrize("is_done", [True, False])
+async def test_a_loop_that_is_left_has_its_answers_written_before_others_get_its_messages(tmp_path: Path, is_done: bool) -> None:
+    tx = Coordinator(data=tmp_path)
+    got: list[tuple[object, int]] = []
+    is_consuming = asyncio.Event()
+
+    async def consume() -> None:
+        async for message in tx.messages("orders", group="billing"):
+            got.append((message.body, message.attempt))
+            is_consuming.set()
+            await message.done()
+            if message.body == "last":
+                break
+
+    async with tx:
+        for body, key in ("first", "one"), ("last", "one"), ("other", ""):
+            await tx.send("orders", body, key=key)
+        async with aclosing(tx.messages("orders", group="billing", window=1)) as messages:
+            message = await anext(messages)
+            other = asyncio.create_task(consume())
+            await is_consuming.wait()
+            if is_done:
+                await message.done()
+        async with asyncio.timeout(10):
+            await other
+
+    assert [("other", 1), *([] if is_done else [("first", 2)]), ("last", 1)] == got
+
+
+async def test_a_loop_over_messages_ends_with_its_coordinator(tmp_path: Path) -> None:
+    tx = Coordinator(data=tmp_path)
+
+    async def consume() -> None:
+        async for message in tx.messages("orders", group="billing"):
+            await message.done()
+
+    async with tx:
+        consuming = asyncio.create_task(consume())
+        await tx.send("orders", 1)
+
+    with pytest.raises(Unavailable, match="the Coordinator is closed"):
+        async with asyncio.timeout(10):
+            await consuming

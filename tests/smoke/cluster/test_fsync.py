@@ -1,0 +1,55 @@
+"""A killed process keeps the data that was reported as durable, unless its disk lies."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+from quorate.cluster.storage.journal import Journal
+from tests.support.cluster.storage.world import HandLoop
+
+WRITER = """
+import asyncio, sys
+from quorate.cluster.storage.faulty import Faults, FaultyFiles
+from quorate.cluster.storage.files import RealFiles
+from quorate.cluster.storage.journal import Journal, JournalOptions
+from quorate.protocols.core import Effects, Entry
+
+async def main():
+    files = FaultyFiles(RealFiles(), sync_below=False)
+    journal = Journal.open(sys.argv[1], asyncio.get_running_loop(), fresh=True, files=files, options=JournalOptions(segment_bytes=1 << 16))
+    files.faults.skip_sync = sys.argv[2] == "lying"
+    group = journal.group("g")
+    serial = 0
+    def told(durable):
+        nonlocal serial
+        if durable:
+            print(durable, flush=True)
+        serial += 1
+        group.write(Effects(serial, entries=[Entry(serial, 1, serial, 0, b"x" * 100)]), told)
+    told(0)
+    await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
+
+def killed_writer(directory: Path, disk: str) -> tuple[int, int]:
+    """A process writes until it is killed with -9: the last batch it was told of, and the last that is there."""
+    with subprocess.Popen([sys.executable, "-c", WRITER, str(directory), disk], stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        told = [int(process.stdout.readline()) for _ in range(300)]
+        process.kill()
+        told += [int(line) for line in process.stdout.read().split("\n")[:-1]]
+    journal = Journal.open(str(directory), HandLoop(), fresh=False)
+    entries = journal.group("g").load().entries
+    journal.close()
+    assert list(range(1, len(entries) + 1)) == [entry.index for entry in entries]
+    return told[-1], len(entries)
+
+
+def test_a_process_killed_with_9_keeps_what_was_told_durable_and_loses_it_where_the_disk_lies(tmp_path: Path) -> None:
+    told, there = killed_writer(tmp_path / "sound", "sound")
+    told_lies, there_lies = killed_writer(tmp_path / "lying", "lying")
+
+    assert 300 <= told <= there
+    assert there_lies < told_lies

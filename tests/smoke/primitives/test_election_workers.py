@@ -1,0 +1,99 @@
+"""The program of docs/elections.md in eight processes, and the script that shows why their tokens matter."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.local import LocalCluster
+from tests.support.documentation.pages import blocks, page
+from tests.support.paths import ROOT
+
+WORKER_COUNT = 8
+SERVE = """
+import asyncio, worker
+
+async def serve():
+    async with worker.app.router.lifespan_context(worker.app):
+        await asyncio.Event().wait()
+
+asyncio.run(serve())
+"""
+"""What a web server does with the program."""
+RUNS = re.compile(r"process (\d+) runs the jobs, token (\d+)\n")
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with LocalCluster.create(tmp_path / "cluster") as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        yield cluster
+
+
+def test_of_eight_workers_one_runs_the_jobs_and_another_after_its_death(cluster: LocalCluster, tmp_path: Path) -> None:
+    [program] = [block.body for block in blocks(page("docs/elections.md"), "python") if block.body.startswith("# worker.py")]
+    assert 'Election("scheduler", on=client)' in program
+    faster = program.replace("on=client)", "on=client, ttl=1)").replace("asyncio.sleep(1)", "asyncio.sleep(0.02)")
+    (tmp_path / "worker.py").write_text(faster)
+    environment = os.environ | {"QUORATE_ENDPOINTS": cluster.endpoints}
+    reading, writing = os.pipe()
+    workers = {}
+    for _ in range(WORKER_COUNT):
+        worker = subprocess.Popen([sys.executable, "-c", SERVE], cwd=tmp_path, env=environment, stdout=writing)
+        workers[worker.pid] = worker
+    os.close(writing)
+    leaders: dict[int, int] = {}
+    """By the token."""
+    with open(reading) as said:
+
+        def read() -> tuple[int, int]:
+            """The next that runs the jobs, and its token."""
+            while not (found := RUNS.fullmatch(said.readline())):
+                pass
+            pid, token = map(int, found.groups())
+            assert pid == leaders.setdefault(token, pid)
+            return pid, token
+
+        try:
+            for _ in range(20):
+                first, token = read()
+            workers[first].send_signal(signal.SIGKILL)
+            while (then := read())[0] == first:
+                pass  # what it had printed before
+
+            assert then[1] > token
+            assert len(leaders) < WORKER_COUNT, "the others wait"
+        finally:
+            for worker in workers.values():
+                worker.kill()
+                worker.wait()
+
+
+def test_the_write_of_a_paused_holder_is_refused_by_the_fenced_cell_alone() -> None:
+    done = subprocess.run(
+        [sys.executable, str(ROOT / "scripts" / "primitives" / "fencing.py")], capture_output=True, text=True, timeout=120
+    )
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+    rows = [re.split(r" {2,}", line.strip()) for line in done.stdout.splitlines()[1:4]]
+    # Tokens are revisions, and the end of the first one's lease takes one too: before the second has joined, or after.
+    second, first = map(int, re.findall(r"writes, token (\d+)", done.stdout))
+    assert first < second
+    assert [["taken", "taken"], [f"refused: {second} was here", "taken"], ["the second's", "the first's"]] == [row[1:] for row in rows]
+    assert "The first process: LockLost: " in done.stdout
+
+
+@pytest.mark.full
+def test_the_next_one_is_in_after_the_death_of_a_holder_and_of_a_leader() -> None:
+    done = subprocess.run(
+        [sys.executable, str(ROOT / "scripts" / "primitives" / "next_grant.py"), "1"], capture_output=True, text=True, timeout=120
+    )
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+    assert 3 == len(re.findall(r"\d+\.\d\d s ", done.stdout))

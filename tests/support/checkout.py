@@ -1,0 +1,15 @@
+"""Lists the files of the checkout that git tracks."""
+
+import os
+import subprocess
+from pathlib import Path
+
+from tests.support.paths import ROOT
+
+FLOORS = ("cluster", "primitives", "protocols", "transactions")
+
+
+def tracked() -> list[Path]:
+    """The files that git knows and that are here, relative to the root; links stay links."""
+    listing = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    return [path for name in listing.split("\0") if name and os.path.lexists(ROOT / (path := Path(name)))]

@@ -1,0 +1,39 @@
+"""An empty database of each kind, and one of SQLite for what does not depend on the kind."""
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from quorate.transactions.databases.connections import Connections
+from tests.support.databases import DRIVERS, Server
+
+
+async def new_database(request: pytest.FixtureRequest, folder: Path) -> str:
+    kind, driver = request.param.split("-")
+    if kind == "sqlite":
+        return f"sqlite+aiosqlite:///{folder}/shop.db"
+    server: Server = request.getfixturevalue(kind)
+    return server.url(await server.new_database(), driver)
+
+
+@pytest.fixture(params=["sqlite-aiosqlite", *DRIVERS])
+async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Connections]:
+    connections = Connections("shop", await new_database(request, tmp_path))
+    yield connections
+    await connections.close()
+
+
+@pytest.fixture(params=DRIVERS)
+async def server_shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Connections]:
+    """Of a kind in which several transactions write at once."""
+    connections = Connections("shop", await new_database(request, tmp_path))
+    yield connections
+    await connections.close()
+
+
+@pytest.fixture
+async def closing() -> AsyncIterator[AsyncExitStack]:
+    async with AsyncExitStack() as stack:
+        yield stack
