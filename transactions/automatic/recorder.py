@@ -307,10 +307,11 @@ def _is_batch(context: Context) -> bool:
 
 
 def install(engine: AsyncEngine) -> None:
-    """Once for each engine. Connections without a recorder are left alone."""
+    """Pass the engine's statements to their recorder, if the connection has one. A second call for the same engine changes nothing."""
+    # `listen` ignores a duplicate. `event.contains` must not guard it: that function goes by `id(engine)`, and still finds the listeners of
+    # a collected engine with the same id while the ORM's statement cache keeps its dialect alive. Writes would then commit unrecorded.
     for name, listener in _LISTENERS.items():
-        if not event.contains(engine.sync_engine, name, listener):
-            event.listen(engine.sync_engine, name, listener)
+        event.listen(engine.sync_engine, name, listener)
 
 
 def _of(context: Context) -> Recorder | None:

@@ -75,8 +75,7 @@ class SQLite(Dialect):
         await send("ROLLBACK")
 
     def install(self, engine: AsyncEngine) -> None:
-        if not event.contains(engine.sync_engine, "begin", _begin):
-            event.listen(engine.sync_engine, "begin", _begin)
+        event.listen(engine.sync_engine, "begin", _begin)
 
 
 def _begin(connection: Connection) -> None:

@@ -177,10 +177,9 @@ async def discard(connection: AsyncConnection) -> None:
 
 
 def install(engine: AsyncEngine) -> None:
-    """Once for each engine. Connections without a transaction of ours are left alone."""
+    """Pass the engine's events to the connection's OpenTransaction, if it has one. A second call for the same engine changes nothing."""
     for name, listener in _LISTENERS.items():
-        if not event.contains(engine.sync_engine, name, listener):
-            event.listen(engine.sync_engine, name, listener)
+        event.listen(engine.sync_engine, name, listener)
 
 
 def transaction_of(connection: Connection) -> OpenTransaction | None:

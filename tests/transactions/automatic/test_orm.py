@@ -1,7 +1,10 @@
 """Unchanged ORM code: what a unit of work writes is undone, whatever statements SQLAlchemy makes of it."""
 
+from pathlib import Path
+
 import pytest
-from sqlalchemy import ForeignKey, String, delete, func, insert, select, update
+from sqlalchemy import Engine, ForeignKey, String, delete, func, insert, select, update
+from sqlalchemy.event import registry
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship, selectinload
 
@@ -74,6 +77,25 @@ async def in_bulk(session: AsyncSession) -> None:
 
 @pytest.mark.parametrize("work", [add, add_many, change, remove, in_bulk])
 async def test_a_unit_of_work_is_undone(shop: Shop, work: object) -> None:
+    await check_rollback(shop, work)
+
+
+async def test_an_engine_at_the_address_of_a_collected_one_records_its_writes(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SQLAlchemy registers listeners under `id(engine)`, and the ORM's statement cache keeps those entries after the engine is collected.
+
+    The allocator decides when an address is reused, so this test gives every engine the same one."""
+    monkeypatch.setattr(registry, "id", lambda target: 0 if isinstance(target, Engine) else id(target), raising=False)
+    earlier, later = (Shop(shop.kind, shop.url, tmp_path / name) for name in ("earlier", "later"))
+    try:
+        await check_rollback(later, remove)
+    finally:
+        await earlier.close()
+        await later.close()
+
+
+async def check_rollback(shop: Shop, work: object) -> None:
     assert callable(work)
     async with shop.database.engine.begin() as connection:
         await connection.run_sync(Base.metadata.create_all)

@@ -370,3 +370,39 @@ async def test_a_local_database_decides_by_itself_so_nothing_can_follow_it(shop:
                     await run(session, "UPDATE item SET n = 1")
 
     assert START == await shop.rows(ALL)
+
+
+async def test_the_block_raises_only_after_an_undo_that_the_worker_began_first(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reply to the rollback is delayed until the coordinator has given the undo to the worker, which then delays its commit."""
+    await shop.execute(ITEM, ITEMS)
+    worker_has_rows, block_is_undoing = asyncio.Event(), asyncio.Event()
+    async with shop.tx:
+        log, database = shop.tx._opened(), shop.database._resource
+        assert isinstance(database, AutomaticDatabase)
+        decide, undo, remove = log.decide, database.undo, database.undo_table.remove
+
+        async def decide_slowly(*arguments, **options):
+            decision = await decide(*arguments, **options)
+            await worker_has_rows.wait()
+            return decision
+
+        async def undo_noticed(branch):
+            if worker_has_rows.is_set():
+                block_is_undoing.set()
+            return await undo(branch)
+
+        async def remove_slowly(*arguments):
+            worker_has_rows.set()
+            await block_is_undoing.wait()
+            await remove(*arguments)
+
+        monkeypatch.setattr(log, "decide", decide_slowly)
+        monkeypatch.setattr(database, "undo", undo_noticed)
+        monkeypatch.setattr(database.undo_table, "remove", remove_slowly)
+        with pytest.raises(Stop):
+            async with shop.tx.begin() as deal:
+                async with shop.database.session() as session:
+                    await run(session, "DELETE FROM item")
+                raise Stop
+
+        assert (START, Outcome.ROLLED_BACK) == (await shop.rows(ALL), deal.outcome)
