@@ -13,7 +13,7 @@ from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.runtime.config import UNSAFE
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
-from quorate.cluster.wire.errors import NotLeader, ProtocolError, QuorateError, Unavailable
+from quorate.cluster.wire.errors import NotLeader, ProtocolError, QuorateError, Unavailable, Uncertain
 
 LOOK_S = 1.0
 """For a follower to say that it is there; then the next is asked."""
@@ -87,14 +87,15 @@ async def _follower(client: Client) -> str:
 
 
 async def _freeze(client: Client, node: str, group: str, timeout: float) -> GroupHeader:
+    """Have the node freeze the group's state, retrying for `timeout` seconds while no leader confirms that the state is current."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     while True:
         try:
             return _header(group, await client.ask(node, "backup", group, timeout=max(timeout, BEGIN_S), keep_connection=True))
-        except NotLeader:
+        except (NotLeader, Uncertain) as error:  # Uncertain: the node's read barrier timed out, which changes nothing
             if loop.time() >= deadline:
-                raise
+                raise Unavailable(f"no leader of group {group} confirmed the state of {node} within {timeout:g} s: {error}") from error
         await asyncio.sleep(ELECTION_PAUSE_S)
 
 

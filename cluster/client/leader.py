@@ -221,7 +221,7 @@ class Leader:
     def _found(self, connection: Connection) -> None:
         before, self.connection = self.connection, connection
         self._leading_term = self.term
-        if before is not None and before is not connection and before.is_silent:
+        if before is not None and before is not connection and before.is_silent and self._timing.now_ms() >= before.kept_until_ms:
             before.abort("silent, and another node leads")  # what waits for it goes to the new one
         self._leader_waiters.resolve(None)
         self._end_round()

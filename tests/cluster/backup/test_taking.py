@@ -6,8 +6,9 @@ import pytest
 
 from quorate.cluster.backup.taking import take
 from quorate.cluster.backup.verification import verify
+from quorate.cluster.runtime import backup_rpc
 from quorate.cluster.simulation.cluster import quiet_cluster
-from quorate.cluster.wire.errors import NotLeader
+from quorate.cluster.wire.errors import Unavailable
 from quorate.protocols.simulation.schedule import SECOND
 from tests.cluster.simulation.test_own_groups import do
 
@@ -54,5 +55,45 @@ def test_a_backup_waits_for_a_leader_as_long_as_the_timeout_allows() -> None:
 
 
 def test_a_backup_waits_for_a_leader_no_longer_than_the_timeout() -> None:
-    with pytest.raises(NotLeader):
+    with pytest.raises(Unavailable, match=r"no leader of group \S+ confirmed the state of n\d within 1 s"):
         backup_without_a_leader(leaderless_s=3, timeout=1)
+
+
+@pytest.mark.parametrize("barrier_s", [backup_rpc.BARRIER_S, 0.05], ids=["the barrier is refused", "the barrier times out"])
+def test_a_backup_is_finished_when_the_leader_of_a_later_group_dies_after_it_began(
+    barrier_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup_rpc, "BARRIER_S", barrier_s)
+    with quiet_cluster(1) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        assert cluster.run_until(lambda: cluster.has_converged() and all(map(cluster.leader, cluster.groups)), 30 * SECOND)
+        leader = cluster.hosts[cluster.leader("_transactions")]
+        giver = next(name for name in cluster.hosts if name != leader.name)
+        written: list[bytes] = []
+
+        async def write(data: bytes) -> None:
+            leader.crash(power_loss=True)
+            written.append(data)
+
+        do(cluster, take(client, write, node=giver, taken_unix_ms=0, timeout=10))
+
+    assert 3 == len(verify(BytesIO(b"".join(written)).read, "backup").groups)
+
+
+def test_a_backup_is_finished_when_the_node_that_gives_it_is_deposed_meanwhile() -> None:
+    with quiet_cluster(1) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        assert cluster.run_until(cluster.has_converged, 30 * SECOND)
+        giver = cluster.hosts[cluster.leader()]
+        written: list[bytes] = []
+
+        async def write(data: bytes) -> None:
+            if not written:
+                giver.pause()
+                cluster.loop.after(3 * SECOND, giver.resume)
+            written.append(data)
+
+        do(cluster, take(client, write, node=giver.name, taken_unix_ms=0, timeout=10))
+        assert giver.name != cluster.leader()
+
+    assert 3 == len(verify(BytesIO(b"".join(written)).read, "backup").groups)
