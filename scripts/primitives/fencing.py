@@ -19,6 +19,8 @@ from quorate import Lock, LockLost, connect
 from quorate.cluster.local import LocalCluster
 
 TTL_S = 2.0
+LONG_TTL_S = 60.0
+"""The second process must keep its lock on a busy machine too."""
 
 
 class Cell:
@@ -46,12 +48,13 @@ async def work(endpoints: str, stops: bool) -> None:
     """One of the two processes. A line that it prints is its write."""
     async with connect(endpoints) as client:
         try:
-            async with Lock("cells", on=client, ttl=TTL_S) as grant:
+            async with Lock("cells", on=client, ttl=TTL_S if stops else LONG_TTL_S) as grant:
                 token = grant.token
                 if stops:
                     os.kill(os.getpid(), signal.SIGSTOP)
                 print(token, flush=True)
-                await asyncio.sleep(0.1)  # the first await: here a block that has lost its lock is cancelled
+                if stops:
+                    await asyncio.Event().wait()  # the first await: here a block that has lost its lock is cancelled
                 print("finished", flush=True)
         except LockLost as lost:
             print(f"LockLost: {lost}", flush=True)
