@@ -5,7 +5,7 @@ leader. With Multi-Paxos and Fast Paxos a log may have gaps: what stands after t
 """
 
 import importlib.metadata
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from os import PathLike
 from typing import NoReturn
@@ -26,11 +26,11 @@ from quorate.protocols.core.values import original
 
 @dataclass(frozen=True, slots=True)
 class TakenFromDisk:
-    """How far the node was, in its default group."""
+    """What a backup took from the disk of a node."""
 
     node: str
-    term: int
-    index: int
+    groups: Sequence[GroupHeader]
+    """The term and index that the node had reached in each group."""
     left_out: Mapping[str, int]
     """Entries after a gap, by group; groups without are not named."""
 
@@ -59,7 +59,7 @@ def take_from_disk(
             identity.cluster, identity.engine, identity.node, release, taken_unix_ms, is_of_disk=True, cluster_id=directory.cluster_id
         )
         backup = BackupWriter(write, header)
-        term = index = 0
+        groups: list[GroupHeader] = []
         left_out: dict[str, int] = {}
         for group in sorted(journal.names, key=lambda name: (name != DEFAULT_GROUP, name)):
             if group == ACCESS_GROUP and not with_users:
@@ -67,25 +67,24 @@ def take_from_disk(
             name = machines.get(group) or (config.of_group(group).machine if config is not None else KEYVALUE.name)
             machine = GroupMachine(make_machine(name))
             recovered = journal.group(group).load()
-            reached = _rebuild(machine, directory, group, recovered)
-            if group == DEFAULT_GROUP:
-                term, index = reached
-            if left := sum(entry.index > reached[1] for entry in recovered.entries):
+            term, index = _rebuild(machine, directory, group, recovered)
+            if left := sum(entry.index > index for entry in recovered.entries):
                 left_out[group] = left
-            backup.begin(GroupHeader(group, name, index=reached[1], term=reached[0]))
+            groups.append(GroupHeader(group, name, index, term))
+            backup.begin(groups[-1])
             for part in machine.freeze()():
                 backup.add(part)
             backup.end()
         backup.finish()
         journal.close()
-    return TakenFromDisk(identity.node, term, index, left_out)
+    return TakenFromDisk(identity.node, groups, left_out)
 
 
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:
-    """Term and index of the last entry that is part of the state, by which copies of a group are compared (merging.py).
+    """Apply the group's snapshot and log. Returns the term and index of the last applied entry, by which merging.py compares copies.
 
-    With Paxos a node that catches up votes for old values in the newest ballot, and would seem further than one that has all of them. So
-    a ballot counts only from the first value on that was first proposed in it."""
+    With Paxos, a node that is catching up votes for old values in the newest ballot, and would appear to be ahead of a node that has all
+    of them. A ballot therefore counts as the term only from the first value that was originally proposed in it."""
     term = index = 0
     if recovered.snapshot is not None:
         snapshots = SnapshotStore(directory.snapshots_path(group), files=directory.files)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from xxhash import xxh3_128
 
 from quorate.cluster.runtime.group_machine import GroupMachine
+from quorate.cluster.runtime.restored import rebuild
 from quorate.cluster.runtime.services import make_machine
 from quorate.cluster.storage.backups import BackupHeader, BackupReader, GroupHeader
 
@@ -42,16 +43,3 @@ def _verify_group(backup: BackupReader, group: GroupHeader) -> VerifiedGroup:
     if rebuilt.hexdigest() != backup.ended.digest:
         raise backup.damaged(f"the state of group {group.group} is another one when it is rebuilt")
     return VerifiedGroup(group, backup.ended.size, backup.ended.digest)
-
-
-def rebuild(backup: BackupReader, group: GroupHeader, machine: GroupMachine) -> None:
-    """Give the machine the state of the group; DamagedBackup if its bytes are not those that were backed up."""
-    state = backup.state()
-    try:
-        # Not `state` itself: a state machine that does not look for the end closes what it was given.
-        for _ in machine.restore(piece for piece in state):
-            pass
-    except ValueError as problem:
-        raise backup.damaged(f"the state of group {group.group} cannot be read: {problem}") from None
-    for _ in state:
-        pass

@@ -141,10 +141,12 @@ def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_use
     settings = None if config is None else load(config, {}, settings_of_services())
     taken = take_from_disk(data, file.write, settings, taken_unix_ms=unix_ms(), with_users=with_users)
     # Not to standard output, where the backup may be.
+    for reached in taken.groups:
+        output.error_line(f"{taken.node} was last in term {reached.term}, at index {reached.index} of the group {reached.group}.")
     output.error_line(
-        f"{taken.node} was last in term {taken.term}, at index {taken.index} of the default group. Another survivor may be further in any "
-        "group: do this with the disk of each, then run `quorate backup merge OUT FILE...` and restore OUT.\n"
-        "Writes that only lost nodes had may be missing, though they were acknowledged; writes that nobody acknowledged may be there."
+        "Another survivor may be further ahead in any of these groups. Back up the disk of every survivor, run "
+        "`quorate backup merge OUT FILE...`, and restore OUT.\n"
+        "Acknowledged writes that only the lost nodes had are missing, and writes that were never acknowledged may be included."
     )
     for group, left in taken.left_out.items():
         output.error_line(f"Group {group}: {output.count(left, 'vote')} after the first gap in its log left out.")
@@ -263,26 +265,21 @@ def _source(choice: "Choice") -> dict[str, Json]:
 def restore(
     file: FileArgument,
     config: Annotated[Path, typer.Option("--config", metavar="FILE", help="The settings of this node in the new cluster.")],
-    after: Annotated[
-        int, typer.Option("--after", metavar="REVISION", help="A revision of the cluster that is replaced.", show_default=False)
-    ] = 0,
     json: JsonOption = False,
 ) -> None:
-    """Make this node's empty data directory that of a member of a new cluster, which begins with a backup.
+    """Restore a backup into this node's empty data directory, as a member of a new cluster.
 
-    Do it on every node with the same file, then start them all. The new cluster may have the names of the old one:
-    its id keeps the nodes of the old one out. Nothing is done where the directory is in use or the file is not whole.
+    Run it on every node with the same file, then start all nodes. The new cluster may reuse the names of the old one: its cluster id
+    keeps the old nodes out. Nothing is changed if the directory is in use or the file is damaged.
 
-    If the cluster that is replaced was itself restored since the backup was taken, give `--after`, the same on every node. Else
-    revisions and lease ids are given twice, and fencing tokens go back. Any revision of that cluster's default group will do:
-    the one that its restore printed, one from `quorate status --json`, or the INDEX in a backup of it.
+    Check the clocks of the nodes first. Revisions, lease ids and fencing tokens continue from the time at which the new cluster is
+    first started, so they exceed those of every earlier cluster, even one that was restored from the same file.
 
     A single lost node never comes back from a backup: see `quorate member replace`.
 
-    Examples:
+    Example:
 
     - `quorate restore cluster.backup --config /etc/quorate/n1.toml`
-    - `quorate restore cluster.backup --config /etc/quorate/n1.toml --after 1099511627776`
     """
     from quorate.cluster.backup import restoring
     from quorate.cluster.runtime.config_loading import load
@@ -290,25 +287,17 @@ def restore(
 
     settings = load(config, {}, settings_of_services())
     if file == STDIO:
-        restored = restoring.restore(sys.stdin.buffer.read, "standard input", settings, after=after)
+        header = restoring.restore(sys.stdin.buffer.read, "standard input", settings)
     else:
         with open(file, "rb") as opened:
-            restored = restoring.restore(opened.read, file, settings, after=after)
-    header, revision = restored.header, restored.revision
+            header = restoring.restore(opened.read, file, settings)
     if json:
-        about: dict[str, Json] = {"node": settings.node, "cluster": settings.cluster, "data": str(settings.data)}
-        output.document({**about, "backup_of": header.cluster, "revision": revision})
+        output.document({"node": settings.node, "cluster": settings.cluster, "data": str(settings.data), "backup_of": header.cluster})
         return
     others = [name for name in settings.members if name != settings.node]
     if settings.discover.is_on:
         others = ["the other members"]
     output.line(f"{settings.node} holds the backup of cluster {header.cluster}, as a node of the new cluster {settings.cluster}.")
-    output.line(f"Revisions go on from {revision}. Note it: to restore this backup or an older one again, give --after {revision}.")
-    if not after:
-        output.line(
-            "If the cluster that this one replaces was itself restored since the backup was taken, its revisions would be given twice: "
-            "empty the data directory and restore with --after. `quorate restore --help` says where to find the number."
-        )
     output.line(f"Restore it on {', '.join(others)} too, then start all." if others else "Start it.")
 
 

@@ -16,7 +16,6 @@ from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.hello import PROTOCOL_VERSION, Welcome
 from quorate.cluster.runtime.logs import logger
 from quorate.cluster.runtime.member_discovery import MemberDiscovery
-from quorate.cluster.runtime.restored import AFTER
 from quorate.cluster.storage.directory import OF_BACKUP
 from quorate.cluster.wire.errors import QuorateError
 from quorate.cluster.wire.tcp import Resolve, resolve
@@ -97,7 +96,10 @@ class Forming:
         mine = _backup_of(self._identity.storage)
         if differing := [name for name in others if _backup_of(storages[name]) != mine]:
             # Else a majority of empty nodes would outvote the data.
-            return None, [f"{name} ({_difference(self._identity.storage, storages[name])})" for name in differing]
+            why = "does not hold the backup that this node was restored from" if mine else "was restored from a backup, this node was not"
+            return None, [
+                f"{name} ({why}: run `quorate restore` with the same file, groups and release on every node)" for name in differing
+            ]
         self.is_upgraded = all(welcome.protocol == PROTOCOL_VERSION for welcome in welcomes.values())
         return self._config.configuration(storages), []
 
@@ -141,18 +143,5 @@ class Forming:
 
 
 def _backup_of(storage: str) -> str:
-    """The backup that a disk began with, and how far it jumped; empty for none."""
+    """The backup that a disk began with; empty for none."""
     return storage.partition(OF_BACKUP)[2]
-
-
-def _difference(our_storage: str, their_storage: str) -> str:
-    """Why a peer does not begin as this node does, and the cure."""
-    ours, _, our_index = _backup_of(our_storage).partition(AFTER)
-    theirs, _, their_index = _backup_of(their_storage).partition(AFTER)
-    if ours == theirs:
-        return (
-            f"was restored with another --after, its revisions go on from {their_index or 'the backup alone'} and this node's from "
-            f"{our_index or 'the backup alone'}: run `quorate restore` with the same --after on every node"
-        )
-    why = "does not hold the backup that this node was restored from" if ours else "was restored from a backup, this node was not"
-    return f"{why}: run `quorate restore` with the same file on every node"

@@ -287,7 +287,13 @@ class Node(ServingNode):
         if (unsafe := UNSAFE.get(config.engine)) is not None:
             self._log.warning("unsafe engine", what=unsafe)
         with DataDirectory.open(
-            config.data, cluster=config.cluster, node=config.node, engine=config.engine, files=files, rng=self._environment.rng
+            config.data,
+            cluster=config.cluster,
+            node=config.node,
+            engine=config.engine,
+            files=files,
+            rng=self._environment.rng,
+            unix_ms=self._environment.unix_ms(),
         ) as self._directory:
             async with asyncio.TaskGroup() as self._tasks:
                 await self._serve()

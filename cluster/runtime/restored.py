@@ -1,24 +1,42 @@
-"""The first start of a node that was restored from a backup: its logs begin after snapshots of what the backup held.
+"""The first start of a node that was restored from a backup: each log begins after a snapshot of the group's state in the backup.
 
-The rule: the members are known by then, and durably; the node takes part in nothing before all groups are done. After a crash on the way
-all of it is done again.
+Revisions, lease ids and fencing tokens derive from the log index, and must exceed those of every earlier cluster, including clusters that
+were restored after the backup was taken. The backup knows nothing of those, so the logs begin at the Unix time in microseconds. Each member
+records the time of its first start in its storage id, and the initial configuration contains all storage ids. All members therefore
+compute the same index, however their clocks differ.
+
+The initial configuration is durable before anything is installed, and the node takes part in nothing until all groups are installed. After
+a crash, the installation is repeated with the same result.
 """
 
 import asyncio
+from collections.abc import Callable, Generator, Iterable, Iterator
+from statistics import median_high
 
+from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.runtime.logs import logger
-from quorate.cluster.storage.backups import BackupReader
-from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.runtime.services import KEYVALUE, make_machine
+from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.service.limits import CHOSEN_LEASE_ID_MIN
+from quorate.cluster.service.snapshot import renumbered
+from quorate.cluster.storage.backups import BackupReader, GroupHeader
+from quorate.cluster.storage.directory import DataDirectory, first_start_unix_ms
 from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Configuration, Snapshot
 
-AFTER = "+"
-"""In a storage id, behind the name of the backup: what follows is the index that `quorate restore --after` took its groups to."""
+ENTRIES_PER_MS_MAX = 1_000
+"""No group sustains a million log entries per second, so its index never overtakes the clock."""
+
+STEP = 1 << 40
+"""The distance from the backup's index when the clocks are unusable: a year of writes at 35,000 per second."""
+
+START_INDEX_MAX = CHOSEN_LEASE_ID_MIN - STEP
+"""Indexes must stay below 2^53, where caller-chosen lease ids begin and float64 loses precision. The clock gets there in the year 2255."""
 
 
 async def install_restored(directory: DataDirectory, journal: Journal, members: Configuration) -> bool:
-    """Whether there was anything to restore."""
+    """Install the backup that `quorate restore` left in the data directory. Returns False if there is none."""
     if not directory.files.exists(directory.restored_path):
         return False
     for group, snapshot in (await asyncio.to_thread(_write_snapshots, directory, members)).items():
@@ -30,14 +48,80 @@ async def install_restored(directory: DataDirectory, journal: Journal, members: 
     return True
 
 
+def formed_unix_ms(members: Configuration) -> int | None:
+    """The median time of the members' first starts, which a minority of wrong clocks cannot move. None if they recorded no times."""
+    times = [unix_ms for member in members.members if (unix_ms := first_start_unix_ms(member.storage)) is not None]
+    return median_high(times) if times else None
+
+
+def start_index(backup_index: int, *, taken_unix_ms: int, formed_unix_ms: int) -> int:
+    """The index after which the log of a restored group begins."""
+    by_clock = formed_unix_ms * ENTRIES_PER_MS_MAX
+    # This exceeds the clock only if the cluster that was backed up had itself been restored with clocks that were ahead.
+    reachable = backup_index + (formed_unix_ms - taken_unix_ms) * ENTRIES_PER_MS_MAX
+    if formed_unix_ms > taken_unix_ms and max(by_clock, reachable) <= START_INDEX_MAX:
+        return max(by_clock, reachable)
+    logger().warning(
+        "the clocks contradict the time of the backup: revisions and fencing tokens of an earlier restore may be reused",
+        taken_unix_ms=taken_unix_ms,
+        formed_unix_ms=formed_unix_ms,
+    )
+    return max(by_clock if by_clock <= START_INDEX_MAX else 0, backup_index + STEP)
+
+
+def renumbered_state(backup: BackupReader, group: GroupHeader, index: int) -> Iterator[bytes]:
+    """The encoded state of the backup's current group for a new cluster whose log begins after `index`. Raises DamagedBackup."""
+    machine = GroupMachine(_EncodedKeys(index) if group.machine == KEYVALUE.name else make_machine(group.machine))
+    rebuild(backup, group, machine)
+    machine.begin_anew(index)
+    return machine.freeze()()
+
+
+def rebuild(backup: BackupReader, group: GroupHeader, machine: GroupMachine) -> None:
+    """Load the state of the backup's current group into `machine`. Raises DamagedBackup if the bytes are not those that were saved."""
+    state = backup.state()
+    try:
+        # Not `state` itself: a state machine that does not read to the end closes the generator that it was given.
+        for _ in machine.restore(piece for piece in state):
+            pass
+    except ValueError as problem:
+        raise backup.damaged(f"the state of group {group.group} cannot be read: {problem}") from None
+    for _ in state:
+        pass
+
+
 def _write_snapshots(directory: DataDirectory, members: Configuration) -> dict[str, Snapshot]:
     written: dict[str, Snapshot] = {}
+    formed = formed_unix_ms(members)
     with open(directory.restored_path, "rb") as file:
         backup = BackupReader(file.read, directory.restored_path)
         for group in backup.groups():
+            if formed is None:
+                # An older release prepared these directories. Its files hold the final index, and members may still run it.
+                index, state = group.index, backup.state()
+            else:
+                index = start_index(group.index, taken_unix_ms=backup.header.taken_unix_ms, formed_unix_ms=formed)
+                state = renumbered_state(backup, group, index)
             store = SnapshotStore(directory.snapshots_path(group.group), files=directory.files)
-            with store.create(group.index, group.term, members) as writing:
-                for part in backup.state():
+            with store.create(index, group.term, members) as writing:
+                for part in state:
                     writing.write(part)
                 written[group.group] = writing.finish()
     return written
+
+
+class _EncodedKeys(KeyValueMachine):
+    """Keeps its state as bytes, renumbered to `index`, because building a million keys only to encode them again takes seconds."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__()
+        self._index = index
+        self._parts: list[bytes] = []
+
+    def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
+        self._parts = list(renumbered(chunks, self._index))
+        yield
+        return iter(())
+
+    def freeze(self) -> Callable[[], Iterator[bytes]]:
+        return lambda: iter(self._parts)

@@ -68,6 +68,8 @@ class Host:
         """Why the node ended unexpectedly."""
         self.has_slow_disk = False
         self.free_bytes = 1 << 40
+        self.wall_clock_offset_ms = 0
+        """How far this machine's time of day is ahead of the true time."""
         self.life = 0
         self._is_killed = False
         """True while a killed process interrupts a write: the machine keeps running."""
@@ -123,7 +125,7 @@ class Host:
     async def _live(self, process: Process) -> None:
         around = Environment(
             clock=self.clock,
-            unix_ms=lambda: EPOCH_MS + self._loop.now_ns // MILLISECOND,
+            unix_ms=lambda: EPOCH_MS + self._loop.now_ns // MILLISECOND + self.wall_clock_offset_ms,
             work_s=WorkClock(),
             files=self.disk,
             free_bytes=lambda directory: self.free_bytes,

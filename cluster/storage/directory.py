@@ -6,7 +6,8 @@
     state.json        incarnation, counted up durably at each start; whether the log was made
     bootstrap.json    the configuration that the cluster began with; absent: not part of any cluster yet
     groups.json       the groups that the log of the default group founded, and the members that each began with
-    restored.backup   what the node holds of a backup, until its first start with the others; its storage id names the backup
+    restored.backup   the state from a backup, until the node's first start with the others. Until the node is started, identity.json
+                      names the backup in place of a storage id
     last-backup.json  when a backup of the cluster was last completed
     clean.json        where the log ended at a clean shutdown; removed before anything is added to the log
     wal/              the write-ahead log
@@ -41,6 +42,8 @@ OLDER_FORMAT = 2
 
 OF_BACKUP = "@"
 """In a storage id: what follows names the backup that the disk began with."""
+STARTED_AT = "+"
+"""In the storage id of a restored disk, before OF_BACKUP: what follows is the Unix time of the node's first start, in milliseconds."""
 
 UNUSED = ("lock", "lost+found")
 """What an empty directory may hold."""
@@ -86,17 +89,25 @@ class DataDirectory:
 
     @staticmethod
     def open(
-        path: str | os.PathLike[str], *, cluster: str, node: str, engine: str, files: Files | None = None, rng: Random | None = None
+        path: str | os.PathLike[str],
+        *,
+        cluster: str,
+        node: str,
+        engine: str,
+        files: Files | None = None,
+        rng: Random | None = None,
+        unix_ms: int = 0,
     ) -> "DataDirectory":
         """Make or open the directory and begin a new incarnation. A StorageError says why it cannot be used.
 
-        `rng` draws the storage id, which no other disk may have: the system's randomness, but in a simulation."""
+        `rng` draws the storage id, which no other disk may have: the system's randomness, but in a simulation. `unix_ms` is the current
+        time, which becomes part of the storage id at the first start after a restore."""
         files = files or RealFiles()
         where = os.path.abspath(path)
         make_directory(files, where)
         directory = DataDirectory(where, files, rng or SystemRandom(), _claim(files, where))
         try:
-            directory._identify(cluster, node, engine)
+            directory._identify(cluster, node, engine, unix_ms)
             directory._begin()
         except BaseException:
             directory.close()
@@ -186,12 +197,12 @@ class DataDirectory:
         """Of the file with what is to be restored at the first start."""
         return self._path("restored.backup")
 
-    def record_restored(self, partial: str, fingerprint: str, *, cluster: str, node: str, engine: str) -> None:
+    def record_restored(self, partial: str, origin: str, *, cluster: str, node: str, engine: str) -> None:
         """Make this the directory of a node that begins with the backup in the file `partial`, which is durable."""
         self.files.rename(partial, self.restored_path)
         self.files.sync_directory(self.path)
-        storage = f"{self._rng.randbytes(16).hex()}{OF_BACKUP}{fingerprint}"
-        self._write("identity.json", {"format": FORMAT, "cluster": cluster, "engine": engine, "node": node, "storage": storage})
+        # The storage id is drawn at the first start. Without one, an older release refuses the directory, which it would not renumber.
+        self._write("identity.json", {"format": FORMAT, "cluster": cluster, "engine": engine, "node": node, "backup": origin})
 
     def forget_restored(self) -> None:
         """It is in the snapshots and the log."""
@@ -250,7 +261,7 @@ class DataDirectory:
         make_directory(self.files, self._path("snapshots"))
         return os.path.join(self.path, "snapshots", group)
 
-    def _identify(self, cluster: str, node: str, engine: str) -> None:
+    def _identify(self, cluster: str, node: str, engine: str, unix_ms: int) -> None:
         path = self._path("identity.json")
         identity = self._read("identity.json")
         if identity is None:
@@ -272,8 +283,10 @@ class DataDirectory:
                     "correct the configuration, or name another data directory",
                     path=self.path,
                 )
-        self.storage = _text(identity, "storage", path)
         self._identity = identity
+        if "backup" in identity and "storage" not in identity:
+            self._amend_identity(storage=f"{self._rng.randbytes(16).hex()}{STARTED_AT}{unix_ms}{OF_BACKUP}{identity['backup']}")
+        self.storage = _text(self._identity, "storage", path)
         if not self.is_upgraded:
             self._amend_identity(format=OLDER_FORMAT)
 
@@ -337,6 +350,12 @@ class DataDirectory:
         if fields.pop("crc32", None) != _checksum(fields):
             raise DamagedDirectory(path, "its checksum is wrong; it was damaged, or changed by hand")
         return fields
+
+
+def first_start_unix_ms(storage: str) -> int | None:
+    """The time at which the restored disk with this storage id was first started. None if the id contains no time."""
+    unix_ms = storage.partition(OF_BACKUP)[0].partition(STARTED_AT)[2]
+    return int(unix_ms) if unix_ms.isdecimal() else None
 
 
 def cluster_id_of(first: Configuration) -> str:

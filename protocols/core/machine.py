@@ -51,8 +51,8 @@ class RenumberedMachine(StateMachine, Protocol):
     """A state machine with numbers of its own that clients keep, as revisions are."""
 
     def begin_anew(self, index: int) -> None:
-        """The state was restored from a backup, and the log of the new cluster begins after `index`: give no number again that the old one
-        may have given since. None of them was above its log's index."""
+        """The state was restored from a backup, and the log of the new cluster begins after `index`: never reissue a number that an earlier
+        cluster may have issued. All of those are at most `index`. One restore calls this method more than once, with ascending indexes."""
 
 
 @runtime_checkable

@@ -1,7 +1,6 @@
 """Every block of docs/runbooks.md, as it stands, on one cluster with TLS that meets one trouble after the other."""
 
 import json
-import re
 import shutil
 import tomllib
 from pathlib import Path
@@ -36,7 +35,6 @@ class Operator(Tour):
             "TLS": str(self.tls),
             "HOST": "127.0.0.1",
             "BACKUP": "merged.backup",
-            "AFTER": "0",
         }
 
     def follow(self, title: str, number: int = 0, *, node: str = "n2", code: int = 0) -> str:
@@ -134,7 +132,7 @@ async def two_disks_are_lost(operator: Operator) -> None:
     cluster.wipe("n1")
     cluster.wipe("n2")
 
-    assert "may be missing, though they were acknowledged" in operator.follow("A majority is lost", node="n3")
+    assert "Acknowledged writes that only the lost nodes had are missing" in operator.follow("A majority is lost", node="n3")
     assert "survivor-n3.backup" in operator.follow("A majority is lost", 1)
     restore_all(operator)
 
@@ -147,9 +145,8 @@ async def two_disks_are_lost(operator: Operator) -> None:
 
 
 def restore_all(operator: Operator) -> None:
-    """Notes the revision for the next time."""
-    printed = [operator.follow("All data is lost", node=name) for name in operator.cluster.names]
-    operator.environment["AFTER"] = re.findall(r"give --after (\d+)", printed[0])[0]
+    for name in operator.cluster.names:
+        operator.follow("All data is lost", node=name)
     operator.cluster.start()
     operator.cluster.wait_ready()
     operator.follow("All data is lost", 1)

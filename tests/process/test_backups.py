@@ -13,10 +13,10 @@ import pytest
 
 from quorate import connect
 from quorate.cluster.backup.files import new_file
-from quorate.cluster.backup.restoring import STEP
 from quorate.cluster.backup.taking import take
 from quorate.cluster.backup.verification import verify
 from quorate.cluster.local import LocalCluster
+from quorate.cluster.runtime.restored import STEP
 from quorate.cluster.wire.errors import Compacted, Unavailable
 from tests.support.tmpfs import tmpfs
 from tests.support.waiting import PATIENCE_S, until

@@ -53,4 +53,4 @@ def test_a_ballot_counts_as_the_term_only_with_a_value_of_its_own(tmp_path: Path
 
     taken = take_from_disk(tmp_path, BytesIO().write, None, taken_unix_ms=0)
 
-    assert (term, 2) == (taken.term, taken.index)
+    assert [(term, 2)] == [(group.term, group.index) for group in taken.groups]

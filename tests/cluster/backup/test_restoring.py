@@ -4,21 +4,23 @@ import asyncio
 import os
 from io import BytesIO
 from pathlib import Path
+from random import Random
 from zlib import crc32
 
 import pytest
 
-from quorate.cluster.backup.restoring import AFTER_MAX, STEP, restore
-from quorate.cluster.runtime.config import ConfigError, Listener, MemberConfig, NodeConfig
+from quorate.cluster.backup.restoring import restore
+from quorate.cluster.runtime.config import ConfigError, GroupConfig, Listener, MemberConfig, NodeConfig
 from quorate.cluster.runtime.group_machine import GroupMachine, found
-from quorate.cluster.runtime.restored import install_restored
+from quorate.cluster.runtime.restored import STEP, install_restored, renumbered_state, start_index
 from quorate.cluster.service import commands
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.service.snapshot import digest, renumbered
 from quorate.cluster.storage.backups import FORMAT, MAGIC, START, BackupHeader, BackupReader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import OF_BACKUP, DataDirectory
 from quorate.cluster.storage.errors import DamagedBackup, NewerFormat, WrongDirectory
-from quorate.cluster.wire.errors import BadRequest
+from quorate.cluster.storage.files import RealFiles
+from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Configuration, Entry, Kind
 from quorate.protocols.sessions import open_session, plain
 
@@ -29,7 +31,7 @@ def backup(machine: str = "keyvalue") -> bytes:
     for index, envelope in enumerate([version, open_session(b"n" * 16, 60_000), found("_x", Configuration()), plain(PUT)], 1):
         state.apply(Entry(index, 1, 0, Kind.COMMAND, envelope))
     written: list[bytes] = []
-    writer = BackupWriter(written.append, BackupHeader("old", "raft", "n1", "1.0", 0, is_of_disk=False))
+    writer = BackupWriter(written.append, BackupHeader("old", "raft", "n1", "1.0", NOW_MS - 1, is_of_disk=False))
     writer.begin(GroupHeader("default", machine, 4, 1))
     for part in state.freeze()():
         writer.add(part)
@@ -39,6 +41,7 @@ def backup(machine: str = "keyvalue") -> bytes:
 
 
 PUT = commands.encode(commands.put(b"k", b"v"))
+NOW_MS = 1_800_000_000_000
 
 
 def config(data: Path) -> NodeConfig:
@@ -51,64 +54,81 @@ def held(data: Path) -> list[str]:
     return sorted(set(os.listdir(data)) - {"lock"}) if data.exists() else []
 
 
-def test_what_is_restored_begins_anew_after_the_next_step(tmp_path: Path) -> None:
+async def test_what_is_restored_has_the_keys_and_no_sessions_or_history(tmp_path: Path) -> None:
     restore(BytesIO(backup()).read, "b", config(tmp_path))
 
     assert ["identity.json", "restored.backup"] == held(tmp_path)
     assert not (tmp_path / "restored.backup").stat().st_mode & 0o007
-    with open(tmp_path / "restored.backup", "rb") as file:
-        reader = BackupReader(file.read, "restored")
-        machine = GroupMachine(KeyValueMachine())
-        for group in reader.groups():
-            assert (STEP, 0) == (group.index, group.term)
-            for _ in machine.restore(piece for piece in reader.state()):
-                pass
-    assert (0, {}) == (len(machine), machine.founded)
-    assert isinstance(machine.inner, KeyValueMachine)
-    assert (STEP, STEP, 1) == (machine.inner.revision, machine.inner.history.compacted, len(machine.inner.store.records))
+    assert {"default": (NOW_MS * 1000, 1)} == await first_start(config(tmp_path), NOW_MS)
 
 
-def two_groups() -> bytes:
-    """The default group was restored once, the other is younger."""
-    file = BytesIO()
-    writer = BackupWriter(file.write, BackupHeader("old", "raft", "n1", "1.0", 0, is_of_disk=False))
-    for group, index in (("default", STEP + 4), ("_young", 4)):
-        writer.begin(GroupHeader(group, "keyvalue", index, 1))
-        writer.add(b"".join(GroupMachine(KeyValueMachine()).freeze()()))
-        writer.end()
-    writer.finish()
-    return file.getvalue()
+async def first_start(settings: NodeConfig, unix_ms: int) -> dict[str, tuple[int, int]]:
+    """Installs the backup as a node does. Returns the index and the number of keys that each group begins with."""
+    begins: dict[str, tuple[int, int]] = {}
+    with DataDirectory.open(settings.data, cluster="new", node="n1", engine="raft", unix_ms=unix_ms) as directory:
+        journal = directory.open_journal(asyncio.get_running_loop())
+        members = settings.configuration({"n1": directory.storage})
+        journal.group("default").load()
+        assert await install_restored(directory, journal, members)
+        for group in ("default", *settings.groups):
+            snapshot, keys = journal.group(group).load().snapshot, KeyValueMachine()
+            assert snapshot is not None
+            machine = GroupMachine(keys)
+            list(machine.restore(SnapshotStore(directory.snapshots_path(group)).read(snapshot)))
+            assert (0, members, 0, {}) == (snapshot.term, snapshot.configuration, len(machine), machine.founded)
+            assert snapshot.index == keys.revision == keys.history.compacted
+            begins[group] = snapshot.index, len(keys.store.records)
+        directory.close_journal(journal)
+    return begins
 
 
 @pytest.mark.parametrize(
-    ("after", "steps", "named"),
+    ("backup_index", "formed_unix_ms", "expected"),
     [
-        (0, [2, 1], ""),
-        (STEP - 1, [2, 1], ""),
-        (STEP, [2, 2], f"+{2 * STEP}"),
-        (2 * STEP - 1, [2, 2], f"+{2 * STEP}"),
-        (2 * STEP, [3, 3], f"+{3 * STEP}"),
-        (AFTER_MAX, [8191, 8191], f"+{8191 * STEP}"),
+        pytest.param(4, NOW_MS + 1, (NOW_MS + 1) * 1000, id="a cluster that was never restored"),
+        pytest.param(NOW_MS * 1000 - 9, NOW_MS + 1, (NOW_MS + 1) * 1000, id="a restored cluster"),
+        pytest.param(NOW_MS * 2000, NOW_MS + 7, NOW_MS * 2000 + 7000, id="a cluster that was restored with clocks that were ahead"),
+        pytest.param(4, NOW_MS - 1, (NOW_MS - 1) * 1000, id="clocks slightly behind the backup"),
+        pytest.param(4, 0, 4 + STEP, id="clocks that were never set"),
+        pytest.param(NOW_MS * 1000 - 9, 0, NOW_MS * 1000 - 9 + STEP, id="clocks that were never set, and a restored cluster"),
+        pytest.param(4, 2**53 // 1000, 4 + STEP, id="clocks that would reach the lease ids that callers choose"),
     ],
 )
-def test_every_group_jumps_beyond_after_and_the_storage_id_says_so(tmp_path: Path, after: int, steps: list[int], named: str) -> None:
-    restored = restore(BytesIO(two_groups()).read, "b", config(tmp_path), after=after)
-
-    given = BackupReader(BytesIO(two_groups()).read, "b")
-    written = BackupReader(BytesIO((tmp_path / "restored.backup").read_bytes()).read, "restored")
-    assert 2 == len([list(given.state()) for _ in given.groups()])
-    assert [step * STEP for step in steps] == [group.index for group in written.groups() if list(written.state())]
-    assert steps[0] * STEP == restored.revision
-    with DataDirectory.open(tmp_path, cluster="new", node="n1", engine="raft") as directory:
-        assert given.fingerprint + named == directory.storage.partition(OF_BACKUP)[2]
+def test_a_log_begins_at_the_current_time_and_always_above_the_backup(backup_index: int, formed_unix_ms: int, expected: int) -> None:
+    assert expected == start_index(backup_index, taken_unix_ms=NOW_MS, formed_unix_ms=formed_unix_ms)
 
 
-@pytest.mark.parametrize("after", [-1, AFTER_MAX + 1])
-def test_an_after_out_of_bounds_touches_nothing(tmp_path: Path, after: int) -> None:
-    with pytest.raises(BadRequest, match="--after takes a revision from 0 to"):
-        restore(BytesIO(backup()).read, "b", config(tmp_path / "data"), after=after)
+async def test_a_group_that_the_backup_lacks_begins_empty_at_the_current_time(tmp_path: Path) -> None:
+    settings = config(tmp_path).model_copy(update={"groups": {"orders": GroupConfig()}})
+    restore(BytesIO(backup()).read, "b", settings)
 
-    assert [] == os.listdir(tmp_path)
+    assert {"default": (NOW_MS * 1000, 1), "orders": (NOW_MS * 1000, 0)} == await first_start(settings, NOW_MS)
+
+
+def test_nodes_that_add_different_groups_do_not_count_as_holding_the_same_backup(tmp_path: Path) -> None:
+    origins = []
+    for name, groups in (("a", {}), ("b", {"orders": GroupConfig()}), ("c", {"orders": GroupConfig()})):
+        restore(BytesIO(backup()).read, "b", config(tmp_path / name).model_copy(update={"groups": groups}))
+        with DataDirectory.open(tmp_path / name, cluster="new", node="n1", engine="raft") as directory:
+            origins.append(directory.storage.partition(OF_BACKUP)[2])
+
+    assert origins[0] != origins[1] == origins[2]
+
+
+async def test_a_directory_that_an_older_release_prepared_begins_at_the_index_that_it_holds(tmp_path: Path) -> None:
+    """Other members may run that release, which installs the file as it is."""
+    source = BackupReader(BytesIO(backup()).read, "b")
+    writer = BackupWriter((file := BytesIO()).write, source.header)
+    for group in source.groups():
+        writer.begin(GroupHeader(group.group, group.machine, STEP, 0))
+        writer.add(b"".join(renumbered_state(source, group, STEP)))
+        writer.end()
+    writer.finish()
+    (tmp_path / "restored.backup").write_bytes(file.getvalue())
+    identity = {"format": 3, "cluster": "new", "engine": "raft", "node": "n1", "storage": f"{'0' * 32}@{source.fingerprint}"}
+    DataDirectory(str(tmp_path), RealFiles(), Random(0), lambda: None)._write("identity.json", identity)
+
+    assert {"default": (STEP, 1)} == await first_start(config(tmp_path), NOW_MS)
 
 
 def test_renumbering_the_bytes_gives_the_state_that_begins_anew() -> None:
@@ -161,17 +181,8 @@ def test_a_node_does_not_start_empty_where_a_restoration_was_interrupted(tmp_pat
 async def test_a_first_start_that_crashed_on_its_way_is_done_again(tmp_path: Path) -> None:
     restore(BytesIO(backup()).read, "b", config(tmp_path))
     kept = (tmp_path / "restored.backup").read_bytes()
-    members = config(tmp_path).configuration({"n1": "disk"})
-    for is_first in (True, False):
-        with DataDirectory.open(tmp_path, cluster="new", node="n1", engine="raft") as directory:
-            journal = directory.open_journal(asyncio.get_running_loop())
-            journal.group("default").load()
-            assert await install_restored(directory, journal, members)
-            snapshot = journal.group("default").load().snapshot
-            directory.close_journal(journal)
-        if is_first:
-            (tmp_path / "restored.backup").write_bytes(kept)  # as if its removal had not reached the disk
+    first = await first_start(config(tmp_path), NOW_MS)
+    (tmp_path / "restored.backup").write_bytes(kept)  # as if its removal had not reached the disk
 
-    assert snapshot is not None
-    assert (STEP, 0, members) == (snapshot.index, snapshot.term, snapshot.configuration)
+    assert {"default": (NOW_MS * 1000, 1)} == first == await first_start(config(tmp_path), NOW_MS + 60_000)
     assert not (tmp_path / "restored.backup").exists()

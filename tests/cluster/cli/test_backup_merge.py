@@ -1,5 +1,6 @@
 """`quorate backup merge`: each group from the backup that is furthest in it."""
 
+import asyncio
 import json
 import os
 from dataclasses import replace
@@ -12,7 +13,8 @@ from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.service import commands
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
-from quorate.protocols.core import Entry, Kind
+from quorate.cluster.storage.directory import DataDirectory
+from quorate.protocols.core import Effects, Entry, Kind
 from quorate.protocols.sessions import plain
 from tests.cluster.cli.conftest import Command
 
@@ -106,3 +108,23 @@ def test_a_survivor_named_in_the_place_of_the_result_is_not_replaced(quorate: Co
 
 def test_a_pipe_is_refused(quorate: Command) -> None:
     assert (2, []) == (quorate("backup", "merge", "-", "n1").code, os.listdir())
+
+
+def test_the_backup_of_a_survivor_reports_every_group_and_advises_a_merge(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "nice", lambda increment: 0)  # the command runs in the process of the tests
+
+    async def write_logs() -> None:
+        with DataDirectory.open("data", cluster="shop", node="n1", engine="raft") as directory:
+            journal = directory.open_journal(asyncio.get_running_loop())
+            for group, last in (("default", 1), ("orders", 3)):
+                entries = [Entry(index, 2, 0, Kind.COMMAND, plain(commands.encode(commands.put("k", "v")))) for index in range(1, last + 1)]
+                journal.group(group).write(Effects(1, entries=entries), lambda serial: None)
+            directory.close_journal(journal)
+
+    asyncio.run(write_logs())
+
+    ran = quorate("backup", "out", "--data", "data")
+
+    assert "n1 was last in term 2, at index 1 of the group default." in ran.err
+    assert "n1 was last in term 2, at index 3 of the group orders." in ran.err
+    assert "`quorate backup merge OUT FILE...`" in ran.err

@@ -15,12 +15,13 @@ from pytest import MonkeyPatch
 from quorate.cluster.access.changes import Change
 from quorate.cluster.backup.disk import take_from_disk
 from quorate.cluster.backup.merging import UnrelatedBackups, merge
-from quorate.cluster.backup.verification import rebuild, verify
+from quorate.cluster.backup.verification import verify
 from quorate.cluster.client.access import AccessAdministration
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.runtime.config import AccessConfig
 from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.runtime.peers import PeerNetwork
+from quorate.cluster.runtime.restored import rebuild
 from quorate.cluster.runtime.services import make_machine
 from quorate.cluster.service import commands
 from quorate.cluster.service.keyvalue import KeyValueMachine

@@ -10,28 +10,29 @@ from tempfile import TemporaryDirectory
 
 from pytest import MonkeyPatch
 
-from quorate.cluster.backup.restoring import STEP, restore
+from quorate.cluster.backup.restoring import restore
 from quorate.cluster.backup.taking import take
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.runtime import restored
-from quorate.cluster.runtime.forming import Forming
 from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.service import commands
 from quorate.cluster.simulation.cluster import SimulatedCluster
 from quorate.cluster.simulation.disk import SimulatedDisk
-from quorate.cluster.simulation.host import Host
+from quorate.cluster.simulation.host import EPOCH_MS, Host
 from quorate.cluster.storage import directory
 from quorate.cluster.storage.errors import WrongDirectory
 from quorate.cluster.wire.errors import Compacted
 from quorate.protocols.sessions import Status, in_session
-from quorate.protocols.simulation.schedule import SECOND
+from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
 from tests.cluster.safeguards.campaign import Violation, check_agreement, durable_files, faults, settings, wait_until
 from tests.cluster.simulation.test_own_groups import do, is_quiet
 
 TIMEOUT_S = 30
 TTL_MS = 600_000
 """Longer than a campaign."""
+SKEW_MS_MAX = 1_000
+YEAR_MS = 365 * 24 * 3_600_000
 
 
 def numbers_are_new(seed: int) -> None:
@@ -47,35 +48,45 @@ def numbers_are_new(seed: int) -> None:
             raise Violation(f"revision went back: {min(revisions)} after {max(old_revisions)}")
 
 
-def numbers_are_new_after_a_second_restore(seed: int) -> None:
-    """One backup is restored twice, the second time after some revision of the first. The three clusters have three ids."""
-    with old_cluster(seed) as world:
-        backup, ids = world.backup(), {world.hosts[0].node.cluster_id}
-        world.restore_all(backup)
+def numbers_are_new_after_every_restore(seed: int, engine: str = "raft") -> None:
+    """One backup is restored twice, then a backup of a restored cluster twice, then the oldest backup again. The clocks of the nodes
+    differ by seconds, and at each restore one of them is wrong by a year. Every cluster has a cluster id of its own."""
+    with old_cluster(seed, engine=engine) as world:
+        skews_ms = [world.rng.randint(-SKEW_MS_MAX, SKEW_MS_MAX) for _ in world.hosts]
+        backups, ids = {"oldest": world.backup()}, {world.hosts[0].node.cluster_id}
         old_leases, old_revisions = world.write()
-        ids.add(world.hosts[0].node.cluster_id)
-        world.restore_all(backup, after=world.rng.choice(sorted(old_revisions)))
-        leases, revisions = world.write()
-        if min(revisions) <= max(old_revisions):
-            raise Violation(f"revision went back: {min(revisions)} after {max(old_revisions)}")
-        if twice := leases & old_leases:
-            raise Violation(f"lease id given twice: {min(twice)}")
-        if (id := world.hosts[0].node.cluster_id) in ids:
-            raise Violation(f"cluster id given twice: {id}")
+        for name in ("oldest", "oldest", "newer", "newer", "oldest"):
+            if name not in backups:
+                backups[name] = world.backup()
+            world.cluster.run_for(2 * SKEW_MS_MAX * MILLISECOND)
+            for host, skew_ms in zip(world.hosts, skews_ms, strict=True):
+                host.wall_clock_offset_ms = skew_ms
+            world.rng.choice(world.hosts).wall_clock_offset_ms = world.rng.choice((-YEAR_MS, YEAR_MS))
+            world.restore_all(backups[name])
+            leases, revisions = world.write()
+            if min(revisions) <= max(old_revisions):
+                raise Violation(f"revision went back: {min(revisions)} after {max(old_revisions)}")
+            if min(leases) <= max(old_leases):
+                raise Violation(f"lease id went back: {min(leases)} after {max(old_leases)}")
+            if (id := world.hosts[0].node.cluster_id) in ids:
+                raise Violation(f"cluster id given twice: {id}")
+            check_agreement(world.cluster)
+            old_leases, old_revisions, ids = leases, revisions, ids | {id}
 
 
-def only_one_jump_forms(seed: int) -> None:
-    """All nodes have one backup, but one alone was given `after`, until the others get a number that leads to the same jump."""
-    with old_cluster(seed) as world, MonkeyPatch.context() as patch:
-        cluster, backup, run, formings = world.cluster, world.backup(), Forming.run, []
-        patch.setattr(Forming, "run", lambda forming: formings.append(forming) or run(forming))
-        right, *others = world.rng.sample(world.hosts, len(world.hosts))
-        world.exchange_disks({right: backup}, after=STEP)
-        world.exchange_disks(dict.fromkeys(others, backup))
-        if cluster.run_until(lambda: any(host.node and host.node.cluster_id for host in world.hosts), 2 * SECOND):
-            raise Violation("formed with another jump")
-        assert [True] * len(world.hosts) == ["was restored with another --after" in forming.detail for forming in formings]
-        world.exchange_disks(dict.fromkeys(others, backup), after=STEP + 7)
+def nodes_begin_at_one_index(seed: int) -> None:
+    """The nodes of a restored cluster have different clocks, and start at different times."""
+    with old_cluster(seed) as world:
+        backup = world.backup()
+        for host in world.hosts:
+            host.crash(power_loss=False)
+        for host in world.hosts:
+            host.wall_clock_offset_ms = world.rng.randint(0, YEAR_MS)
+            world.cluster.run_for(SECOND)
+            world.start_on_new_disk(host, backup)
+        wait_until(world.cluster, "all host the default group", lambda: all(host.node and host.node.groups for host in world.hosts))
+        if len(indexes := {host.node.replica(DEFAULT_GROUP).machine.history.compacted for host in world.hosts}) > 1:
+            raise Violation(f"nodes begin at different indexes: {sorted(indexes)}")
 
 
 def old_nodes_stay_out(seed: int) -> None:
@@ -201,23 +212,26 @@ class World:
 
     def backup(self) -> bytes:
         wait_until(self.cluster, "the cluster is idle", lambda: is_quiet(self.cluster))
-        return do(self.cluster, taken(self.client))
+        return do(self.cluster, taken(self.client, unix_ms=EPOCH_MS + self.cluster.loop.now_ns // MILLISECOND))
 
-    def restore_all(self, backup: bytes, after: int = 0) -> None:
-        self.exchange_disks(dict.fromkeys(self.hosts, backup), after)
+    def restore_all(self, backup: bytes) -> None:
+        self.exchange_disks(dict.fromkeys(self.hosts, backup))
         with faults(self.cluster):
             self.cluster.run_for(SECOND // 2)
         wait_until(self.cluster, "the restored cluster is idle", lambda: is_quiet(self.cluster))
         self.client, _ = self.cluster.client("c1")
 
-    def exchange_disks(self, backups: dict[Host, bytes | None], after: int = 0) -> None:
+    def exchange_disks(self, backups: dict[Host, bytes | None]) -> None:
         """Restart these machines with new disks."""
         for host, backup in backups.items():
             host.crash(power_loss=False)
-            host.disk = SimulatedDisk(host.rng, host.disk._on_crash)
-            if backup:
-                _restore_on(host, backup, after)
-            host.start()
+            self.start_on_new_disk(host, backup)
+
+    def start_on_new_disk(self, host: Host, backup: bytes | None) -> None:
+        host.disk = SimulatedDisk(host.rng, host.disk._on_crash)
+        if backup:
+            _restore_on(host, backup)
+        host.start()
 
 
 @contextmanager
@@ -237,13 +251,13 @@ def old_cluster(seed: int, **more: object) -> Iterator[World]:
         check_agreement(cluster)
 
 
-async def taken(client: Client, node: str | None = None, *, with_users: bool = False) -> bytes:
+async def taken(client: Client, node: str | None = None, *, with_users: bool = False, unix_ms: int = 0) -> bytes:
     file = BytesIO()
 
     async def write(data):
         file.write(data)
 
-    await take(client, write, node=node, taken_unix_ms=0, with_users=with_users, timeout=TIMEOUT_S)
+    await take(client, write, node=node, taken_unix_ms=unix_ms, with_users=with_users, timeout=TIMEOUT_S)
     return file.getvalue()
 
 
@@ -262,13 +276,13 @@ def contents(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != "lock"}
 
 
-def restore_into(folder: Path, host: Host, backup: bytes, after: int = 0) -> None:
-    restore(BytesIO(backup).read, "backup", host.config.model_copy(update={"data": folder}), after=after)
+def restore_into(folder: Path, host: Host, backup: bytes) -> None:
+    restore(BytesIO(backup).read, "backup", host.config.model_copy(update={"data": folder}))
 
 
-def _restore_on(host: Host, backup: bytes, after: int) -> None:
+def _restore_on(host: Host, backup: bytes) -> None:
     """`restore` writes real files, which are then copied."""
     with TemporaryDirectory() as folder:
-        restore_into(Path(folder), host, backup, after)
+        restore_into(Path(folder), host, backup)
         for name in ("identity.json", "restored.backup"):
             durable_files(host)[str(host.config.data / name)] = bytearray(Path(folder, name).read_bytes())

@@ -1,20 +1,21 @@
 """Each rule of backups, restoring, addresses, low disks, discovery, upgrades and the keys of gossip has a seed that fails without it, and
 holds with it."""
 
+import asyncio
+
 import pytest
 
-from quorate.cluster.backup import restoring
 from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_OWN_GROUPS
-from quorate.cluster.runtime import forming, group_machine
+from quorate.cluster.runtime import forming, group_machine, restored
 from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.member_discovery import MemberDiscovery
 from quorate.cluster.runtime.peers import PeerNetwork
-from quorate.cluster.runtime.restored import AFTER
 from quorate.cluster.runtime.upgrade import Upgrade
 from quorate.cluster.service import snapshot
 from quorate.cluster.service.leases import Deadlines
 from quorate.cluster.service.store import pack
+from quorate.cluster.simulation.settings import CONSENSUS
 from quorate.cluster.storage import directory
 from quorate.cluster.storage.directory import OF_BACKUP
 from tests.cluster.safeguards import backup_ablations, disk_ablations, gossip_ablations
@@ -24,12 +25,12 @@ from tests.cluster.safeguards.discovery_campaign import all_members_form
 from tests.cluster.safeguards.restore_campaigns import (
     TTL_MS,
     leases_begin_anew,
+    nodes_begin_at_one_index,
     numbers_are_new,
-    numbers_are_new_after_a_second_restore,
+    numbers_are_new_after_every_restore,
     old_clients_are_told,
     old_nodes_stay_out,
     only_one_backup_forms,
-    only_one_jump_forms,
     used_directories_stay,
 )
 from tests.cluster.safeguards.upgrade_campaign import NEW_GROUP, nothing_new_before_finish
@@ -42,8 +43,12 @@ async def find_any_number(discovery):
     return await _find(discovery)
 
 
-def backup_without_jump(storage):
-    return storage.partition(OF_BACKUP)[2].partition(AFTER)[0]
+def next_step(backup_index, **times):
+    return (backup_index // restored.STEP + 1) * restored.STEP
+
+
+def own_first_start(members):
+    return directory.first_start_unix_ms(members.get(asyncio.get_running_loop().current.name).storage)
 
 
 def renumbered_without_compacting(chunks, revision):
@@ -66,14 +71,15 @@ ABLATIONS = {
         "NoClusterId": Ablation([PeerIdentity], "_check_cluster_id", lambda *_: None, 0, "old node let in"),
     },
     numbers_are_new: {
-        "IndexGoesOn": Ablation([restoring], "STEP", 1, 0, "lease id given twice"),
-        "RevisionGoesOn": Ablation([restoring], "renumbered", lambda chunks, revision: chunks, 0, "revision went back"),
+        "IndexGoesOn": Ablation([restored], "start_index", lambda backup_index, **times: backup_index, 0, "lease id given twice"),
+        "RevisionGoesOn": Ablation([restored], "renumbered", lambda chunks, revision: chunks, 0, "revision went back"),
     },
-    numbers_are_new_after_a_second_restore: {
-        "AfterIsIgnored": Ablation([restoring], "_next_step", lambda index: restoring.STEP, 0, "revision went back"),
+    numbers_are_new_after_every_restore: {
+        "IgnoresClocks": Ablation([restored], "start_index", next_step, 0, "revision went back"),
+        "TrustsLatestClock": Ablation([restored], "median_high", max, 0, "revision went back"),
     },
-    only_one_jump_forms: {
-        "FormsWithAnyJump": Ablation([forming], "_backup_of", backup_without_jump, 0, "formed with another jump"),
+    nodes_begin_at_one_index: {
+        "TrustsOwnClock": Ablation([restored], "formed_unix_ms", own_first_start, 0, "nodes begin at different indexes"),
     },
     only_one_backup_forms: {
         "FormsWithEmptyNodes": Ablation([forming], "_backup_of", lambda storage: "", 0, "formed with no backup"),
@@ -83,7 +89,7 @@ ABLATIONS = {
     },
     old_clients_are_told: {
         "KeepsSessions": Ablation([GroupMachine], "forget_sessions", lambda _: None, 0, "old session goes on"),
-        "NothingIsCompacted": Ablation([restoring], "renumbered", renumbered_without_compacting, 0, "old watch goes on"),
+        "NothingIsCompacted": Ablation([restored], "renumbered", renumbered_without_compacting, 0, "old watch goes on"),
     },
     leases_begin_anew: {
         "LeasesEndAtOnce": Ablation([Deadlines], "_observe", no_time_in_a_new_term, 0, "lease ended early"),
@@ -119,6 +125,11 @@ def test_a_seed_fails_without_the_rule(name):
 @pytest.mark.parametrize(("run", "seed"), seeds_of(ABLATIONS))
 def test_the_same_seed_holds_with_all_rules(run, seed):
     run(seed)
+
+
+@pytest.mark.parametrize("engine", [engine for engine in CONSENSUS if engine != "raft"])
+def test_numbers_are_new_after_every_restore_on_the_other_engines(engine):
+    numbers_are_new_after_every_restore(0, engine)
 
 
 def test_a_connection_that_a_member_left_open_at_a_loss_of_power_does_not_let_the_upgrade_finish():
