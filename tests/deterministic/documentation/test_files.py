@@ -15,7 +15,7 @@ from tests.support.documentation.tours import TOURS
 from tests.support.paths import ROOT
 
 HISTORIES, LOCKS, SERVICES, TRANSACTIONS = "docs/histories.md", "docs/locks.md", "docs/services.md", "docs/transactions-operation.md"
-"""Pages with tests of their own: test_locks, test_services, and test_documentation.py of tests/cluster/verify and tests/transactions."""
+"""Pages whose examples have a test file of their own."""
 TESTED = {
     "console": (*TOURS, *COMMANDS, *PROGRAMS, HISTORIES, SERVICES, TRANSACTIONS),
     "python": (*TOURS, *SESSIONS, *PROGRAMS, HISTORIES, LOCKS, SERVICES),
