@@ -70,7 +70,7 @@ class ControlPlane:
             except httpx.TransportError:
                 return False
 
-        await until(is_ready, "the API server is ready", patience_s=START_S)
+        await until(is_ready, "the API server is ready", patience_s=START_S, blocking=True)
         without_port = {"kubeconfig": self._kubeconfig, "leader-elect": "false", "bind-address": "127.0.0.1", "secure-port": 0}
         controllers = {"controllers": CONTROLLERS, "flex-volume-plugin-dir": "plugins", "pvclaimbinder-sync-period": "1s"}
         self._start("kube-controller-manager", without_port | controllers)

@@ -91,7 +91,9 @@ def test_low_disks_and_an_old_backup_are_alarms(tmp_path: Path, tab: Phone) -> N
 
 async def test_the_page_of_a_real_node_changes_by_itself_and_says_when_that_node_is_gone(tmp_path: Path, tab: Phone) -> None:
     async def shows(words: str, *, answers: bool) -> None:
-        await until(lambda: words in (text := tab.text()) and answers == ("No answer" not in text), f"the page says {words!r}")
+        await until(
+            lambda: words in (text := tab.text()) and answers == ("No answer" not in text), f"the page says {words!r}", blocking=True
+        )
         assert [] == tab.problems()
 
     with LocalCluster.create(tmp_path / "cluster") as cluster:

@@ -93,7 +93,7 @@ async def test_a_paused_node_goes_on_although_the_command_was_killed(terminal: C
     with terminal.hold("pause", "n1", "--for", "5m") as running:
         assert terminal.cluster.record.nodes["n1"].paused
         running.kill()
-    await until(lambda: not terminal.cluster.record.nodes["n1"].paused, "n1 goes on")
+    await until(lambda: not terminal.cluster.record.nodes["n1"].paused, "n1 goes on", blocking=True)
 
 
 def test_a_killed_node_is_back_however_the_command_ends_and_stays_when_it_has_ended(terminal: ChaosTerminal) -> None:
@@ -111,12 +111,12 @@ async def test_what_only_an_act_can_end_is_ended_although_the_command_was_killed
     with terminal.hold("kill", "n3", "--for", "5m") as running:
         assert not cluster.is_running("n3")
         running.kill()
-    await until(lambda: cluster.is_running("n3"), "n3 is started again")
+    await until(lambda: cluster.is_running("n3"), "n3 is started again", blocking=True)
     cluster.wait_ready("n3")
     with terminal.hold("remove", "n3", "--for", "5m") as running:
         assert "n3" not in voters(cluster)
         running.kill()
-    await until(lambda: "n3" in voters(cluster), "n3 votes again")
+    await until(lambda: "n3" in voters(cluster), "n3 votes again", blocking=True)
 
 
 @pytest.mark.parametrize("verb", ["kill", "wipe-disk", "stop", "restart", "flip-bit"])
@@ -124,9 +124,9 @@ async def test_a_node_is_back_for_good_although_the_command_was_killed_while_its
     cluster = terminal.cluster
     pid = cluster.pid("n3")
     with terminal.begin("chaos", verb, "n3", "--for", "5m") as running:
-        await until(lambda: cluster.pid("n3") != pid, "the fault begins")
+        await until(lambda: cluster.pid("n3") != pid, "the fault begins", blocking=True)
         running.kill()
-    await until(lambda: (said := cluster.statuses()["n3"]) is not None and said.ready, "n3 is ready")
+    await until(lambda: (said := cluster.statuses()["n3"]) is not None and said.ready, "n3 is ready", blocking=True)
     healed = terminal.chaos("heal")
 
     assert (True, [], [], []) == tuple(healed[name] for name in ("healed", "started", "replaced", "rejoined"))
@@ -134,9 +134,9 @@ async def test_a_node_is_back_for_good_although_the_command_was_killed_while_its
 
 async def test_a_member_votes_again_although_the_command_was_killed_while_it_became_a_learner(terminal: ChaosTerminal) -> None:
     with terminal.begin("chaos", "learner", "n3", "--for", "5m") as running:
-        await until(lambda: "n3" not in voters(terminal.cluster), "n3 is taken out")
+        await until(lambda: "n3" not in voters(terminal.cluster), "n3 is taken out", blocking=True)
         running.kill()
-    await until(lambda: "n3" in voters(terminal.cluster), "n3 votes again")
+    await until(lambda: "n3" in voters(terminal.cluster), "n3 votes again", blocking=True)
 
 
 async def test_the_end_of_an_older_fault_leaves_that_of_another_command_alone(terminal: ChaosTerminal) -> None:

@@ -176,7 +176,7 @@ async def test_a_paused_node_stands_still_until_the_end(cluster: LocalCluster, i
 async def test_a_paused_node_goes_on_when_its_time_is_over_whoever_forgot_it(cluster: LocalCluster) -> None:
     async with FaultInjector(cluster) as forgetful:
         [name] = (await forgetful.begin(parse("pause random"), ttl_s=0.3, seed=3)).nodes
-        await until(lambda: not cluster.record.nodes[name].paused, f"{name} goes on")
+        await until(lambda: not cluster.record.nodes[name].paused, f"{name} goes on", blocking=True)
 
 
 async def test_heal_finds_what_others_have_broken(cluster: LocalCluster, injector: FaultInjector) -> None:
@@ -297,7 +297,7 @@ async def test_a_flipped_bit_is_refused_and_the_member_is_replaced_by_heal(clust
 async def test_a_node_whose_disk_was_wiped_does_not_vote_until_it_is_replaced(cluster: LocalCluster, injector: FaultInjector) -> None:
     injection = await injector.begin(parse("wipe-disk one-follower"))
     [name] = injection.nodes
-    await until(lambda: cluster.statuses()[name] is not None, f"{name} answers")
+    await until(lambda: cluster.statuses()[name] is not None, f"{name} answers", blocking=True)
     assert not cluster.status(name, timeout_s=PATIENCE_S).ready
     await injector.end(injection)
     await asyncio.to_thread(cluster.wait_ready, name)

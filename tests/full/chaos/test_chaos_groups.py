@@ -57,7 +57,7 @@ async def test_a_primary_is_made_by_hand_in_every_group(cluster: LocalCluster) -
     async with connect(cluster.endpoints) as client:
         for name in GROUPS:
             await client.group(name).put("x", "1")
-    await until(lambda: holds_something(cluster, "n3"), "the writes are shipped to n3")
+    await until(lambda: holds_something(cluster, "n3"), "the writes are shipped to n3", blocking=True)
     async with FaultInjector(cluster) as injector:
         await injector.begin(parse("promote-by-hand n3"))
     await asyncio.to_thread(cluster.wait_ready)

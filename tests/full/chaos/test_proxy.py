@@ -98,7 +98,7 @@ async def test_no_peer_connection_goes_around_the_proxy(cluster: LocalCluster) -
     def dialled() -> dict[str, int]:
         return connections_to(peers)
 
-    await until(lambda: len(dialled()) >= 6, "every node is dialled by both others")
+    await until(lambda: len(dialled()) >= 6, "every node is dialled by both others", blocking=True)
     assert set(dialled()) <= sockets_of(cluster.proxy.pid)
     proxy = cluster.record.proxy
     assert proxy is not None
@@ -170,7 +170,7 @@ async def test_a_cluster_lives_with_loss_reordering_doubling_and_damage_on_every
 async def test_nodes_go_on_without_the_proxy_with_whom_they_reach_and_find_it_again(cluster: LocalCluster) -> None:
     await asyncio.to_thread(cluster.proxy.kill)
     assert all(cluster.is_running(name) for name in cluster.names)
-    await until(lambda: cluster.leader() is None, "nobody leads where nobody is reached")
+    await until(lambda: cluster.leader() is None, "nobody leads where nobody is reached", blocking=True)
     cluster.start()
     await asyncio.to_thread(cluster.wait_leader)
     async with Workload(cluster.endpoints) as load:
@@ -192,7 +192,7 @@ async def test_who_waits_for_a_cluster_hears_that_its_proxy_could_not_begin(tmp_
         host, port = split_address(proxy.ports["client>n2"])
         with socket.create_server((host, port)):
             cluster.start()
-            await until(lambda: not cluster.proxy.pid, "the proxy has ended")
+            await until(lambda: not cluster.proxy.pid, "the proxy has ended", blocking=True)
 
             with pytest.raises(NotReady, match=r"the fault proxy between the nodes has ended; .* cannot listen on .* for client>n2"):
                 cluster.wait_ready(timeout_s=0.1)

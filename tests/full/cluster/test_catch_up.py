@@ -34,7 +34,7 @@ async def test_a_node_that_was_away_catches_up_by_snapshot_while_the_cluster_ser
         before = load.acknowledged
         cluster.start(away)
         await asyncio.to_thread(cluster.wait_ready, away)
-        await until(lambda: len(told(cluster, away, "snapshot restored")) > restored, f"{away} restores a snapshot")
+        await until(lambda: len(told(cluster, away, "snapshot restored")) > restored, f"{away} restores a snapshot", blocking=True)
         await load.progress(100)
         await load.stop()
 
@@ -55,7 +55,7 @@ async def test_a_node_that_dies_while_it_receives_a_snapshot_catches_up_after_al
     for _ in range(3):
         lives = len(told(cluster, away, "listening"))
         cluster.start(away)
-        await until(lambda lives=lives: len(told(cluster, away, "listening")) > lives, f"{away} listens")  # type: ignore[misc]
+        await until(lambda lives=lives: len(told(cluster, away, "listening")) > lives, f"{away} listens", blocking=True)  # type: ignore[misc]
         cluster.kill(away)
     cluster.start(away)
     await asyncio.to_thread(cluster.wait_ready, away)
@@ -72,7 +72,9 @@ async def test_a_node_whose_disk_failed_stops_at_once_and_leaves_no_mark_of_a_cl
         cluster.call(broken, "fault_disk", {"fail_sync": errno.EIO}, 0, "", timeout_s=PATIENCE_S)
         await put_many(cluster, "k", 5)
         await until(
-            lambda: "failed" == cluster.status(broken, timeout_s=PATIENCE_S).groups["default"].role, f"{broken} says that it failed"
+            lambda: "failed" == cluster.status(broken, timeout_s=PATIENCE_S).groups["default"].role,
+            f"{broken} says that it failed",
+            blocking=True,
         )
         await asyncio.to_thread(cluster.stop, broken)
 
@@ -86,11 +88,11 @@ async def test_a_node_that_waits_for_the_others_to_form_the_cluster_stops_at_onc
 ) -> None:
     with LocalCluster.create(tmp_path, engine=engine, settings=SMALL_LOGS) as cluster:
         cluster.start("n1")
-        await until(lambda: bool(told(cluster, "n1", "forming the cluster")), "n1 waits")
+        await until(lambda: bool(told(cluster, "n1", "forming the cluster")), "n1 waits", blocking=True)
         assert not cluster.status("n1", timeout_s=PATIENCE_S).ready
         assert "waiting for n2" in cluster.status("n1", timeout_s=PATIENCE_S).ready_detail
         cluster.signal("n1", number)
-        await until(lambda: cluster.exit_code("n1") is not None, "n1 ends", patience_s=10)
+        await until(lambda: cluster.exit_code("n1") is not None, "n1 ends", patience_s=10, blocking=True)
 
         assert 0 == cluster.exit_code("n1")
         assert (cluster.data_path("n1") / "clean.json").exists()
@@ -103,7 +105,7 @@ async def test_a_node_that_was_taken_out_says_so(tmp_path: Path, engine: str) ->
         out = await asyncio.to_thread(follower, cluster)
         async with connect(cluster.endpoints, timeout=20) as client:
             await client.remove_member(out)
-        await until(lambda: not cluster.status(out, timeout_s=PATIENCE_S).ready, f"{out} is not ready any more")
+        await until(lambda: not cluster.status(out, timeout_s=PATIENCE_S).ready, f"{out} is not ready any more", blocking=True)
         detail = cluster.status(out, timeout_s=PATIENCE_S).ready_detail
         await put_many(cluster, "k", 20)
 
@@ -118,7 +120,7 @@ async def test_an_address_in_use_is_named_with_its_setting(tmp_path: Path, engin
         host, port = address.rsplit(":", 1)
         taken = await asyncio.start_server(lambda reader, writer: None, host, int(port))
         cluster.start("n1")
-        await until(lambda: cluster.exit_code("n1") is not None, "n1 ends")
+        await until(lambda: cluster.exit_code("n1") is not None, "n1 ends", blocking=True)
         taken.close()
         said = cluster.log_path("n1").read_text()
 

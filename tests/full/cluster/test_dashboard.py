@@ -23,7 +23,7 @@ async def line_about(cluster: LocalCluster, subject: str, beginning: str) -> str
         line = unescape(found[1]) if found else ""
         return line.startswith(beginning)
 
-    await until(is_there, f"the page says {subject}: {beginning}")
+    await until(is_there, f"the page says {subject}: {beginning}", blocking=True)
     return line
 
 
@@ -35,13 +35,13 @@ async def test_the_page_tells_how_many_more_may_fail(tmp_path: Path) -> None:
         def page() -> str:
             return fetch(cluster, "n1")
 
-        await until(lambda: "<b>1</b> more may fail" in page(), "one more may fail")
+        await until(lambda: "<b>1</b> more may fail" in page(), "one more may fail", blocking=True)
         cluster.kill("n2")
-        await until(lambda: "<b>0</b> more may fail" in page(), "no more may fail")
+        await until(lambda: "<b>0</b> more may fail" in page(), "no more may fail", blocking=True)
         none_spare = 'quorate_spare_voters{group="default"} 0.0'
-        await until(lambda: none_spare in fetch(cluster, cluster.wait_leader(), "/metrics"), "so in its metrics")
+        await until(lambda: none_spare in fetch(cluster, cluster.wait_leader(), "/metrics"), "so in its metrics", blocking=True)
         cluster.kill("n3")
-        await until(lambda: "cannot write" in page(), "the cluster cannot write")
+        await until(lambda: "cannot write" in page(), "the cluster cannot write", blocking=True)
 
 
 async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_transaction(tmp_path: Path) -> None:

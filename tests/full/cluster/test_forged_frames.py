@@ -35,7 +35,7 @@ async def test_forged_frames_end_no_process_and_every_node_answers(tmp_path: Pat
                     with suppress(QuorateError):
                         await client.put("k", "v" * 50)
             await injector.end(injection)
-        await until(lambda: all(lied_to.statuses().values()), "every node answers")
+        await until(lambda: all(lied_to.statuses().values()), "every node answers", blocking=True)
 
         assert injection.touched["frames damaged"] > 0
         assert pids == [lied_to.pid(name) for name in lied_to.names]

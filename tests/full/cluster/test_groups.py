@@ -84,7 +84,7 @@ async def test_all_that_jraft_is_liked_for_works_together(cluster: LocalCluster)
         cluster.start(name)
         for group in GROUPS:
             await join_as_learner(client.group(group), cluster, name)
-        await until(lambda: learns_all(cluster, name), "the learner has applied what the leaders committed in every group")
+        await until(lambda: learns_all(cluster, name), "the learner has applied what the leaders committed in every group", blocking=True)
 
         # Transfer: n1 takes two more groups, and any that it has lost under the load; it leads most of them now.
         for group in FAVOURITES:
@@ -101,7 +101,7 @@ async def test_all_that_jraft_is_liked_for_works_together(cluster: LocalCluster)
         # It comes back with all its groups, from one log.
         cluster.start("n1")
         await asyncio.to_thread(cluster.wait_ready, "n1")
-        await until(lambda: learns_all(cluster, "n1"), "n1 has caught up in every group")
+        await until(lambda: learns_all(cluster, "n1"), "n1 has caught up in every group", blocking=True)
 
 
 async def join_as_learner(client: Client, cluster: LocalCluster, name: str) -> None:
@@ -157,7 +157,7 @@ async def test_a_group_that_no_node_hosts_and_one_that_only_some_nodes_name_are_
             await client.group("orderz").put("x", "1", timeout=0.5)
     with pytest.raises(BadRequest, match="no group 'stock' here; there are: default, orders, users"):
         small.call("n3", "query", "stock", 0, b"", timeout_s=PATIENCE_S)
-    await until(lambda: "stock" in small.log_path("n3").read_text(), "n3 heard of it")
+    await until(lambda: "stock" in small.log_path("n3").read_text(), "n3 heard of it", blocking=True)
     lines = [json.loads(line) for line in small.log_path("n3").read_text().splitlines()]
     [told] = [line for line in lines if line["event"] == "a peer speaks of a group that is not hosted here"]
     assert "name it under `groups`" in told["remedy"]
@@ -199,11 +199,13 @@ def test_members_are_replaced_removed_and_added_in_every_group_and_what_was_done
         cluster.kill("n2")
         cluster.wipe("n2")
         cluster.start("n2")
-        asyncio.run(until(lambda: cluster.statuses(timeout_s=PATIENCE_S)["n2"] is not None, "n2 answers"))
+        asyncio.run(until(lambda: cluster.statuses(timeout_s=PATIENCE_S)["n2"] is not None, "n2 answers", blocking=True))
         quorate("--group", "users", "member", "replace", "n2")  # as if an attempt had ended here
         quorate("member", "replace", "n2")
         cluster.wait_ready("n2")
-        asyncio.run(until(lambda: {voter for _, voter in disks(cluster, "n2").values()} == {True}, "n2 votes in every group"))
+        asyncio.run(
+            until(lambda: {voter for _, voter in disks(cluster, "n2").values()} == {True}, "n2 votes in every group", blocking=True)
+        )
 
         assert groups == set(disks(cluster, "n2")) == set(lost)
         assert 1 == len({disk for disk, _ in disks(cluster, "n2").values()} - {disk for disk, _ in lost.values()})

@@ -72,7 +72,7 @@ async def test_a_wiped_node_does_not_vote_and_comes_back_by_replacement(cluster:
         cluster.kill("n2")
         cluster.wipe("n2")
         cluster.start("n2")
-        await until(lambda: "quorate member replace n2" in detail(cluster, "n2"), "n2 says how to bring it back")
+        await until(lambda: "quorate member replace n2" in detail(cluster, "n2"), "n2 says how to bring it back", blocking=True)
 
         cluster.kill("n1")
         with pytest.raises(QuorateError):
@@ -84,7 +84,7 @@ async def test_a_wiped_node_does_not_vote_and_comes_back_by_replacement(cluster:
         await client.put("x", "by the new leader, which changes members only once it has committed something")
         await client.replace_member("n2")
         await asyncio.to_thread(cluster.wait_ready, "n2")
-        await until(lambda: _is_voter(cluster, "n2"), "n2 votes again")
+        await until(lambda: _is_voter(cluster, "n2"), "n2 votes again", blocking=True)
         cluster.kill("n1")
         await client.put("x", "after", timeout=30)
         found = await client.get("x")
@@ -102,12 +102,12 @@ def _is_voter(cluster: LocalCluster, name: str) -> bool:
 async def test_a_fourth_node_is_added_as_a_learner_promoted_and_removed(cluster: LocalCluster) -> None:
     name = cluster.add_node()
     cluster.start(name)
-    await until(lambda: f"quorate member add {name}" in detail(cluster, name), f"{name} says how to add it")
+    await until(lambda: f"quorate member add {name}" in detail(cluster, name), f"{name} says how to add it", blocking=True)
     async with connect(cluster.endpoints, timeout=20) as client:
         await client.put("x", "1")
         await client.add_member(name, peer_address=cluster.record.nodes[name].peer, client_address=cluster.client_address(name))
         await asyncio.to_thread(cluster.wait_ready, name)
-        await until(lambda: _is_voter(cluster, name), f"{name} is promoted by itself")
+        await until(lambda: _is_voter(cluster, name), f"{name} is promoted by itself", blocking=True)
         async with connect(cluster.client_address(name), timeout=20) as through_it:
             found = await through_it.get("x")
         await client.remove_member(name)
@@ -123,7 +123,7 @@ async def test_an_empty_directory_does_not_bootstrap_a_second_cluster(cluster: L
     for name in ("n1", "n2"):
         cluster.wipe(name)
         cluster.start(name)
-    await until(lambda: all("waiting for n3" in detail(cluster, name) for name in ("n1", "n2")), "both wait for n3")
+    await until(lambda: all("waiting for n3" in detail(cluster, name) for name in ("n1", "n2")), "both wait for n3", blocking=True)
 
     assert {"groups": {}} == {"groups": dict(cluster.status("n1", timeout_s=PATIENCE_S).groups)}
 
@@ -137,7 +137,7 @@ async def test_a_newer_data_format_is_refused_naming_both_versions(cluster: Loca
     fields["crc32"] = zlib.crc32(json.dumps(fields, sort_keys=True).encode())
     path.write_text(json.dumps(fields), "utf-8")
     cluster.start("n2")
-    await until(lambda: cluster.exit_code("n2") is not None, "n2 ends")
+    await until(lambda: cluster.exit_code("n2") is not None, "n2 ends", blocking=True)
 
     assert 1 == cluster.exit_code("n2")
     assert f"format version 99, this program knows up to {FORMAT}" in last_reason(cluster, "n2")
@@ -147,7 +147,7 @@ async def test_a_directory_of_another_cluster_is_refused_and_says_whose_it_is(cl
     cluster.kill("n2")
     cluster.configure("n2", {"cluster": "another"})
     cluster.start("n2")
-    await until(lambda: cluster.exit_code("n2") is not None, "n2 ends")
+    await until(lambda: cluster.exit_code("n2") is not None, "n2 ends", blocking=True)
 
     assert "another" in last_reason(cluster, "n2") and cluster.record.cluster in last_reason(cluster, "n2")
 
@@ -187,17 +187,17 @@ async def test_after_a_member_was_added_and_its_node_replaced_all_restart_togeth
     """What they know of each other then comes from their own logs alone, and not from the configuration files."""
     name = cluster.add_node()
     cluster.start(name)
-    await until(lambda: f"quorate member add {name}" in detail(cluster, name), f"{name} says how to add it")
+    await until(lambda: f"quorate member add {name}" in detail(cluster, name), f"{name} says how to add it", blocking=True)
     async with connect(cluster.endpoints, timeout=20) as client:
         await client.put("x", "kept")
         await client.add_member(name, peer_address=cluster.record.nodes[name].peer, client_address=cluster.client_address(name))
-        await until(lambda: _is_voter(cluster, name), f"{name} is promoted by itself")
+        await until(lambda: _is_voter(cluster, name), f"{name} is promoted by itself", blocking=True)
         cluster.kill("n1")
         cluster.wipe("n1")
         cluster.start("n1")
-        await until(lambda: "quorate member replace n1" in detail(cluster, "n1"), "n1 says how to bring it back")
+        await until(lambda: "quorate member replace n1" in detail(cluster, "n1"), "n1 says how to bring it back", blocking=True)
         await client.replace_member("n1")
-        await until(lambda: _is_voter(cluster, "n1"), "n1 votes again")
+        await until(lambda: _is_voter(cluster, "n1"), "n1 votes again", blocking=True)
     cluster.stop()
     cluster.start()
     await asyncio.to_thread(cluster.wait_ready)

@@ -52,7 +52,7 @@ def values(cluster: LocalCluster, name: str, prefix: bytes) -> dict[str, str]:
 async def until_applied(cluster: LocalCluster, name: str, key: str) -> None:
     """It answers, and its own copy has the key."""
     await asyncio.to_thread(cluster.wait_ready, name)
-    await until(lambda: key in values(cluster, name, key.encode()), f"{name} has applied {key}")
+    await until(lambda: key in values(cluster, name, key.encode()), f"{name} has applied {key}", blocking=True)
 
 
 async def test_the_whole_service_works_while_nobody_is_promoted(cluster: LocalCluster) -> None:
@@ -153,15 +153,17 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
             async with connect(cluster.endpoints) as client:
                 clients = [RecordedClient(client, recorder) for _ in range(CLIENTS)]
                 tasks = [asyncio.create_task(work(one, number, acknowledged, over)) for number, one in enumerate(clients)]
-                await until(lambda: len(acknowledged) >= 100, "writes are acknowledged")
+                await until(lambda: len(acknowledged) >= 100, "writes are acknowledged", blocking=True)
                 await cut_off(cluster, primary)
                 shipped = len(acknowledged) + CLIENTS
-                await until(lambda: len(acknowledged) >= shipped + AFTER_THE_CUT, "writes are acknowledged by the primary alone")
+                await until(
+                    lambda: len(acknowledged) >= shipped + AFTER_THE_CUT, "writes are acknowledged by the primary alone", blocking=True
+                )
                 if frozen:
                     await asyncio.to_thread(cluster.call, primary, "snapshot", "default", timeout_s=PATIENCE_S)
                     # What is acknowledged now lies behind the snapshot's mark in the log.
                     marked = len(acknowledged) + 2 * CLIENTS
-                    await until(lambda: len(acknowledged) > marked, "writes are acknowledged after the snapshot")
+                    await until(lambda: len(acknowledged) > marked, "writes are acknowledged after the snapshot", blocking=True)
                 await asyncio.to_thread(cluster.kill, primary)
                 over.set()
                 await asyncio.gather(*tasks)

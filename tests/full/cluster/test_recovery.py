@@ -63,7 +63,7 @@ async def test_two_of_three_are_lost_and_only_what_the_survivor_lacked_is_missin
         cluster.wait_ready()
         lost_id = cluster.status("n3", timeout_s=PATIENCE_S).cluster_id
         await use(cluster, recorder, KEYS, "kept")
-        await until(lambda: 10 * len(KEYS) == revision_at(cluster, "n3", "default"), "n3 has these writes")
+        await until(lambda: 10 * len(KEYS) == revision_at(cluster, "n3", "default"), "n3 has these writes", blocking=True)
         cluster.stop("n3")
         await use(cluster, recorder, KEYS[:4], "lost")
         cluster.kill()
@@ -101,7 +101,9 @@ async def test_merged_survivors_have_every_write_that_one_of_them_had(tmp_path: 
             cluster.configure(name, {"groups": [group]})
         cluster.restart(*furthest.values())
         await write("late")
-        await until(lambda: all(2 == revision_at(cluster, name, group) for group, name in furthest.items()), "no log has a gap")
+        await until(
+            lambda: all(2 == revision_at(cluster, name, group) for group, name in furthest.items()), "no log has a gap", blocking=True
+        )
         cluster.stop()
 
         for name in furthest.values():
@@ -145,5 +147,5 @@ async def test_a_member_comes_back_at_another_address(tmp_path: Path, running: s
             quorate.json("member", "move", "n3", "--peer", peer, "--client", client)
             quorate.json("member", "replace", "n3")
 
-        await until(is_back, "n3 votes at its new address")
+        await until(is_back, "n3 votes at its new address", blocking=True)
         cluster.wait_ready()

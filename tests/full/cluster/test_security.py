@@ -134,7 +134,7 @@ def test_rights_hold_without_a_quorum_and_a_node_that_missed_a_removal_is_named_
     assert [0, 5] == [reads(stays, "n1"), reads(goes, "n1")]
     cluster.kill("n1")
     cluster.start("n3")
-    asyncio.run(until(lambda: (status := cluster.statuses()["n3"]) and "_access" in status.groups, "n3 hosts its groups"))
+    asyncio.run(until(lambda: (status := cluster.statuses()["n3"]) and "_access" in status.groups, "n3 hosts its groups", blocking=True))
     assert 3 == reads(goes, "n3")
 
 

@@ -43,14 +43,14 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
             await client.group(group).snapshot(cluster.client_address(name))
         await asyncio.to_thread(cluster.stop, name)
         cluster.start(name, environment=release)
-        await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), f"{name} takes part")
-        await until(lambda: cluster.leader() == name or not quorate("leader", "transfer", name).code, f"{name} leads")
+        await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), f"{name} takes part", blocking=True)
+        await until(lambda: cluster.leader() == name or not quorate("leader", "transfer", name).code, f"{name} leads", blocking=True)
         await client.put("leader", name)  # so that this client knows it
         await load.progress(50)
 
     with LocalCluster.create(tmp_path, engine=engine, settings={"log": {"segment_mib": 1}}) as cluster:
         cluster.start(environment=older)
-        await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), "the older release serves", patience_s=90)
+        await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), "the older release serves", patience_s=90, blocking=True)
         async with connect(cluster.endpoints, timeout=30) as client, Workload(cluster.endpoints, writers=2, readers=1) as load:
             assert 5 == (await asyncio.to_thread(quorate, "upgrade", "finish")).code
             await restart("n1")
@@ -66,14 +66,16 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
                 await restart(name)
 
             assert {"finished": True} == await asyncio.to_thread(quorate.json, "upgrade", "finish")
-            await until(lambda: ["finished"] * 3 == states(quorate) and hosts(cluster, *OLDER_OWN_GROUPS), "all have finished")
+            await until(
+                lambda: ["finished"] * 3 == states(quorate) and hosts(cluster, *OLDER_OWN_GROUPS), "all have finished", blocking=True
+            )
             await load.progress(50)
             assert load.writers == len(load.counters), "a write failed"
         assert [] == await load.verify()
 
         cluster.kill("n1")
         cluster.start("n1", environment=older)
-        await until(lambda: cluster.exit_code("n1") is not None, "the older release refuses the data")
+        await until(lambda: cluster.exit_code("n1") is not None, "the older release refuses the data", blocking=True)
         assert "format version 3, this program knows up to 2" in cluster.log_path("n1").read_text()
 
 
@@ -81,6 +83,6 @@ async def test_a_cluster_that_begins_with_both_releases_is_not_finished(tmp_path
     with LocalCluster.create(tmp_path, nodes=2) as cluster:
         cluster.start("n1", environment=older)
         cluster.start("n2")
-        await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), "both serve", patience_s=90)
+        await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), "both serve", patience_s=90, blocking=True)
 
         assert ["older release", "may go back"] == states(Terminal(tmp_path))

@@ -27,7 +27,7 @@ async def plane(control_plane: ControlPlane) -> ControlPlane:  # noqa: F811
         control_plane.add_volume(name)
     (control_plane.tour.folder / "deploy").symlink_to(ROOT / "deploy")
     type_commands(control_plane, INSTALL)
-    await until(lambda: PODS == sorted(listed(control_plane, "pods")), "all pods are made")
+    await until(lambda: PODS == sorted(listed(control_plane, "pods")), "all pods are made", blocking=True)
     return control_plane
 
 
@@ -79,11 +79,11 @@ async def test_restricted_pods_get_volumes_names_and_certificates_before_any_is_
     assert [f"data-{pod}" for pod in PODS] == sorted(listed(plane, "persistentvolumeclaims"))
 
     plane.add_machine("c")
-    await until(lambda: len(machines(plane)) == len(PODS), "all pods are scheduled")
+    await until(lambda: len(machines(plane)) == len(PODS), "all pods are scheduled", blocking=True)
     report_running(plane, ready=False)
     config = listed(plane, "configmaps")[volume(plane, PODS[0], "configMap")["name"]]["data"]["node.toml"]
     addresses = {member[port] for member in tomllib.loads(config)["members"].values() for port in ("peer", "client")}
-    await until(lambda: addresses <= published(plane), "the addresses of all members are published")
+    await until(lambda: addresses <= published(plane), "the addresses of all members are published", blocking=True)
 
     def in_secret() -> dict[str, bytes]:
         secret = listed(plane, "secrets")[volume(plane, PODS[0], "secret")["secretName"]]
@@ -103,13 +103,13 @@ async def test_pods_never_share_a_machine_and_are_evicted_one_at_a_time(plane: C
         return "nodeName" in pod["spec"] or any("anti-affinity" in each.get("message", "") for each in pod["status"].get("conditions", ()))
 
     # With three machines from the start, the scheduler would spread the pods without any rule.
-    await until(lambda: all(map(is_decided, listed(plane, "pods").values())), "the scheduler has placed or refused each pod")
+    await until(lambda: all(map(is_decided, listed(plane, "pods").values())), "the scheduler has placed or refused each pod", blocking=True)
     assert ["a", "b"] == machines(plane)
     plane.add_machine("c")
-    await until(lambda: ["a", "b", "c"] == machines(plane), "the third pod is on the third machine")
+    await until(lambda: ["a", "b", "c"] == machines(plane), "the third pod is on the third machine", blocking=True)
 
     report_running(plane, ready=True)
-    await until(lambda: plane.get(BUDGET)["status"]["currentHealthy"] == len(PODS), "the budget counts all pods")
+    await until(lambda: plane.get(BUDGET)["status"]["currentHealthy"] == len(PODS), "the budget counts all pods", blocking=True)
     first, second = evict(plane, PODS[0]), evict(plane, PODS[1])
 
     assert (httpx.codes.CREATED, httpx.codes.TOO_MANY_REQUESTS) == (first.status_code, second.status_code), first.text + second.text

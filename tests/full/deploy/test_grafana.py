@@ -120,7 +120,7 @@ async def write_consume_and_back_up(cluster: LocalCluster, folder: Path) -> None
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is not installed: apt-get install prometheus")
 async def test_every_variable_and_every_panel_has_data(cluster: LocalCluster, prometheus: httpx.Client, tmp_path: Path) -> None:
     # The quantile of syncs is a number only if there was a sync between two scrapes.
-    await until(lambda: scraped_count(prometheus) == len(cluster.names), "all nodes are scraped")
+    await until(lambda: scraped_count(prometheus) == len(cluster.names), "all nodes are scraped", blocking=True)
     await write_consume_and_back_up(cluster, tmp_path)
     variables = chosen_variables(prometheus)
     empty = list(TARGETS)
@@ -130,6 +130,6 @@ async def test_every_variable_and_every_panel_has_data(cluster: LocalCluster, pr
         return not empty
 
     with suppress(AssertionError):  # the one below names the panels
-        await until(all_have_data, "all panels have data")
+        await until(all_have_data, "all panels have data", blocking=True)
 
     assert [] == [title for title, _ in empty]

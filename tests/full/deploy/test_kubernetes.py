@@ -53,12 +53,12 @@ async def test_the_pods_form_a_cluster_and_stay_alive_without_a_quorum(tmp_path:
         pods = [running.enter_context(start_pod(name, tour)) for name in ADDRESSES]
         for pod in pods:
             running.callback(pod.kill)
-        await until(lambda: all(passes(name, "readinessProbe") for name in ADDRESSES), "all are ready")
+        await until(lambda: all(passes(name, "readinessProbe") for name in ADDRESSES), "all are ready", blocking=True)
         quorate = f"quorate --endpoints {ADDRESSES['quorate-0']}:7001 --authority certificates/authority.pem"
         tour.run(f"{quorate} put greeting hello", codes=[5])
         tour.run(f"{quorate} --certificate certificates/admin.pem put greeting hello", codes=[0])
 
         for pod in pods[1:]:
             pod.kill()
-        await until(lambda: not passes("quorate-0", "readinessProbe"), "the last one is not ready")
+        await until(lambda: not passes("quorate-0", "readinessProbe"), "the last one is not ready", blocking=True)
         assert passes("quorate-0", "livenessProbe") and passes("quorate-0", "startupProbe")

@@ -54,4 +54,4 @@ async def test_all_addresses_change_at_once(image: str) -> None:
         run_nodes(project, image, hosts[1:], ending)
 
         assert "kept" == quorate("get", "x").strip()
-        await until(lambda: hosts[1:] == recorded(), "the new addresses are recorded")
+        await until(lambda: hosts[1:] == recorded(), "the new addresses are recorded", blocking=True)

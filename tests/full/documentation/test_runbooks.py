@@ -48,7 +48,7 @@ class Operator(Tour):
         return self.run(f"set -euo pipefail\n{BLOCKS[title, number]}", codes=[code])
 
     async def wait_for(self, command: str, words: str) -> None:
-        await until(lambda: words in self.run(f"{command} && echo succeeded", codes=range(6)), f"{command}: {words}")
+        await until(lambda: words in self.run(f"{command} && echo succeeded", codes=range(6)), f"{command}: {words}", blocking=True)
 
 
 async def while_all_nodes_run(operator: Operator) -> None:
@@ -104,7 +104,7 @@ async def an_administrator_is_replaced(operator: Operator) -> None:
 async def nodes_fail(operator: Operator) -> None:
     cluster = operator.cluster
     cluster.kill("n2", "n3")
-    await until(lambda: cluster.leader() is None, "nobody leads")
+    await until(lambda: cluster.leader() is None, "nobody leads", blocking=True)
     assert "Start or check n2" in operator.follow("No leader", code=3)
     cluster.start("n3")
     cluster.wait_ready("n1", "n3")
@@ -125,7 +125,7 @@ async def two_disks_are_lost(operator: Operator) -> None:
     cluster = operator.cluster
     async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=30) as client:
         kept = await client.put("x", "kept")
-        await until(lambda: cluster.status("n3", timeout_s=30).groups["default"].revision >= kept.revision, "n3 has it")
+        await until(lambda: cluster.status("n3", timeout_s=30).groups["default"].revision >= kept.revision, "n3 has it", blocking=True)
         cluster.stop("n3")
         lost = await client.put("x", "lost")
     cluster.kill()

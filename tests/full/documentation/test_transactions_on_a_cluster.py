@@ -71,7 +71,7 @@ def test_a_service_takes_part_as_the_page_shows(tour: Tour) -> None:
 
     with subprocess.Popen([sys.executable, "-c", program], cwd=tour.folder, env=tour.environment, stdout=subprocess.DEVNULL) as service:
         try:
-            asyncio.run(until(listens, "the service answers"))
+            asyncio.run(until(listens, "the service answers", blocking=True))
             play(tour, text)
         finally:
             service.terminate()

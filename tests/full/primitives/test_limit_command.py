@@ -93,10 +93,10 @@ async def test_no_more_gets_through_than_promised_while_the_leader_is_killed(mod
         cluster.wait_ready()
         for _ in range(3):
             users.enter_context(using(cluster, mode, file))
-        await until(lambda: len({use.pid for use in uses()}) == 3 and len(uses()) > 1.5 * RATE, "all three get through")
+        await until(lambda: len({use.pid for use in uses()}) == 3 and len(uses()) > 1.5 * RATE, "all three get through", blocking=True)
         cluster.kill(cluster.wait_leader())
         killed_s = time.monotonic()
-        await until(lambda: len(uses(killed_s)) > 1.5 * RATE, "more get through under the next leader")
+        await until(lambda: len(uses(killed_s)) > 1.5 * RATE, "more get through under the next leader", blocking=True)
     found = uses()
     most = max(sum(first.asked_s <= use.asked_s and use.answered_s < first.asked_s + 1 for use in found) for first in found)
 

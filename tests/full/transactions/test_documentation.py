@@ -26,7 +26,7 @@ async def test_the_requests_of_the_page_are_answered_as_it_says(world: World, st
 
     assert [ID.sub("ID", output) for output in written if output] == ID.sub("ID", process).splitlines()
     # The confirmation follows the answer to the commit.
-    await until(lambda: len(stock.calls) > 1, "the branch is confirmed")
+    await until(lambda: len(stock.calls) > 1, "the branch is confirmed", blocking=True)
     assert ["/reserve", "/reserve/confirm"] == [call.path for call in stock.calls]
 
 

@@ -74,7 +74,7 @@ async def test_a_no_after_an_unknown_answer_is_taken_back(tmp_path: Path) -> Non
         with pytest.raises(Refused, match="taken"):
             async with tx.begin():
                 await action("12A")
-        await until(lambda: bool(given_back), "it is given back", patience_s=5)
+        await until(lambda: bool(given_back), "it is given back", patience_s=5, blocking=True)
 
     assert ["12A"] == given_back
 

@@ -73,7 +73,7 @@ def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engin
         old.restart("n3")
         refused = "left from a former cluster, start it with an empty data directory and run `quorate member replace n3`"
         logs = (old.log_path("n3"), new.log_path("n1"), new.log_path("n2"))
-        asyncio.run(until(lambda: all(refused in log.read_text() for log in logs), "the old node is refused"))
+        asyncio.run(until(lambda: all(refused in log.read_text() for log in logs), "the old node is refused", blocking=True))
         new.restart()
         new.wait_ready()
         asyncio.run(check_again(new))

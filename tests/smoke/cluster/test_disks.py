@@ -88,7 +88,7 @@ async def test_a_flipped_bit_in_the_middle_refuses_to_start_and_says_what_to_do(
         file.seek(middle)
         file.write(bytes([byte ^ 0x10]))
     plain.start("n2")
-    await until(lambda: plain.exit_code("n2") is not None, "n2 ends")
+    await until(lambda: plain.exit_code("n2") is not None, "n2 ends", blocking=True)
     said = str(logged(plain, "n2")[-1]["reason"])
 
     assert 1 == plain.exit_code("n2")
@@ -101,7 +101,7 @@ async def disk_fails_under_load(cluster: LocalCluster, faults: dict[str, int], w
         await load.progress(200)
         leader = await asyncio.to_thread(cluster.wait_leader)
         cluster.call(leader, "fault_disk", faults, 0, "", timeout_s=PATIENCE_S)
-        await until(lambda: not cluster.status(leader, timeout_s=PATIENCE_S).ready, f"{leader} says that it is not ready")
+        await until(lambda: not cluster.status(leader, timeout_s=PATIENCE_S).ready, f"{leader} says that it is not ready", blocking=True)
         await asyncio.to_thread(cluster.wait_leader, other_than=leader)
         await load.progress(200)
         status = cluster.status(leader, timeout_s=PATIENCE_S)
@@ -166,7 +166,7 @@ async def test_a_full_disk_makes_the_node_step_down_and_the_others_serve(small_d
             filler = b"x" * 500_000
             for number in range(3 * TMPFS_MIB):
                 await client.put(f"filler-{number}", filler)
-            await until(lambda: not cluster.status("n1", timeout_s=PATIENCE_S).ready, "n1 says that it is not ready")
+            await until(lambda: not cluster.status("n1", timeout_s=PATIENCE_S).ready, "n1 says that it is not ready", blocking=True)
             await asyncio.to_thread(cluster.wait_leader, other_than="n1")
             await load.progress(100)
             status = cluster.status("n1", timeout_s=PATIENCE_S)

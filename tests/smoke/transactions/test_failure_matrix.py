@@ -219,7 +219,7 @@ async def test_a_decision_that_only_the_dead_leader_had_is_what_the_next_leader_
 
     bank.faults[f"{SECOND} votes"] = leave_alone
     transfer = asyncio.create_task(bank.transfer())
-    await until(lambda: not any(map(bank.cluster.is_running, others)) and is_proposed(), "the decision is proposed")
+    await until(lambda: not any(map(bank.cluster.is_running, others)) and is_proposed(), "the decision is proposed", blocking=True)
     assert not transfer.done()
     await asyncio.to_thread(bank.cluster.kill, leader)
     await asyncio.to_thread(bank.start, *((leader, others[0]) if survives else others))

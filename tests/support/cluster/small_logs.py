@@ -66,4 +66,4 @@ async def settled(cluster: LocalCluster) -> None:
         groups = [cluster.status(name, timeout_s=PATIENCE_S).groups["default"] for name in cluster.names]
         return 1 == len({group.applied for group in groups} | {group.commit for group in groups})
 
-    await until(is_so, "all have applied the same")
+    await until(is_so, "all have applied the same", blocking=True)
