@@ -11,8 +11,8 @@ import typer
 from typer.core import TyperGroup
 
 from quorate.cluster.cli import output
-from quorate.cluster.cli.exits import Exit, ExitWith, UsageError, explain
-from quorate.cluster.cli.invocation import HintedError, with_client
+from quorate.cluster.cli.exits import Exit, ExitWith, HintedError, UsageError, explain
+from quorate.cluster.cli.invocation import with_client
 from quorate.cluster.cli.options import EndpointsOption, JsonOption
 from quorate.cluster.cli.output import Column, Json
 

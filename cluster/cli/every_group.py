@@ -6,8 +6,7 @@ no group needs it any more. After an interrupted change the same command continu
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
-from quorate.cluster.cli.exits import Unfinished
-from quorate.cluster.cli.invocation import HintedError
+from quorate.cluster.cli.exits import HintedError, Unfinished
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.errors import QuorateError
 

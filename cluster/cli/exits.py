@@ -13,9 +13,12 @@
 """
 
 import os
+import traceback
+from collections.abc import Callable
 from enum import IntEnum
 from errno import ENOENT
 
+from quorate.cluster.cli.output import discard_output, error_line
 from quorate.cluster.wire.errors import (
     BadRequest,
     ChangeRefused,
@@ -69,6 +72,15 @@ class ExitWith(Exception):
         self.code = code
 
 
+class HintedError(Exception):
+    """An error, with what to do next."""
+
+    def __init__(self, error: QuorateError, hint: str) -> None:
+        super().__init__(error)
+        self.error = error
+        self.hint = hint
+
+
 _UNAVAILABLE = (Unavailable, NotLeader)
 _USAGE = (UsageError, BadRequest)
 _NO = (LeaseNotFound,)
@@ -91,6 +103,31 @@ _NEXT: tuple[tuple[type[QuorateError], str], ...] = (
 _NEXT_BY_CODE = {"NotReady": "`quorate status` shows every node, `quorate logs` what they say; `quorate down` stops those that run"}
 
 UNCERTAIN_NEXT = "read the key to see whether it was done before you repeat it"
+
+
+def run_and_report(command: Callable[[], int]) -> int:
+    """Runs a command and returns its exit code. An exception becomes a message on standard error and the matching exit code."""
+    try:
+        return command()
+    except ExitWith as answer:
+        return answer.code
+    except HintedError as hinted:
+        error_line(explain(hinted.error, hinted.hint))
+        return exit_code(hinted.error)
+    except QuorateError as error:
+        error_line(explain(error))
+        return exit_code(error)
+    except BrokenPipeError:
+        discard_output()  # the reader of our output has closed it (`quorate range | head`)
+        return Exit.OK
+    except OSError as error:
+        discard_output()
+        error_line(f"error: {system_error(error)}")
+        return Exit.SYSTEM
+    except Exception:
+        traceback.print_exc()
+        error_line("This is a mistake in quorate, not yours: please report it with the lines above.")
+        return Exit.BUG
 
 
 def exit_code(error: QuorateError) -> Exit:

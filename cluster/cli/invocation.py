@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import typer
 
-from quorate.cluster.cli.exits import UsageError
+from quorate.cluster.cli.exits import HintedError, UsageError
 from quorate.cluster.cli.output import error_line
 from quorate.cluster.wire.errors import NotLeader, QuorateError, Unavailable
 
@@ -158,15 +158,6 @@ class Invocation:
         if paused:
             return f"{', '.join(paused)} stands still (SIGSTOP); let it go on with `quorate kill {paused[0]} --signal CONT`"
         return "`quorate status` shows the nodes, `quorate logs` what they say"
-
-
-class HintedError(Exception):
-    """An error, with what to do next."""
-
-    def __init__(self, error: QuorateError, hint: str) -> None:
-        super().__init__(error)
-        self.error = error
-        self.hint = hint
 
 
 def _fast_loop() -> "AbstractEventLoop":

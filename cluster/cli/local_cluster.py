@@ -17,7 +17,7 @@ import typer
 
 from quorate.cluster.cli import invocation, output, overview
 from quorate.cluster.cli.exits import UsageError
-from quorate.cluster.cli.nodes import parse_settings
+from quorate.cluster.cli.node_start import parse_settings
 from quorate.cluster.cli.options import DataOption, JsonOption
 from quorate.cluster.cli.output import Json
 

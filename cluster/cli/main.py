@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from quorate.cluster.runtime.first_process import end_on_signals
+from quorate.cluster.runtime.startup import pause_garbage_collection
 
 if TYPE_CHECKING:
     from quorate.cluster.cli.invocation import Invocation
@@ -25,12 +26,24 @@ def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | No
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # LC_ALL=C: letters that the output cannot hold are escaped
+    if arguments is None:  # The process is this command's own.
+        pause_garbage_collection()
     try:
-        from quorate.cluster.cli.application import run
-
-        return run(list(sys.argv[1:] if arguments is None else arguments), invocation)
+        return _run(list(sys.argv[1:] if arguments is None else arguments), invocation)
     except KeyboardInterrupt:
         return INTERRUPTED
+
+
+def _run(words: list[str], invocation: "Invocation | None") -> int:
+    if words[:1] == ["node"]:
+        from quorate.cluster.cli.exits import run_and_report
+        from quorate.cluster.cli.node_start import parse_plain, run_node
+
+        if (options := parse_plain(words[1:])) is not None:
+            return run_and_report(lambda: run_node(options))
+    from quorate.cluster.cli.dispatch import run
+
+    return run(words, invocation)
 
 
 if __name__ == "__main__":

@@ -4,9 +4,8 @@ It takes two changes in each group, so an attempt may end between them; the next
 
 from typing import TYPE_CHECKING
 
-from quorate.cluster.cli import invocation
 from quorate.cluster.cli.every_group import in_every_group
-from quorate.cluster.cli.exits import Unfinished
+from quorate.cluster.cli.exits import HintedError, Unfinished
 from quorate.cluster.wire.errors import QuorateError
 
 if TYPE_CHECKING:
@@ -52,7 +51,7 @@ async def _unfinished(client: "Client", name: str, address: str, error: QuorateE
     try:
         is_member = any(member.name == name for member in await client.members(timeout=look_s))
     except QuorateError:
-        return invocation.HintedError(Unfinished(f"{name} may be taken out: {why}"), f"if `quorate member list` is without {name}: {add}")
+        return HintedError(Unfinished(f"{name} may be taken out: {why}"), f"if `quorate member list` is without {name}: {add}")
     if not is_member:
-        return invocation.HintedError(Unfinished(f"{name} was taken out, but not added again: {why}"), add)
+        return HintedError(Unfinished(f"{name} was taken out, but not added again: {why}"), add)
     return error

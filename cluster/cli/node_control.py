@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cluster.cli import invocation, output
-from quorate.cluster.cli.exits import UsageError
+from quorate.cluster.cli.exits import HintedError, UsageError
 from quorate.cluster.cli.options import DataOption, JsonOption, TimeoutOption
 
 if TYPE_CHECKING:
@@ -97,9 +97,9 @@ def _start_new(context: typer.Context, cluster: "LocalCluster", timeout_s: float
     node = cluster.record.nodes[name]
     try:
         added = join(context, None, str(cluster.directory.path), timeout_s, name=name, client=node.client, promote=promote)
-    except invocation.HintedError as hinted:
+    except HintedError as hinted:
         later = f"{name} runs and waits: `quorate member add {name} --client {node.client}`"
-        raise invocation.HintedError(hinted.error, later) from None
+        raise HintedError(hinted.error, later) from None
     if json:
         output.document({"started": [name], "added": added_json(added)})
     else:

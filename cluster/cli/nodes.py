@@ -1,7 +1,6 @@
 """`quorate node`: one node in this process, configured by a file, the environment and flags."""
 
 import sys
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,12 +8,10 @@ import typer
 
 from quorate.cluster.cli import output
 from quorate.cluster.cli.exits import ExitWith, UsageError
-from quorate.cluster.cli.parent_watch import end_with_stdin
+from quorate.cluster.cli.node_start import NodeOptions, load_config, run_node
 
 if TYPE_CHECKING:
     from quorate.cluster.runtime.config import NodeConfig
-
-SETTING_PARTS_MAX = 8
 
 
 def add_to(app: typer.Typer) -> None:
@@ -44,29 +41,16 @@ def node(
     - `quorate node --config /etc/quorate/n1.toml --print-unit >/etc/systemd/system/quorate.service`
     - `quorate node --config n1.toml --set timing.lease_ms=200 --set logging.level=debug --data /var/lib/quorate`
     """
-    if until_stdin_closes:
-        end_with_stdin()
-    flags = dict(parse_settings(settings or []))
-    if data:
-        flags["data"] = data
-    from quorate.cluster.runtime.config_loading import load
-    from quorate.cluster.runtime.services import settings_of_services
-
-    loaded = load(config, flags, settings_of_services())
+    options = NodeOptions(config, data, tuple(settings or ()), until_stdin_closes)
     if print_unit:
-        if flags:
+        loaded = load_config(options)
+        if data or settings:
             raise UsageError("the unit names the file alone: put what --data and --set say into it")
         output.line(_unit(config, loaded).rstrip())
-        return
-    from quorate.cluster.runtime.security import check_start
-
-    check_start(loaded)
-    if check:
-        _check(loaded)
-        return
-    from quorate.cluster.runtime.node_process import run
-
-    raise ExitWith(run(loaded))
+    elif check:
+        _check(load_config(options))
+    else:
+        raise ExitWith(run_node(options))
 
 
 def _unit(file: Path | None, config: "NodeConfig") -> str:
@@ -81,39 +65,12 @@ def _check(config: "NodeConfig") -> None:
     """Print that the settings are valid, or raise an error that names every problem."""
     from quorate.cluster.runtime.config import ConfigError
     from quorate.cluster.runtime.config_loading import questionable_settings, unknown_variables
-    from quorate.cluster.runtime.security import exposure
+    from quorate.cluster.runtime.security import check_start, exposure
     from quorate.cluster.runtime.services import make_machine
 
+    check_start(config)
     for group in (config, *map(config.of_group, config.groups)):
         make_machine(group.machine)
     if found := [*questionable_settings(config), *unknown_variables(), *filter(None, [exposure(config)])]:
         raise ConfigError("; ".join(found))
     output.line(f"The configuration of {config.node} in cluster {config.cluster} is right.")
-
-
-def parse_settings(settings: list[str]) -> Mapping[str, object]:
-    """["timing.lease_ms=200"] as {"timing": {"lease_ms": 200}}. Values are read as in a configuration file; anything else is text."""
-    result: dict[str, object] = {}
-    for setting in settings:
-        name, separator, text = setting.partition("=")
-        parts = name.strip().split(".")
-        if not separator or not all(parts) or len(parts) > SETTING_PARTS_MAX:
-            raise UsageError(f"--set takes NAME=VALUE, for instance timing.lease_ms=200, not {setting!r}")
-        section = result
-        for part in parts[:-1]:
-            below = section.setdefault(part, {})
-            if not isinstance(below, dict):
-                raise UsageError(f"--set {name}: {part} has a value already")
-            section = below
-        section[parts[-1]] = _value(text.strip())
-    return result
-
-
-def _value(text: str) -> object:
-    import tomllib
-
-    try:
-        value: object = tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
-        return text
-    return value if isinstance(value, (str, int, float, bool, list, dict)) else text

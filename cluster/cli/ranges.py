@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cluster.cli import output
-from quorate.cluster.cli.exits import Exit, ExitWith, UsageError
-from quorate.cluster.cli.invocation import HintedError, with_client
+from quorate.cluster.cli.exits import Exit, ExitWith, HintedError, UsageError
+from quorate.cluster.cli.invocation import with_client
 from quorate.cluster.cli.options import (
     TIMEOUT_S,
     ConsistencyOption,

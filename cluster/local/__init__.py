@@ -10,9 +10,14 @@
 Leaving the `with` block kills every node; the directory stays, for its logs, unless `destroy` is called. All calls block; an async test
 calls the slow ones through `asyncio.to_thread`."""
 
-from quorate.cluster.local.cluster import LocalCluster
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from quorate.cluster.local.directory import LocalError, NodeRecord, NoLocalCluster, NotReady
-from quorate.cluster.local.probe import call, identity, status
+
+if TYPE_CHECKING:
+    from quorate.cluster.local.cluster import LocalCluster
+    from quorate.cluster.local.probe import call, identity, status
 
 __all__ = [
     "LocalCluster",
@@ -24,3 +29,12 @@ __all__ = [
     "identity",
     "status",
 ]
+
+if not TYPE_CHECKING:  # To a type checker, a module with __getattr__ has every name, even a mistyped one.
+    _MODULES = {"LocalCluster": "cluster", "call": "probe", "identity": "probe", "status": "probe"}
+
+    def __getattr__(name: str) -> object:
+        """Imports a name on first use: most commands only read cluster.json."""
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -18,6 +18,7 @@ from quorate.cluster.runtime.config_loading import unknown_variables
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.runtime.open_files import raise_limit
+from quorate.cluster.runtime.startup import resume_garbage_collection
 from quorate.cluster.wire.errors import QuorateError
 
 YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS = 10_000, 2, 50_000
@@ -58,6 +59,7 @@ def run(config: NodeConfig, environment: Environment | None = None, *, stop_with
     raise_limit()
     for what in unknown_variables():
         logs.logger().warning("unknown variable", what=what)
+    resume_garbage_collection()
     gc.set_threshold(YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:

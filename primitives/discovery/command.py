@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cluster.cli import output
-from quorate.cluster.cli.exits import ExitWith, UsageError, explain, system_error
-from quorate.cluster.cli.invocation import HintedError, with_client
+from quorate.cluster.cli.exits import ExitWith, HintedError, UsageError, explain, system_error
+from quorate.cluster.cli.invocation import with_client
 from quorate.cluster.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
 from quorate.cluster.cli.output import Column, Json, text_of
 from quorate.cluster.wire.errors import BadRequest, QuorateError

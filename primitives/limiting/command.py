@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cluster.cli import output
-from quorate.cluster.cli.exits import ExitWith, explain, system_error
-from quorate.cluster.cli.invocation import HintedError, with_client
+from quorate.cluster.cli.exits import ExitWith, HintedError, explain, system_error
+from quorate.cluster.cli.invocation import with_client
 from quorate.cluster.cli.options import TIMEOUT_S, DataOption, EndpointsOption
 from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.primitives.commands import NameArgument, Ran

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from quorate.cluster.cli.every_group import in_every_group
-from quorate.cluster.cli.invocation import HintedError
+from quorate.cluster.cli.exits import HintedError
 from quorate.cluster.wire.errors import ChangeRefused
 
 

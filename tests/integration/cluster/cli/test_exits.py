@@ -11,7 +11,7 @@ from typer.main import get_command
 from quorate.cluster.cli.application import app
 from quorate.cluster.cli.exits import Exit, UsageError, exit_code, explain
 from quorate.cluster.cli.invocation import Invocation
-from quorate.cluster.cli.nodes import parse_settings
+from quorate.cluster.cli.node_start import parse_settings
 from quorate.cluster.cli.output import Column, duration, plain_table, text_of
 from quorate.cluster.local import NoLocalCluster, NotReady
 from quorate.cluster.runtime.config import ConfigError

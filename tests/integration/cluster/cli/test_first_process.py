@@ -15,7 +15,7 @@ from quorate.cluster.cli.main import main
 
 class Importing:
     def find_spec(self, name, path, target=None):
-        if name == "quorate.cluster.cli.application":
+        if name == "quorate.cluster.cli.node_start":
             print("importing", flush=True)
             time.sleep(3600)
 
