@@ -19,8 +19,7 @@ from quorate.cluster.wire.errors import BadRequest, LeaseNotFound, QuorateError,
 from quorate.primitives.errors import BarrierBroken, Busy
 from quorate.primitives.interruption import Interruption
 from quorate.primitives.locks import TTL_S
-from quorate.primitives.places.keys import prefix_of
-from quorate.primitives.places.place import Place
+from quorate.primitives.places.place import Place, prefix_of
 from quorate.primitives.places.sessions import Session
 from quorate.primitives.places.waiter import this_process
 from quorate.primitives.waiting import change, found_in, key_place, time_limit

@@ -11,8 +11,7 @@ from quorate.cluster.service import commands
 from quorate.cluster.service.commands import KeyValue, Operation, RangeResult, WatchEvent, single
 from quorate.cluster.wire.errors import BadRequest
 from quorate.primitives.errors import Busy
-from quorate.primitives.places.keys import prefix_of
-from quorate.primitives.places.place import Place
+from quorate.primitives.places.place import Place, prefix_of
 from quorate.primitives.waiting import change, key_place, time_limit
 
 AMOUNT_BITS_MAX = 63

@@ -23,8 +23,8 @@ from quorate.cluster.wire.errors import BadRequest, LeaseNotFound, TooLarge, Unc
 from quorate.primitives.errors import Busy, JobLost, LockLost
 from quorate.primitives.interruption import Interruption
 from quorate.primitives.locks import TTL_S
-from quorate.primitives.places.keys import KeyHold, prefix_of
-from quorate.primitives.places.place import Place, Wanted
+from quorate.primitives.places.keys import KeyHold
+from quorate.primitives.places.place import Place, Wanted, prefix_of
 from quorate.primitives.places.sessions import Session
 from quorate.primitives.waiting import change, found_in, key_place, time_limit
 

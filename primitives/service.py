@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 class PrimitivesService(Service):
     name = "primitives"
+    http_modules = ("quorate.primitives.survey",)
 
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)

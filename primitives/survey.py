@@ -9,8 +9,8 @@ from quorate.cluster.runtime.services import Fact
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import KeyValue, RangeResult
 from quorate.cluster.service.keyvalue import KeyValueMachine
-from quorate.primitives.places.keys import PREFIX, ahead, queue_of
-from quorate.primitives.places.place import Contender
+from quorate.primitives.places.keys import ahead, queue_of
+from quorate.primitives.places.place import PREFIX, Contender
 from quorate.primitives.places.store import Store
 
 KINDS = ("lock", "semaphore", "election")

@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Literal, ParamSpec, TypeVar
 
 from quorate.cluster.client import Client, connect
-from quorate.cluster.embedded import embedded
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions.actions import Step
@@ -19,8 +18,8 @@ from quorate.transactions.joining import Invitation, Joined
 from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
 from quorate.transactions.participants import Participants
 from quorate.transactions.participation import Participation, current, current_participation
+from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
-from quorate.transactions.service import GROUP
 from quorate.transactions.topics.answering import Answering
 from quorate.transactions.topics.branch import TopicsResource
 from quorate.transactions.topics.client import LEASE_S, WINDOW, Message, Topics
@@ -142,6 +141,8 @@ class Coordinator:
 
     def _client(self) -> AbstractAsyncContextManager[Client]:
         if self._endpoints is None:
+            from quorate.cluster.embedded import embedded  # The server is imported only by programs that run it.
+
             return embedded(self._data)
         assert not isinstance(self._endpoints, Client), self._endpoints
         return connect(self._endpoints)

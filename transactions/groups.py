@@ -9,9 +9,9 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-import structlog
 from msgpack import packb, unpackb
 
+from quorate.cluster.runtime import logs
 from quorate.cluster.runtime.services import HostingNode
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import BranchOutcome
@@ -81,9 +81,7 @@ async def _finish_as_decided(log: "Replica", replica: "Replica", branch: BranchI
             case [Answer.OK | Answer.CLOSED, State.COMMITTED | State.ROLLED_BACK as state, _]:
                 commit = state == State.COMMITTED
             case [Answer.FORGOTTEN]:
-                structlog.get_logger().warning(
-                    "a prepared branch whose outcome is no longer known", group=replica.group, branch=str(branch)
-                )
+                logs.logger().warning("a prepared branch whose outcome is no longer known", group=replica.group, branch=str(branch))
                 return
             case _:
                 return

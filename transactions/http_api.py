@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from quorate.cluster.admin.http import error_response
+from quorate.cluster.admin.application import error_response
 from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.transactions.administration import Known
 from quorate.transactions.callbacks import ACTION, LEADER, Steps, Votes

@@ -17,8 +17,7 @@ from quorate.protocols.sessions import Status
 from quorate.transactions.errors import Closed, Outcome
 from quorate.transactions.gathering import Gathering
 from quorate.transactions.outcomes import GID_LENGTH, is_gid
-from quorate.transactions.records import Answer, Branch, BranchState, Command, Query, State, Transaction, pack
-from quorate.transactions.service import GROUP
+from quorate.transactions.records import GROUP, Answer, Branch, BranchState, Command, Query, State, Transaction, pack
 
 REPORT_S = 0.1
 """How long what was finished waits for more, to share one entry of the log: well below driver.GRACE_MS, after which others do it too."""

@@ -10,6 +10,9 @@ from typing import Any, NamedTuple
 
 from msgpack import Packer
 
+GROUP = "_transactions"
+"""The group that holds the coordinator's log."""
+
 pack: Callable[[object], bytes] = Packer(autoreset=True).pack
 """Of commands and their results. One Packer for all: `packb` makes a new one, with its buffer, each time."""
 

@@ -7,6 +7,7 @@ they are to carry out, and by it the leader knows whether they live.
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
+from importlib import import_module
 from typing import TYPE_CHECKING, ClassVar
 
 from msgpack import packb
@@ -22,7 +23,7 @@ from quorate.transactions.driver import Driver, Order, Worker
 from quorate.transactions.groups import GroupWorker, finish_prepared, roll_back_unknown
 from quorate.transactions.machine import CoordinatorMachine, Rules, stamped
 from quorate.transactions.metrics import fact, samples
-from quorate.transactions.records import Command, State
+from quorate.transactions.records import GROUP, Command, State
 from quorate.transactions.settings import TransactionsSettings
 from quorate.transactions.unfinished import survey
 
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
     from quorate.transactions.administration import Administration
     from quorate.transactions.connections import Connections
 
-GROUP = "_transactions"
 TAKES_PART, LOOKS = (Need(Verb.WRITE, GROUP),), (Need(Verb.READ, GROUP),)
 """Any process may finish what another has left, so the rights are to all transactions."""
 PROPOSE_S = 5.0
@@ -50,6 +50,7 @@ class TransactionsService(Service):
     name = "transactions"
     Settings = TransactionsSettings
     groups: ClassVar[tuple[str, ...]] = (GROUP,)
+    http_modules = ("quorate.transactions.http_api", "quorate.transactions.connections")
     rules: ClassVar[Rules] = Rules()
     """Of the machines that are made. Only tests of what a rule is for set others."""
 
@@ -74,6 +75,8 @@ class TransactionsService(Service):
         super().__init__(node, settings)
         assert isinstance(settings, TransactionsSettings), settings
         self.settings = settings
+        if settings.services:  # The leader calls them with aiohttp, whose import must not block a serving node.
+            import_module("quorate.transactions.connections")
         self.driver: Driver | None = None
         """While this node leads."""
         self._connections: Connections | None = None

@@ -9,9 +9,8 @@ from base64 import b64decode
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from ipaddress import ip_address
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
-
-from aiohttp import web
 
 from quorate.cluster.access.audit import Request
 from quorate.cluster.access.control import AccessControl
@@ -19,6 +18,9 @@ from quorate.cluster.tls.names import certificate_of
 from quorate.cluster.tls.node import NodeTls
 from quorate.cluster.wire.errors import Forbidden
 from quorate.cluster.wire.needs import OPERATOR, Need
+
+if TYPE_CHECKING:
+    from aiohttp import web
 
 PROBES = ("/health", "/ready")
 """Served to anybody, under any name, with or without TLS: those who restart nodes and balance load have no credentials."""
@@ -53,7 +55,7 @@ class HttpGuard:
     def requires_users(self) -> bool:
         return self.access is not None and self.access.is_required
 
-    async def check(self, request: web.Request, path: str | None) -> None:
+    async def check(self, request: "web.Request", path: str | None) -> None:
         """NotAllowed, or a QuorateError, unless the request may be served. `path`: of its route as that was declared, if it has one."""
         if path in PROBES:
             return
@@ -68,27 +70,27 @@ class HttpGuard:
         if path != METRICS and self.access is not None:
             await self._check_user(self.access, request, path)
 
-    def _check_host(self, request: web.Request) -> None:
+    def _check_host(self, request: "web.Request") -> None:
         asked = request.headers.get("Host", "")
         found = _HOST.fullmatch(asked)
         host = (found["six"] or found["name"]).lower() if found else ""
         if not (host == LOCAL or host in self.configured_hosts or _is_this_machine(host, request) or host in self.own_hosts()):
             raise self._refused(request, f"host {asked!r:.100} is not known here: add it to http.hosts in the nodes' configuration")
 
-    def _check_change(self, request: web.Request) -> None:
+    def _check_change(self, request: "web.Request") -> None:
         origin = request.headers.get("Origin")
         if origin is not None and not _is_own_page(origin, request.host, self.configured_hosts):
             raise self._refused(request, f"pages of {origin!r:.100} may not change anything here: add its host to http.hosts")
         if request.method == "POST" and request.content_type != "application/json":
             raise NotAllowed(415, "send JSON, with the header Content-Type: application/json")
 
-    def _refused(self, request: web.Request, reason: str) -> NotAllowed:
+    def _refused(self, request: "web.Request", reason: str) -> NotAllowed:
         """Before its user is known. The path is the caller's own text, and is not recorded."""
         if self.access is not None:
             self.access.audit.refused(Request("", request.remote or "", "HTTP"), reason)
         return NotAllowed(403, reason)
 
-    async def _check_user(self, access: AccessControl, request: web.Request, path: str) -> None:
+    async def _check_user(self, access: AccessControl, request: "web.Request", path: str) -> None:
         login = access.login_by_certificate(certificate_of(request.transport) if request.transport is not None else None)
         asked = Request(login.user, request.remote or "", f"{request.method} {path}")
         user, secret = _secret_in(request.headers.get("Authorization", ""))
@@ -125,7 +127,7 @@ def _is_own_page(origin: str, asked: str, configured: Collection[str]) -> bool:
     return site.scheme in ("http", "https") and (site.netloc.lower() == asked.lower() or host in configured)
 
 
-def _is_this_machine(host: str, request: web.Request) -> bool:
+def _is_this_machine(host: str, request: "web.Request") -> bool:
     """The address at which the request arrived, or loopback."""
     try:
         address = ip_address(host)

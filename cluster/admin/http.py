@@ -1,65 +1,35 @@
-"""The HTTP endpoints of a node: /health (it works), /ready (it serves: a leader is known, applied caught up), /metrics (Prometheus).
+"""The HTTP port of a node: /health (it works), /ready (it serves: a leader is known, applied caught up), /metrics (Prometheus).
 
 /health is for whoever restarts a node: it answers 503 only where nothing but a restart can help. /ready is for whoever sends it clients.
 
-Metrics are plain ints on the objects that count; they are read here, when asked, and cost the hot path nothing.
+Importing aiohttp takes about a third of the CPU time of a node's start. The port therefore answers plain GET requests for the two probes by
+itself until any other request arrives. That request waits while a thread imports application.py, which then serves every new connection.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from itertools import accumulate
-from typing import cast
+import json
+import re
+from collections.abc import Callable, Iterable, Sequence
+from http import HTTPStatus
+from importlib import import_module
+from typing import TYPE_CHECKING, cast
 
-from aiohttp import web
-from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.registry import Collector
-from prometheus_client.utils import floatToGoString
-
-from quorate.cluster.admin.guard import METRICS, PROBES, HttpGuard, NotAllowed
-from quorate.cluster.admin.samples import Distribution, Sample
+from quorate.cluster.admin.guard import METRICS, PROBES, HttpGuard
+from quorate.cluster.admin.samples import Sample
 from quorate.cluster.tls.listening import Port
 from quorate.cluster.tls.node import Listening, listen
-from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, TooLarge
 from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
 
+if TYPE_CHECKING:
+    from aiohttp.web import AppRunner, RouteDef
+
 PATHS = (*PROBES, METRICS)
-METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-CHALLENGE = {"WWW-Authenticate": 'Basic realm="quorate", charset="UTF-8"'}
 IDLE_S_MAX = 75.0
 """Of a connection, which anybody can open. Load balancers commonly keep theirs for 60 s, and should be the first to close them."""
-
-FAMILIES = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
-REFUSED = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n"
-
-
-class _Samples(Collector):
-    """Turns a node's samples into Prometheus families at the moment of a scrape."""
-
-    def __init__(self, samples: Callable[[], Iterable[Sample]]) -> None:
-        self._samples = samples
-
-    def collect(self) -> Iterator[Metric]:
-        families: dict[str, Metric] = {}
-        for name, kind, text, labels, value in self._samples():
-            family = families.get(name)
-            if family is None:
-                family = families[name] = FAMILIES[kind](name, text, labels=tuple(labels))
-            if isinstance(value, Distribution):
-                assert isinstance(family, HistogramMetricFamily), family
-                bounds = [*map(floatToGoString, value.bounds), "+Inf"]
-                family.add_metric(tuple(labels.values()), list(zip(bounds, accumulate(value.counts), strict=True)), value.sum)
-            else:
-                assert isinstance(family, CounterMetricFamily | GaugeMetricFamily), family
-                family.add_metric(tuple(labels.values()), value)
-        yield from families.values()
-
-
-def exposition(samples: Callable[[], Iterable[Sample]]) -> bytes:
-    """The answer to a scrape."""
-    registry = CollectorRegistry()
-    registry.register(_Samples(samples))
-    return generate_latest(registry)
+PLAIN_PROBE = re.compile(rb"GET (?P<path>/health|/ready) HTTP/1\.[01]\r\n(?:[^\r\n]+\r\n)*(?P<end>\r\n)?")
+"""Matches a probe's request up to the end of any of its lines."""
+PLAIN_PROBE_BYTES_MAX = 4_096
+"""Several times what a load balancer sends. A longer request is left to aiohttp, which has limits of its own."""
 
 
 class AdminServer:
@@ -71,84 +41,161 @@ class AdminServer:
         ready: Callable[[], tuple[bool, str]],
         samples: Callable[[], Iterable[Sample]],
         *,
-        routes: Iterable[web.RouteDef] = (),
+        routes: "Callable[[], Iterable[RouteDef]]" = tuple,
+        modules: Sequence[str] = (),
         refusal: Callable[[int], str] = lambda descriptor: "",
         guard: HttpGuard | None = None,
     ) -> None:
         """`health` and `ready` give the answer and its reason; an empty reason where there is nothing to say.
-        `routes` are served besides. `refusal` says why the connection of this socket cannot be accepted; empty if it can."""
+        `routes` returns further routes, and is called after `modules` have been imported.
+        `refusal` says why the connection of this socket cannot be accepted; empty if it can."""
         self._refusal = refusal
         self._guard = guard or HttpGuard()
         self._server: Listening | None = None
         self._health = health
         self._ready = ready
         self._samples = samples
-        application = web.Application(middlewares=[self._guarded])
-        own = map(web.get, PATHS, (self._is_healthy, self._is_ready, self._metrics))
-        self._paths = {added.resource: route.path for route in (*own, *routes) for added in route.register(application.router)}
-        self._runner = web.AppRunner(application, access_log=None, handle_signals=False, keepalive_timeout=IDLE_S_MAX)
+        self._routes = routes
+        self._modules = ("quorate.cluster.admin.application", *modules)
+        self._runner: AppRunner | None = None
+        self._loading: asyncio.Task[None] | None = None
+        self._accepted: set[_Accepted] = set()
+        """The open connections that have not been handed over to aiohttp."""
         self.address = ""
 
     async def listen(self, address: str, *, backlog: int = 100) -> None:
         host, port = split_address(address)
-        await self._runner.setup()
-        assert self._runner.server is not None
-        serve = self._runner.server
-        served = Port(lambda: _Accepted(serve, self._refusal), self._refusal)
+        served = Port(lambda: _Accepted(self), self._refusal)
         self._server = await listen(served, await hosts_to_listen_on(host), port, tls=self._guard.tls, backlog=backlog)
         self.address = join_address(*self._server.sockets[0].getsockname()[:2])
 
     async def close(self) -> None:
         if self._server is not None:
             self._server.close()
-        await self._runner.cleanup()
+        for connection in list(self._accepted):
+            connection.close()
+        if self._loading is not None:
+            self._loading.cancel()
+            await asyncio.wait([self._loading])
+        if self._runner is not None:
+            await self._runner.cleanup()
 
-    async def _is_healthy(self, request: web.Request) -> web.Response:
-        alive, detail = self._health()
-        return web.json_response(
-            {"alive": alive} | ({"detail": detail} if detail and not self._guard.requires_users else {}), status=200 if alive else 503
-        )
+    async def start_application(self) -> None:
+        """Builds the aiohttp application now. Imports that are still missing block the event loop."""
+        self._import_modules()
+        from aiohttp.web import AppRunner
 
-    async def _is_ready(self, request: web.Request) -> web.Response:
-        ready, detail = self._ready()
-        return web.json_response({"ready": ready, "detail": "" if self._guard.requires_users else detail}, status=200 if ready else 503)
+        from quorate.cluster.admin.application import make_application
 
-    async def _metrics(self, request: web.Request) -> web.Response:
-        return web.Response(body=exposition(self._samples), headers={"Content-Type": METRICS_TYPE})
+        application = make_application(self._probe, self._samples, self._routes(), self._guard)
+        runner = AppRunner(application, access_log=None, handle_signals=False, keepalive_timeout=IDLE_S_MAX)
+        await runner.setup()
+        self._runner = runner
 
-    @web.middleware
-    async def _guarded(self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> web.StreamResponse:
-        """Errors become JSON: with 400 where the caller has to ask otherwise, 503 where another node or time may do."""
+    def _import_modules(self) -> None:
+        for name in self._modules:
+            import_module(name)
+
+    def _serve_with_application(self, connection: "_Accepted") -> None:
+        if self._runner is not None:
+            assert self._runner.server is not None
+            connection.hand_over(self._runner.server())
+        elif self._loading is None:
+            self._loading = asyncio.create_task(self._load())
+
+    async def _load(self) -> None:
+        """Starts the application for the waiting connections. If that fails they get the reason, and the next request tries again."""
         try:
-            resource = request.match_info.route.resource
-            await self._guard.check(request, None if resource is None else self._paths[resource])
-            return await handler(request)
-        except NotAllowed as refusal:
-            return error_response(refusal.status, "NotAllowed", str(refusal))
-        except QuorateError as error:
-            status = 400 if isinstance(error, BadRequest | TooLarge) else 403 if isinstance(error, Forbidden) else 503
-            return error_response(status, error.code, error.message, definite=error.definite)
+            await asyncio.to_thread(self._import_modules)
+            await self.start_application()
+        except Exception as error:
+            for connection in self._waiting():
+                connection.refuse(f"the HTTP routes cannot be loaded: {type(error).__name__}: {error}")
+        else:
+            for connection in self._waiting():
+                self._serve_with_application(connection)
+        finally:
+            self._loading = None
 
+    def _waiting(self) -> list["_Accepted"]:
+        return [connection for connection in self._accepted if connection.needs_application]
 
-def error_response(status: int, code: str, message: str, *, definite: bool = True) -> web.Response:
-    body = {"error": {"code": code, "message": message, "definite": definite}}
-    return web.json_response(body, status=status, headers=CHALLENGE if status == 401 else None)
+    def _probe(self, path: str) -> tuple[int, str]:
+        """Returns the status code and the JSON body for one of the paths in PROBES."""
+        is_good, body = self._is_healthy() if path == "/health" else self._is_ready()
+        return 200 if is_good else 503, json.dumps(body)
+
+    def _is_healthy(self) -> tuple[bool, dict[str, object]]:
+        alive, detail = self._health()
+        return alive, {"alive": alive, "detail": detail} if detail and not self._guard.requires_users else {"alive": alive}
+
+    def _is_ready(self) -> tuple[bool, dict[str, object]]:
+        ready, detail = self._ready()
+        return ready, {"ready": ready, "detail": "" if self._guard.requires_users else detail}
 
 
 class _Accepted(asyncio.Protocol):
-    """A connection that has just been accepted. It is refused, or given to aiohttp."""
+    """A connection that has just been accepted. It is refused, gets the answer to a probe, or is handed over to aiohttp."""
 
-    def __init__(self, serve: Callable[[], asyncio.Protocol], refusal: Callable[[int], str]) -> None:
-        self._serve = serve
-        self._refusal = refusal
+    def __init__(self, server: AdminServer) -> None:
+        self._server = server
+        self._received = b""
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self.needs_application = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        if reason := self._refusal(descriptor(transport)):
-            # A cast, not a check: the TCP transports of uvloop are no subclasses of asyncio's.
-            open_transport = cast(asyncio.Transport, transport)
-            open_transport.write(REFUSED + reason.encode())
-            open_transport.close()
+        # A cast, not a check: the TCP transports of uvloop are no subclasses of asyncio's.
+        self._transport = cast(asyncio.Transport, transport)
+        if reason := self._server._refusal(descriptor(transport)):
+            self.refuse(reason)
+        elif self._server._runner is not None:
+            self._server._serve_with_application(self)
+        else:
+            self._server._accepted.add(self)
+            self._idle_timer = asyncio.get_running_loop().call_later(IDLE_S_MAX, self.close)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        if self.needs_application or self._transport.is_closing():  # TLS may still deliver what it has already decrypted.
             return
-        protocol = self._serve()
-        transport.set_protocol(protocol)
-        protocol.connection_made(transport)
+        probe = PLAIN_PROBE.fullmatch(self._received) if len(self._received) <= PLAIN_PROBE_BYTES_MAX else None
+        if probe is None:
+            self.needs_application = True
+            self._transport.pause_reading()
+            self._server._serve_with_application(self)
+        elif probe["end"]:
+            status, body = self._server._probe(probe["path"].decode())
+            self._respond(status, "application/json", body)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._release()
+
+    def hand_over(self, protocol: asyncio.Protocol) -> None:
+        """Makes `protocol` the connection's protocol, and gives it the bytes that have been read."""
+        self._release()
+        self._transport.set_protocol(protocol)
+        protocol.connection_made(self._transport)
+        if self.needs_application:
+            self._transport.resume_reading()
+            protocol.data_received(self._received)
+
+    def refuse(self, reason: str) -> None:
+        self._respond(HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", reason)
+
+    def close(self) -> None:
+        self._release()
+        self._transport.close()
+
+    def _respond(self, status: int, content_type: str, text: str) -> None:
+        body = text.encode()
+        head = (
+            f"HTTP/1.1 {status:d} {HTTPStatus(status).phrase}\r\nContent-Type: {content_type}; charset=utf-8\r\n"
+            f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+        )
+        self._transport.write(head.encode() + body)
+        self.close()
+
+    def _release(self) -> None:
+        self._server._accepted.discard(self)
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -20,6 +21,7 @@ KEPT_S = 1.0
 
 class DashboardService(Service):
     name = "dashboard"
+    http_modules = ("aiohttp.web",)
 
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
@@ -41,7 +43,9 @@ class DashboardService(Service):
         return web.Response(text=text, content_type="text/html", headers={"Cache-Control": "no-store"})
 
     async def _make(self) -> str:
-        from quorate.cluster.cli.overview import View, view_endpoints  # typer and others, which a node does not need otherwise
+        # The page needs Typer and Jinja, which a node whose page nobody opens does without.
+        await asyncio.to_thread(import_module, "quorate.cluster.dashboard.page")
+        from quorate.cluster.cli.overview import View, view_endpoints
 
         try:
             members = self.node.replica(DEFAULT_GROUP).core.configuration.members

@@ -13,7 +13,7 @@ from dataclasses import asdict
 from aiohttp import web
 from pydantic import ValidationError
 
-from quorate.cluster.admin.http import METRICS_TYPE, exposition
+from quorate.cluster.admin.exposition import METRICS_TYPE, exposition
 from quorate.cluster.faults.calibration import Calibration, calibrate
 from quorate.cluster.faults.network import ProxyNetwork
 from quorate.cluster.faults.payloads import CalibrationPayload, HealPayload, TapPayload, TransactionPayload, explain

@@ -3,16 +3,31 @@
 import logging
 import sys
 from contextvars import ContextVar
-
-import structlog
+from typing import Any, Protocol
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 _is_in_program: ContextVar[bool] = ContextVar("quorate_is_in_program", default=False)
 
 
+class Logger(Protocol):
+    """The part of structlog's interface that Quorate uses."""
+
+    def bind(self, **fields: object) -> "Logger": ...
+
+    def debug(self, event: str, **fields: object) -> None: ...
+
+    def info(self, event: str, **fields: object) -> None: ...
+
+    def warning(self, event: str, **fields: object) -> None: ...
+
+    def error(self, event: str, **fields: object) -> None: ...
+
+
 def set_up(node: str, *, form: str = "auto", level: str = "info") -> None:
     """Once per process. `form`: "human", "json", or "auto" (human on a terminal)."""
+    import structlog
+
     human = form == "human" or (form == "auto" and sys.stderr.isatty())
     renderer: structlog.typing.Processor = structlog.dev.ConsoleRenderer() if human else structlog.processors.JSONRenderer()
     structlog.configure(
@@ -34,22 +49,45 @@ def leave_to_program() -> None:
     _is_in_program.set(True)
 
 
-def logger() -> structlog.typing.FilteringBoundLogger:
-    made: structlog.typing.FilteringBoundLogger = program_logger() if _is_in_program.get() else structlog.get_logger()
+def logger() -> Logger:
+    """Returns the logger of a node: structlog's in a process of its own, and the program's in an embedded node."""
+    if _is_in_program.get():
+        return program_logger()
+    import structlog
+
+    made: Logger = structlog.get_logger()
     return made
 
 
-def program_logger() -> structlog.typing.FilteringBoundLogger:
-    """For what only ever runs in a program of somebody else's."""
-    made: structlog.typing.FilteringBoundLogger = structlog.wrap_logger(
-        logging.getLogger("quorate"),
-        processors=[structlog.stdlib.filter_by_level, _as_line],
-        wrapper_class=structlog.make_filtering_bound_logger(logging.NOTSET),
-    )
-    return made
+def program_logger() -> Logger:
+    """Returns the logger for code that only runs inside an application, such as locks and transactions."""
+    return _ProgramLogger({})
 
 
-def _as_line(_: object, __: str, event: structlog.typing.EventDict) -> tuple[tuple[str], dict[str, object]]:
-    """The arguments for a method of Python's loggers."""
-    error = event.pop("exc_info", None)
-    return (" ".join([str(event.pop("event")), *(f"{name}={value!r}" for name, value in event.items())]),), {"exc_info": error}
+class _ProgramLogger:
+    """Writes `event name=value ...` to `logging.getLogger("quorate")`. Applications are spared the import of structlog."""
+
+    def __init__(self, bound: dict[str, Any]) -> None:
+        self._bound = bound
+
+    def bind(self, **fields: object) -> Logger:
+        return _ProgramLogger(self._bound | fields)
+
+    def debug(self, event: str, **fields: object) -> None:
+        self._write(logging.DEBUG, event, fields)
+
+    def info(self, event: str, **fields: object) -> None:
+        self._write(logging.INFO, event, fields)
+
+    def warning(self, event: str, **fields: object) -> None:
+        self._write(logging.WARNING, event, fields)
+
+    def error(self, event: str, **fields: object) -> None:
+        self._write(logging.ERROR, event, fields)
+
+    def _write(self, level: int, event: str, fields: dict[str, Any]) -> None:
+        target = logging.getLogger("quorate")
+        if target.isEnabledFor(level):
+            fields = self._bound | fields
+            error = fields.pop("exc_info", None)
+            target.log(level, " ".join([event, *(f"{name}={value!r}" for name, value in fields.items())]), exc_info=error)

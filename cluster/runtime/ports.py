@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
+from quorate.cluster.admin.guard import HttpGuard
+from quorate.cluster.admin.http import PATHS, AdminServer
 from quorate.cluster.runtime import logs
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.open_files import ConnectionLimit
@@ -19,10 +21,9 @@ from quorate.cluster.wire.errors import BadRequest, Forbidden, Unavailable
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
 from quorate.cluster.wire.tcp import hosts_to_listen_on, split_address
 
-if TYPE_CHECKING:  # a node without ports starts faster without these
+if TYPE_CHECKING:
     from aiohttp.web import RouteDef
 
-    from quorate.cluster.admin.http import AdminServer
     from quorate.cluster.runtime.node import Node
 
 CONNECTIONS_MAX = 10_000
@@ -50,6 +51,9 @@ class Ports:
     async def listen(self, network: PeerNetwork) -> None:
         config = self._config
         admin = self._admin = self._admin_server()
+        # Routes that do not declare their imports are built now: later, these imports would block a serving node.
+        if any(type(service).routes is not Service.routes and not service.http_modules for service in self._services):
+            await admin.start_application()
         if why := exposure(config):
             logs.logger().warning("not protected", what=why)
         if self._security.tls is not None:
@@ -76,18 +80,18 @@ class Ports:
         if self._admin is not None:
             await self._admin.close()
 
-    def _admin_server(self) -> "AdminServer":
-        from quorate.cluster.admin.guard import HttpGuard
-        from quorate.cluster.admin.http import PATHS, AdminServer
-
-        routes: list[RouteDef] = []
+    def _admin_server(self) -> AdminServer:
         owners: dict[str, Service] = {}
-        for service in self._services:
-            for route in service.routes():
-                owner = "the node" if route.path in PATHS else owners.setdefault(route.path, service).name
-                if owner != service.name:
-                    raise BadRequest(f"service {service.name!r}: the route {route.path} is that of {owner} already; choose another path")
-                routes.append(route)
+
+        def routes() -> "Iterator[RouteDef]":
+            for service in self._services:
+                for route in service.routes():
+                    owner = "the node" if route.path in PATHS else owners.setdefault(route.path, service).name
+                    if owner != service.name:
+                        why = f"the route {route.path} is that of {owner} already; choose another path"
+                        raise BadRequest(f"service {service.name!r}: {why}")
+                    yield route
+
         guard = HttpGuard(
             {*self._config.http.hosts, *(host for service in self._services for host in service.hosts())},
             self._security.http_hosts,
@@ -96,7 +100,9 @@ class Ports:
             lambda method, path: owners[path].needs_of_route(method, path),
         )
         node = self._node
-        return AdminServer(node.health, node.ready, node.samples, routes=routes, refusal=partial(self.limit.refusal, "http"), guard=guard)
+        modules = [module for service in self._services for module in service.http_modules]
+        refusal = partial(self.limit.refusal, "http")
+        return AdminServer(node.health, node.ready, node.samples, routes=routes, modules=modules, refusal=refusal, guard=guard)
 
     async def _listen_to_clients(self) -> Listening:
         host, port = split_address(self._config.client.listen)

@@ -9,7 +9,7 @@ from quorate.cluster.wire.errors import BadRequest
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.hashing.nodes import check_weight
-from quorate.primitives.places.keys import PREFIX
+from quorate.primitives.places.place import PREFIX
 
 SERVICES = f"{PREFIX}service/".encode()
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")

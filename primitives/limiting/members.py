@@ -11,7 +11,8 @@ from quorate.cluster.wire.errors import Forbidden, QuorateError
 from quorate.primitives.limiting.algorithms import Gcra
 from quorate.primitives.limiting.limiter import Limiter
 from quorate.primitives.limiting.rate import Rate
-from quorate.primitives.places.keys import KeyPlace, prefix_of
+from quorate.primitives.places.keys import KeyPlace
+from quorate.primitives.places.place import prefix_of
 from quorate.primitives.waiting import found_in
 
 TTL_S = 10.0

@@ -3,7 +3,8 @@
 The rule: only a node that has just confirmed that it leads lets anything through. A new leader begins with nothing used.
 """
 
-from quorate.cluster.client import Client
+from typing import TYPE_CHECKING
+
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.runtime.services import HostingNode
 from quorate.cluster.runtime.timing import LoopTiming
@@ -12,7 +13,10 @@ from quorate.cluster.wire.needs import Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.primitives.limiting.limiter import Decision, Limiter
 from quorate.primitives.limiting.rate import Rate
-from quorate.primitives.places.keys import prefix_of
+from quorate.primitives.places.place import prefix_of
+
+if TYPE_CHECKING:
+    from quorate.cluster.client import Client
 
 METHOD = "limit_take"
 LIMITS_MAX = 10_000
@@ -61,7 +65,7 @@ def _needs(group: str, name: str, *_: object) -> tuple[Need, ...]:
     return (Need.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
 
 
-async def ask(client: Client, name: str, rate: Rate, burst: int, key: str, cost: int) -> Decision:
+async def ask(client: "Client", name: str, rate: Rate, burst: int, key: str, cost: int) -> Decision:
     """The leader, whoever that is."""
     answer = await client.call(
         METHOD, client.group_name, name, rate.count, rate.period_s, burst, key, cost, repeatable=True

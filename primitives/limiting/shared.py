@@ -25,8 +25,7 @@ from quorate.primitives.limiting.limiter import Decision, negative, refusal
 from quorate.primitives.limiting.members import Members, Share
 from quorate.primitives.limiting.rate import COUNT_MAX, Rate, parse_rate
 from quorate.primitives.limiting.uses import Uses
-from quorate.primitives.places.keys import prefix_of
-from quorate.primitives.places.place import Place
+from quorate.primitives.places.place import Place, prefix_of
 from quorate.primitives.waiting import key_place, time_limit
 
 P = ParamSpec("P")

@@ -28,16 +28,14 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import KeyValue, Operation, RangeResult, TxnResult
-from quorate.cluster.wire.errors import BadRequest, Compacted, LeaseNotFound, Overloaded, QuorateError, Uncertain
+from quorate.cluster.wire.errors import Compacted, LeaseNotFound, Overloaded, QuorateError, Uncertain
 from quorate.primitives.errors import LockLost
 from quorate.primitives.places.head_subscription import HeadSubscription
-from quorate.primitives.places.place import Contender, Hold, Place, Wanted
+from quorate.primitives.places.place import Contender, Hold, Place, Wanted, prefix_of
 from quorate.primitives.places.sessions import Joined, Session, Sessions
 from quorate.primitives.places.store import Store
 from quorate.primitives.places.waiter import Waiter, contender_of
 
-PREFIX = "_quorate/"
-"""Of all keys that primitives keep."""
 MARK = b"mark"
 """Instead of an ID: stands while somebody holds a lock with a delay, and is left behind by a dead holder."""
 SETTLED_MS = 1_000
@@ -371,12 +369,6 @@ class KeyHold(Hold):
         except QuorateError:
             return  # the lease tells
         self.lose(TAKEN_AWAY)
-
-
-def prefix_of(kind: str, name: str) -> bytes:
-    if not name or "\0" in name:
-        raise BadRequest(f"the name of a {kind} is text without NUL, not {name!r:.80}")
-    return f"{PREFIX}{kind}/{name}\0".encode()
 
 
 def queue_of(found: RangeResult) -> list[tuple[bytes, Contender]]:

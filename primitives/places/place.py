@@ -13,6 +13,8 @@ from dataclasses import dataclass
 
 from quorate.cluster.wire.errors import BadRequest
 
+PREFIX = "_quorate/"
+"""Of all keys that primitives keep."""
 OBSERVE_S = 1.0
 """A place that does not tell of changes is asked so often."""
 
@@ -120,3 +122,10 @@ class Place(ABC):
                 yield found
                 seen = found
             await asyncio.sleep(OBSERVE_S)
+
+
+def prefix_of(kind: str, name: str) -> bytes:
+    """Returns the prefix of the keys that hold this primitive in a cluster. Raises BadRequest if the name is empty or contains NUL."""
+    if not name or "\0" in name:
+        raise BadRequest(f"the name of a {kind} is text without NUL, not {name!r:.80}")
+    return f"{PREFIX}{kind}/{name}\0".encode()

@@ -45,8 +45,7 @@ from quorate.transactions import Coordinator, Database, Outcome, RolledBack
 from quorate.transactions.databases import servers
 from quorate.transactions.databases.dialect import CONNECTIONS_MAX
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import Branch, BranchState, Mode
-from quorate.transactions.service import GROUP
+from quorate.transactions.records import GROUP, Branch, BranchState, Mode
 
 ACCOUNTS = 10_000
 """So many that two transactions hardly ever want the same row."""

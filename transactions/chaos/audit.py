@@ -17,8 +17,7 @@ from quorate.cluster.verify.recorder import RecordedProcess
 from quorate.cluster.wire.errors import QuorateError, Unavailable
 from quorate.transactions.administration import Administration
 from quorate.transactions.chaos.accounts import ACCOUNT_COUNT, OPENING_BALANCE, Books
-from quorate.transactions.records import Query
-from quorate.transactions.service import GROUP
+from quorate.transactions.records import GROUP, Query
 
 LOOK_S = 0.2
 SHOWN_MAX = 5

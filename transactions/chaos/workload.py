@@ -29,7 +29,7 @@ from quorate.transactions.chaos.accounts import Bank, Books
 from quorate.transactions.chaos.audit import Audit
 from quorate.transactions.chaos.disturbance import Disturbance
 from quorate.transactions.chaos.processes import ApplicationProcess
-from quorate.transactions.service import GROUP
+from quorate.transactions.records import GROUP
 
 if TYPE_CHECKING:
     from quorate.transactions.databases.servers import Server

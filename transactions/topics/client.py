@@ -17,10 +17,10 @@ from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.wire.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.protocols.sessions import Status
 from quorate.transactions.records import Answer, State
+from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.delivery import GONE
 from quorate.transactions.topics.machine import BODY_BYTES_MAX
 from quorate.transactions.topics.records import Operation, Query
-from quorate.transactions.topics.service import GROUP
 
 CALL_S = 5.0
 PAUSE_S = 0.2
@@ -128,7 +128,7 @@ class Topics:
     """Belongs to one process, named `worker`."""
 
     def __init__(self, client: Client, worker: str, make_id: Callable[[int], str]) -> None:
-        self._client = client.group(GROUP)
+        self._client = client.group(TOPICS)
         self.worker = worker
         self._make_id = make_id
         self._waiting: deque[tuple[bytes, asyncio.Future[list[Any]]]] = deque()

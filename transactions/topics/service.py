@@ -18,10 +18,10 @@ from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols import sessions
 from quorate.transactions.machine import stamped
+from quorate.transactions.records import GROUP as COORDINATOR
 from quorate.transactions.records import Answer, State
 from quorate.transactions.records import Query as TransactionsQuery
 from quorate.transactions.resources import TOPICS
-from quorate.transactions.service import GROUP as COORDINATOR
 from quorate.transactions.service import TAKES_PART
 from quorate.transactions.topics import needs
 from quorate.transactions.topics.delivery import Consumer, Delivery, Process

@@ -18,7 +18,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.tls import authority
 from quorate.cluster.wire.rpc import TLS_RECORD
 from quorate.cluster.wire.tcp import split_address
-from quorate.primitives.places.keys import PREFIX
+from quorate.primitives.places.place import PREFIX
 from tests.support.cluster.secured_cluster import PASSWORD, add_shop, cluster, done, strangers, terminal, tool
 from tests.support.terminal import Terminal
 from tests.support.waiting import PATIENCE_S, until

@@ -3,8 +3,6 @@
 import hashlib
 import hmac
 
-from aiohttp import web
-
 from quorate.cluster.access import secrets
 from quorate.cluster.access.audit import Audit
 from quorate.cluster.access.control import AccessControl, ConnectedCaller, Login, Principal
@@ -77,8 +75,9 @@ def as_if_json(http_guard, request):
     _check_change(http_guard, request.clone(headers={**request.headers, "Content-Type": "application/json"}))
 
 
-async def ready_with_its_reason(server, request):
-    return web.json_response(dict(zip(("ready", "detail"), server._ready(), strict=True)))
+def ready_with_its_reason(server):
+    ready, detail = server._ready()
+    return ready, {"ready": ready, "detail": detail}
 
 
 async def anybody(*_): ...

@@ -22,7 +22,9 @@ class Asked:
         self.readiness = (False, "no leader is known")
         self.values: list[Sample] = []
         self.error: QuorateError = BadRequest("no such order")
-        self.server = AdminServer(lambda: self.health, lambda: self.readiness, self._samples, routes=[web.get("/order", self._fail)])
+        self.server = AdminServer(
+            lambda: self.health, lambda: self.readiness, self._samples, routes=lambda: [web.get("/order", self._fail)]
+        )
 
     async def _fail(self, request: web.Request) -> web.Response:
         raise self.error

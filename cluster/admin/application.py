@@ -1,0 +1,48 @@
+"""The aiohttp application behind a node's HTTP port: the probes, /metrics and the routes of services, each checked by the guard."""
+
+from collections.abc import Awaitable, Callable, Iterable
+
+from aiohttp import web
+
+from quorate.cluster.admin.exposition import METRICS_TYPE, exposition
+from quorate.cluster.admin.guard import METRICS, PROBES, HttpGuard, NotAllowed
+from quorate.cluster.admin.samples import Sample
+from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, TooLarge
+
+CHALLENGE = {"WWW-Authenticate": 'Basic realm="quorate", charset="UTF-8"'}
+
+
+def make_application(
+    probe: Callable[[str], tuple[int, str]], samples: Callable[[], Iterable[Sample]], routes: Iterable[web.RouteDef], guard: HttpGuard
+) -> web.Application:
+    """Returns the application. `probe` returns the status code and the JSON body for one of the paths in PROBES."""
+
+    async def serve_probe(request: web.Request) -> web.Response:
+        status, body = probe(request.path)
+        return web.json_response(text=body, status=status)
+
+    async def serve_metrics(request: web.Request) -> web.Response:
+        return web.Response(body=exposition(samples), headers={"Content-Type": METRICS_TYPE})
+
+    @web.middleware
+    async def guarded(request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> web.StreamResponse:
+        """Errors become JSON: with 400 where the caller has to ask otherwise, 503 where another node or time may do."""
+        try:
+            resource = request.match_info.route.resource
+            await guard.check(request, None if resource is None else paths[resource])
+            return await handler(request)
+        except NotAllowed as refusal:
+            return error_response(refusal.status, "NotAllowed", str(refusal))
+        except QuorateError as error:
+            status = 400 if isinstance(error, BadRequest | TooLarge) else 403 if isinstance(error, Forbidden) else 503
+            return error_response(status, error.code, error.message, definite=error.definite)
+
+    application = web.Application(middlewares=[guarded])
+    own = [*(web.get(path, serve_probe) for path in PROBES), web.get(METRICS, serve_metrics)]
+    paths = {added.resource: route.path for route in (*own, *routes) for added in route.register(application.router)}
+    return application
+
+
+def error_response(status: int, code: str, message: str, *, definite: bool = True) -> web.Response:
+    body = {"error": {"code": code, "message": message, "definite": definite}}
+    return web.json_response(body, status=status, headers=CHALLENGE if status == 401 else None)
