@@ -7,6 +7,7 @@ import pytest
 
 from quorate import connect
 from quorate.cluster.local import LocalCluster
+from tests.support.waiting import PATIENCE_S, until
 
 
 @pytest.fixture(scope="module")
@@ -19,5 +20,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 async def fill(cluster: LocalCluster) -> None:
+    # A node is ready before the groups of services are founded, and a backup has only the groups that exist.
+    await until(lambda: all(len(cluster.status(name, timeout_s=PATIENCE_S).groups) == 3 for name in cluster.names), "all groups exist")
     async with connect(cluster.endpoints, timeout=30) as client:
         await asyncio.gather(*(client.put(f"k{number}", b"x" * 10_000) for number in range(100)))
