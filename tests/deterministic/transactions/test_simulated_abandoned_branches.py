@@ -1,4 +1,4 @@
-"""A transaction writes a key and sends a message, and its caller dies. The nodes alone must finish both branches in the same way."""
+"""A caller dies in virtual time and leaves keys, messages or a saga step behind. Others must finish all branches in the same way."""
 
 import asyncio
 from random import Random
@@ -6,11 +6,17 @@ from random import Random
 import pytest
 
 from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
+from quorate.cluster.simulation.loop import Process
 from quorate.protocols.simulation.schedule import SECOND
 from quorate.transactions import Coordinator, groups
 from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.participation import Participation
+from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.topics.administration import TopicsAdministration
+from quorate.transactions.topics.answering import Answering
+from quorate.transactions.topics.records import Operation
 from quorate.transactions.topics.service import TopicsService
+from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 SETTLE_NS = 8 * SECOND
 """More than the two looks after which the coordinator rolls back a transaction that it has never heard of."""
@@ -21,20 +27,38 @@ def has_undecided_branch(cluster: SimulatedCluster) -> bool:
     return prepared or any(replica.machine.held for replica in cluster.replicas("_topics"))
 
 
+def start_process(cluster: SimulatedCluster, name: str) -> tuple[Coordinator, Process]:
+    client, process = cluster.client(name)
+    rng = Random(name)
+    return Coordinator(client, make_id=lambda size: rng.randbytes(size).hex()), process
+
+
+async def die(process: Process) -> None:
+    process.kill()
+    await asyncio.Event().wait()  # a killed process never continues
+
+
+def published_count(cluster: SimulatedCluster) -> int:
+    client, process = cluster.client("operator")
+    survey = cluster.run(process.spawn(TopicsAdministration(client, "", lambda size: "00" * size).survey()))
+    return sum(topic.message_count for topic in survey.topics)
+
+
+# A key and a message: the nodes finish both without any application.
+
+
 def abandon(patch: pytest.MonkeyPatch, *, is_decided: bool) -> tuple[bool, int, bool]:
     """Returns whether the key is written, how many messages are published, and whether a branch is still undecided."""
     with quiet_cluster(1) as cluster:
-        client, process = cluster.client("caller")
-        commit, rng = CoordinatorLog.commit, Random(1)
+        tx, process = start_process(cluster, "caller")
+        commit = CoordinatorLog.commit
 
         async def die_at_the_decision(log: CoordinatorLog, *arguments: object, **options: object) -> None:
             if is_decided:
                 await commit(log, *arguments, **options)
-            process.kill()
-            await asyncio.Event().wait()
+            await die(process)
 
         patch.setattr(CoordinatorLog, "commit", die_at_the_decision)
-        tx = Coordinator(client, make_id=lambda size: rng.randbytes(size).hex())
         keys = tx.keys()
 
         async def book() -> None:
@@ -49,8 +73,7 @@ def abandon(patch: pytest.MonkeyPatch, *, is_decided: bool) -> tuple[bool, int, 
 
         reader, reading = cluster.client("reader")
         item = cluster.run(reading.spawn(reader.get("seat")))
-        survey = cluster.run(reading.spawn(TopicsAdministration(reader, "", lambda size: rng.randbytes(size).hex()).survey()))
-        return item is not None, sum(topic.message_count for topic in survey.topics), has_undecided_branch(cluster)
+        return item is not None, published_count(cluster), has_undecided_branch(cluster)
 
 
 async def nothing(*_: object) -> None: ...
@@ -77,3 +100,108 @@ def test_without_presumed_abort_the_branches_stay_undecided(monkeypatch: pytest.
     monkeypatch.setattr("quorate.transactions.service.roll_back_unknown", nothing)
 
     assert (False, 0, True) == abandon(monkeypatch, is_decided=False)
+
+
+# A message beside a local transaction: another process looks up in the database whether that transaction has committed.
+
+
+class LocalDatabase(MemoryDatabase, DecidingResource):
+    """A database whose own commit decides the transaction. Its process dies just before that commit, or just after it."""
+
+    decides = asks_for_decisions = settles = True
+    identity = "shop:1"
+
+    def __init__(self, server: Server, process: Process, *, commits: bool) -> None:
+        super().__init__("shop", server)
+        self.process, self.commits = process, commits
+
+    async def begin(self, branch: BranchId, *, timeout: float) -> MemoryWork:
+        return LocalWork(self, branch)
+
+    async def settle(self, branch: BranchId) -> bool:
+        return branch in self.server.committed
+
+
+class LocalWork(MemoryWork):
+    _database: LocalDatabase
+
+    async def prepare(self) -> None: ...
+
+    async def commit(self) -> None:
+        if self._database.commits:
+            self._server.committed.add(self._branch)
+        await die(self._database.process)
+
+
+def published_count_after_death(*, commits: bool) -> int:
+    with quiet_cluster(1) as cluster:
+        server = Server({})
+        (tx, process), (standby, standby_process) = start_process(cluster, "caller"), start_process(cluster, "standby")
+        database = LocalDatabase(server, process, commits=commits)
+        tx._participants.add_resource(database)
+        standby._participants.add_resource(LocalDatabase(server, standby_process, commits=commits))
+        standby_process.spawn(standby.__aenter__())
+
+        async def order() -> None:
+            async with tx, tx.begin(timeout=3) as deal, deal.work_on(database):
+                await deal.send("orders", 1)
+
+        process.spawn(order())
+        assert cluster.run_until(lambda: not process.alive, SETTLE_NS)
+        assert has_undecided_branch(cluster)
+        assert cluster.run_until(lambda: not has_undecided_branch(cluster), SETTLE_NS)
+        return published_count(cluster)
+
+
+@pytest.mark.parametrize("commits", [False, True])
+def test_the_message_of_a_dead_process_is_published_exactly_if_its_database_has_committed(commits: bool) -> None:
+    assert int(commits) == published_count_after_death(commits=commits)
+
+
+def test_without_asking_the_database_the_message_of_a_committed_transaction_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def presume_abort(answering: Answering, id: str, database: DecidingResource) -> None:
+        await answering._topics.write(Operation.DECIDE, id, False)
+
+    monkeypatch.setattr(Answering, "_answer", presume_abort)
+
+    assert 0 == published_count_after_death(commits=True)
+
+
+# A saga step: another process compensates it.
+
+
+def seats_booked_after_death() -> set[str]:
+    seats: set[str] = set()
+    with quiet_cluster(1) as cluster:
+        (tx, process), (standby, standby_process) = start_process(cluster, "caller"), start_process(cluster, "standby")
+
+        async def book(seat: str) -> None:
+            seats.add(seat)
+            await die(process)
+
+        async def release(seat: str) -> None:
+            seats.discard(seat)
+
+        step = tx.action(book)
+        step.cancel(release)
+        standby.action(book).cancel(release)
+        standby_process.spawn(standby.__aenter__())
+
+        async def travel() -> None:
+            async with tx, tx.begin(timeout=3):
+                await step("12A")
+
+        process.spawn(travel())
+        assert cluster.run_until(lambda: bool(seats), SETTLE_NS)
+        cluster.run_until(lambda: not seats, SETTLE_NS)
+    return seats
+
+
+def test_a_step_during_which_its_process_dies_is_compensated_by_another_process() -> None:
+    assert set() == seats_booked_after_death()
+
+
+def test_a_step_that_is_not_logged_before_it_runs_is_never_compensated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Participation, "_register", nothing)
+
+    assert {"12A"} == seats_booked_after_death()
