@@ -35,13 +35,15 @@ class Connector(NamedTuple):
     node: str | None = None
     accepts_plain: bool = False
     """Whether to do without TLS where the other side does not speak it."""
+    on_connected: Callable[[asyncio.Transport], None] = lambda transport: None
+    """Called at the end of a handshake, before anything is sent or read. It may refuse the connection by raising Untrusted."""
 
     async def connect(
         self, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
         """As `tcp.connect`."""
         connected = await tcp.connect_socket(addresses)
-        checking = _Checking(self._check, make_protocol)
+        checking = Checking(self._admit, make_protocol)
         try:
             with _explained():
                 transport = await self._shake_hands(connected, checking)
@@ -49,9 +51,11 @@ class Connector(NamedTuple):
             if not self.accepts_plain:
                 raise
             return await tcp.connect(make_protocol, addresses)
-        if isinstance(checking.outcome, OSError):
-            raise checking.outcome
-        return transport, cast(AnyProtocol, checking.outcome)
+        return transport, cast(AnyProtocol, checking.result())
+
+    def _admit(self, transport: asyncio.Transport) -> None:
+        self._check(certificate_of(transport))
+        self.on_connected(transport)
 
     async def _shake_hands(self, connected: socket.socket, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Cancelled, it shuts the socket down and lets the handshake fail: uvloop logs tracebacks for one that is cancelled itself."""
@@ -91,24 +95,31 @@ class Connector(NamedTuple):
             raise Untrusted(f"it shows {shown}, not of {self.node or 'a node'} or of {self.hosts[0]}")
 
 
-class _Checking(asyncio.Protocol):
-    """Gives the connection to its protocol at the end of the handshake, if the certificate is the right one."""
+class Checking(asyncio.Protocol):
+    """Runs `check` at the end of the handshake. The real protocol is created, and can read or write, only if that raises no Untrusted."""
 
-    def __init__(self, check: Callable[[Certificate | None], None], make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
+    def __init__(self, check: Callable[[asyncio.Transport], None], make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
         self._check = check
         self._make_protocol = make_protocol
-        self.outcome: asyncio.BaseProtocol | OSError = ConnectionResetError()
+        self._outcome: asyncio.BaseProtocol | OSError = ConnectionResetError()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        encrypted = cast(asyncio.Transport, transport)
         try:
-            self._check(certificate_of(transport))
+            self._check(encrypted)
         except Untrusted as error:
-            self.outcome = error
-            cast(asyncio.Transport, transport).abort()
+            self._outcome = error
+            encrypted.abort()
             return
-        self.outcome = self._make_protocol()
-        transport.set_protocol(self.outcome)
-        self.outcome.connection_made(transport)
+        self._outcome = self._make_protocol()
+        transport.set_protocol(self._outcome)
+        self._outcome.connection_made(transport)
+
+    def result(self) -> asyncio.BaseProtocol:
+        """The protocol that took over the connection. Raises the OSError for which there is none."""
+        if isinstance(self._outcome, OSError):
+            raise self._outcome
+        return self._outcome
 
 
 @contextmanager

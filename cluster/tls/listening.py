@@ -1,8 +1,8 @@
 """A port that speaks TLS: it accepts a connection, looks at its first byte, and shakes hands with the context of that moment.
 
-The rule: only a few handshakes go on at a time. Each takes the event loop some milliseconds, and a crowd that reconnects after a failover
-would hold up heartbeats for longer than an election timeout. A slow caller gives its place to the next one, and what it sends from then on
-is read in turns: else answers that arrive together are handled together. Each port counts for itself, so peers never wait behind clients.
+Only a few handshakes run at a time. Each occupies the event loop for some milliseconds, so a crowd that reconnects after a failover would
+delay heartbeats for longer than an election timeout. A slow caller yields its place to the next one, and its further data is read in turns,
+so that replies which arrive together are not processed together. Each port has its own limit, so peers never wait behind clients.
 """
 
 import asyncio
@@ -13,17 +13,18 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import NamedTuple, cast
 
+from quorate.cluster.tls.connecting import Checking
 from quorate.cluster.tls.contexts import reason_of
 from quorate.cluster.wire.rpc import TLS_RECORD
 
 HANDSHAKES_MAX = 4
-"""At once, at one port; and as many again of slow callers."""
+"""Concurrent handshakes at one port. As many slow handshakes may take a turn in addition."""
 PLACE_S_MAX = 0.05
 """A handshake that takes longer waits for the network and not for this process, so the next one begins: silent callers block nobody."""
 TURN_S = 0.001
-"""Of a slow caller: the shortest sleep, in which the event loop reads once."""
+"""The turn of a slow handshake: the shortest sleep during which the event loop reads once."""
 HELD_BYTES = 32_768
-"""More than a caller sends in a handshake, and too few for the kernel to enlarge the socket's buffer."""
+"""The low-water mark that pauses a handshake: more than a caller sends in one, and too little to make the kernel enlarge the buffer."""
 SILENT_S_MAX = 2.0
 """For the first byte, and again for the handshake."""
 BACKLOG = 1_024
@@ -44,7 +45,10 @@ class Port(NamedTuple):
 
 
 class TlsListener:
-    """Listens on bound sockets, which it takes over. `on_failed` gets the caller's host and the reason."""
+    """Listens on bound sockets, which it takes over.
+
+    `on_connected` is called at the end of a handshake, before anything is read, and may refuse the connection by raising Untrusted.
+    `on_failed` receives the caller's host and the reason."""
 
     def __init__(
         self,
@@ -134,9 +138,10 @@ class TlsListener:
         place: asyncio.Future[None] = self._loop.create_future()
         place.add_done_callback(lambda _: self._places.release())
         pacing = self._loop.create_task(self._pace(taken, place))
+        checking = Checking(self._on_connected, self._port.make_protocol)
         try:
-            transport, _ = await self._loop.connect_accepted_socket(
-                self._port.make_protocol,
+            await self._loop.connect_accepted_socket(
+                lambda: checking,
                 taken,
                 ssl=self._context(),
                 ssl_handshake_timeout=SILENT_S_MAX,
@@ -146,10 +151,10 @@ class TlsListener:
             pacing.cancel()
             place.cancel()
             _set_low_water_mark(taken, 1)
-        self._on_connected(transport)
+        checking.result()
 
     async def _pace(self, shaking: socket.socket, place: asyncio.Future[None]) -> None:
-        """Until it is cancelled, at the end of the handshake."""
+        """Give up the place of a slow handshake, then let it read only in turns. This task is cancelled when the handshake ends."""
         await asyncio.sleep(PLACE_S_MAX)
         place.cancel()
         while True:
@@ -183,8 +188,8 @@ class _Answering(asyncio.Protocol):
 
 
 def _set_low_water_mark(connection: socket.socket, byte_count: int) -> None:
-    """The event loop is told of data only once so much has arrived. During a handshake it gives no transport that could be paused."""
-    with suppress(OSError):  # it is closed
+    """Report the socket as readable only once `byte_count` bytes have arrived. During a handshake there is no transport to pause."""
+    with suppress(OSError):  # the socket is already closed
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, byte_count)
 
 

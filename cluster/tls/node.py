@@ -17,7 +17,7 @@ import structlog
 from quorate.cluster.tls.connecting import Connector, Untrusted
 from quorate.cluster.tls.contexts import Reloading, TlsFiles, reason_of
 from quorate.cluster.tls.listening import Port, TlsListener
-from quorate.cluster.tls.names import NODE_URI, Certificate, certificate_of, is_encrypted
+from quorate.cluster.tls.names import NODE_URI, Certificate, certificate_of
 from quorate.cluster.wire.errors import BadRequest
 from quorate.cluster.wire.tcp import Address, AnyProtocol
 
@@ -105,14 +105,11 @@ class NodeTls:
     ) -> tuple[asyncio.Transport, AnyProtocol]:
         """As `tcp.connect`; BadRequest if somebody else answers. Without a name any node will do."""
         hosts = [*self._hosts_of(peer or None)] or [peer or self._node]
-        connector = Connector(self.contexts().dialling, hosts, peer or None, accepts_plain=not self.is_required)
+        connector = Connector(self.contexts().dialling, hosts, peer or None, accepts_plain=not self.is_required, on_connected=self._keep)
         try:
-            transport, protocol = await connector.connect(make_protocol, addresses)
+            return await connector.connect(make_protocol, addresses)
         except Untrusted as error:
             raise BadRequest(f"{peer}: {error}") from None
-        if is_encrypted(transport):
-            self._keep(transport)
-        return transport, protocol
 
     def check_peer(self, peer: str, transport: asyncio.BaseTransport) -> None:
         """BadRequest unless the other side of this connection may say hello as that node."""
@@ -141,17 +138,15 @@ class NodeTls:
         self._end(lambda connection: connection.ends_unix_s < now_s)
 
     def _keep(self, transport: asyncio.Transport) -> None:
-        if transport.is_closing():
-            return
+        """Track a new connection. Raises Untrusted if the other side's authority was removed during the handshake."""
         (own, authorities), shown = self._origin_of(transport), certificate_of(transport)
         connection = _Connection(transport, min(own.ends_unix_s, (shown or own).ends_unix_s), shown.issuer if shown else None)
         if _has_lost_trust(connection.issuer, authorities, self._in_use.authorities):
-            transport.abort()
-        else:
-            self._connections.append(connection)
+            raise Untrusted(f"the authority of its certificate ({connection.issuer}) was removed during the handshake")
+        self._connections.append(connection)
 
     def _origin_of(self, transport: asyncio.Transport) -> "_Origin":
-        """Other files may have come into use during the handshake."""
+        """The certificates with which the handshake began. Newer files may have been loaded since."""
         return self._origins[transport.get_extra_info("sslcontext")]
 
     def _end(self, is_over: "Callable[[_Connection], bool]") -> None:
@@ -174,7 +169,7 @@ class NodeTls:
 
 
 class _Origin(NamedTuple):
-    """The certificates that a context was made of."""
+    """The certificates from which an SSL context was built."""
 
     own: Certificate
     authorities: frozenset[Certificate]
@@ -196,7 +191,7 @@ async def listen(port: Port, hosts: Sequence[str], number: int, *, tls: NodeTls 
 
 
 def _has_lost_trust(issuer: str | None, before: frozenset[Certificate], now: frozenset[Certificate]) -> bool:
-    """An issuer that is not among the authorities is an intermediate one, which any of those that were dropped may have signed."""
+    """Whether a removed authority may be behind `issuer`. An unlisted issuer is an intermediate, which any authority may have signed."""
     dropped = {each.subject for each in before - now}
     return bool(dropped) and issuer is not None and issuer not in {each.subject for each in now} - dropped
 

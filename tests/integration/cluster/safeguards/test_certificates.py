@@ -53,8 +53,8 @@ def listen_to_plain(tls, port, sockets):
     return _listen(tls, port._replace(answer_to_plain=None), sockets)
 
 
-def always_accepting_plain(*fields, accepts_plain):
-    return Connector(*fields, accepts_plain=True)
+def always_accepting_plain(*fields, accepts_plain, **more):
+    return Connector(*fields, accepts_plain=True, **more)
 
 
 def ignoring_users(shown, *node_and_hosts):

@@ -170,6 +170,51 @@ async def test_a_connection_ends_with_its_first_files_if_they_change_during_its_
             assert b"" == await asyncio.to_thread(caller.recv, 1)
 
 
+@pytest.mark.parametrize("make_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
+def test_data_that_arrives_with_the_end_of_a_handshake_is_not_read_if_the_authority_was_removed(tmp_path, monkeypatch, make_loop):
+    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", WAIT_S)
+    served = []
+    monkeypatch.setattr(Echo, "connection_made", lambda _, transport: served.append("connection"))
+    monkeypatch.setattr(Echo, "data_received", lambda _, data: served.append(data))
+
+    async def call():
+        server = Server(tmp_path / "first")
+        authority.create(tmp_path / "next", nodes={"n1": []})
+        context = TlsFiles.in_directory(server.path, "ada").context(is_server=False)
+        connected = socket.create_connection(server.address)
+        with closing(server.listener), context.wrap_socket(connected, do_handshake_on_connect=False) as caller:
+            caller.setblocking(False)
+            with suppress(ssl.SSLWantReadError):
+                caller.do_handshake()
+            await eventually(lambda: select.select([caller], [], [], 0)[0])
+            server.install(tmp_path / "next", *(path.name for path in (tmp_path / "next").iterdir()))
+            caller.settimeout(WAIT_S)
+            caller.do_handshake()
+            caller.send(b"?")  # the event loop has not run since the last message of the handshake
+            await eventually(lambda: not server.listener.pending_count)
+
+    with asyncio.Runner(loop_factory=make_loop) as runner:
+        runner.run(call())
+
+    assert [] == served
+
+
+async def test_nothing_is_sent_to_a_node_whose_authority_was_removed_during_the_handshake(server, tmp_path):
+    shutil.copytree(server.path, tmp_path / "own")
+    n2 = NodeTls("n2", TlsFiles.in_directory(tmp_path / "own", "n2"), is_required=True, hosts_of=lambda node: ["127.0.0.1"])
+    authority.create(tmp_path / "next", nodes={"n2": ["127.0.0.1"]})
+    addresses, made = await resolve(*server.address), []
+    connecting = asyncio.create_task(n2.connect("n1", lambda: made.append(Echo()) or made[-1], addresses))
+    await asyncio.sleep(0)  # it has chosen its SSL context
+    for path in (tmp_path / "next").iterdir():
+        path.replace(tmp_path / "own" / path.name)
+    n2.check()
+
+    with pytest.raises(BadRequest, match="was removed during the handshake"):
+        await connecting
+    assert [] == made
+
+
 async def test_silent_callers_are_counted_block_nobody_and_are_closed(server):
     silent = [await asyncio.open_connection(*server.address) for _ in range(HANDSHAKES_MAX + 1)]
     for _, writer in silent[1:]:
