@@ -156,7 +156,7 @@ class KeyWaiter(Waiter):
             queue = in_order(found)
             place = next((place for place in reversed(range(len(queue))) if queue[place].key == self.key), None)
             if place is None:
-                raise LockLost(f"{wanted}: somebody has removed this process from the queue")
+                raise self._removed()
             self._older, self._unseen_count = queue[:place], 0
             blocking = self._blocking()
             if not blocking or not self.place.rules.waits_for_older():
@@ -165,9 +165,13 @@ class KeyWaiter(Waiter):
                 raise self.why_not()
             self.has_waited = True
             found = await self._wait_for_one_of(blocking, found.revision)
+        token = queue[place].create_revision
         if wanted.delay:
-            await self._wait_after_death(found)
-        return queue[place].create_revision
+            await self._wait_after_death(found, token)
+        return token
+
+    def _removed(self) -> LockLost:
+        return LockLost(f"{self.wanted}: somebody has removed this process from the queue")
 
     def _blocking(self) -> set[bytes]:
         """As `ahead`. Only a reader has to know who the others are, which takes long where many wait."""
@@ -244,11 +248,13 @@ class KeyWaiter(Waiter):
         found = await store.range(prefix=self.prefix, consistency=Consistency.LEADER)
         return found if found.revision >= revision else await store.range(prefix=self.prefix)
 
-    async def _wait_after_death(self, found: RangeResult) -> None:
+    async def _wait_after_death(self, found: RangeResult, token: int) -> None:
         mark = self.prefix + MARK
         if any(item.key == mark for item in found.items):
             await sleep(self.place.store.timing, to_ms(self.wanted.delay))
-        await self.place.store.transaction([], [commands.put(mark, self.key)])
+        # If an operator has deleted the key during the delay, the next waiter is about to acquire the lock.
+        if not (await self.place.store.transaction([create_revision(self.key).equals(token)], [commands.put(mark, self.key)])).succeeded:
+            raise self._removed()
 
     def _leave(self) -> None:
         """Whatever has become of the request that wrote the key."""

@@ -1,7 +1,9 @@
 """What every place for locks keeps: subclass PlaceContract and give it a `world` fixture."""
 
 import asyncio
+import gc
 import uuid
+import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, ExitStack, suppress
 from itertools import pairwise
@@ -88,6 +90,18 @@ class PlaceContract:
         assert ["at home", ""] == [contender.note for contender in seen]
         assert all("pid" in contender.who and contender.asked_ms for contender in seen)
         assert [] == list(await place.contenders("lock", name))
+
+    async def test_a_waiting_task_without_a_reference_survives_a_garbage_collection(self, world: World, name: str) -> None:
+        place, other = await world.place(), await world.place()
+        hold = await place.enter(lock(name))
+        waiting = weakref.ref(await line_up(other, lock(name)))
+        await other.contenders("lock", name)  # the waiter's own requests are answered by now
+        gc.collect()
+
+        task = waiting()
+        assert task is not None
+        await hold.release()
+        await (await task).release()
 
     async def test_whoever_gives_up_leaves_nothing_behind(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()

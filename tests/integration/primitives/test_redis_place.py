@@ -8,7 +8,7 @@ import pytest
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 
-from quorate import BadRequest, Busy, Lock, ReadWriteLock, RedisPlace
+from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisPlace
 from quorate.primitives.places.place import Wanted
 from quorate.primitives.places.redis import LEAVE, Entry, keys_of
 from tests.contracts.places import LONG_S, PATIENCE_S, SHORT_S, eventually, line_up, lock, name
@@ -100,6 +100,19 @@ async def test_a_holder_learns_that_its_entry_was_removed(world: RedisWorld, nam
     await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
 
     assert "removed" in hold.why
+
+
+async def test_a_waiter_whose_entry_was_removed_does_not_acquire(world: RedisWorld, name: str) -> None:
+    place = await world.place()
+    hold = await place.enter(lock(name))
+    removed, last = await line_up(place, lock(name, ttl=SHORT_S)), await line_up(place, lock(name))
+    async with Redis(port=world.server.port) as operator:
+        await operator.zremrangebyrank(f"quorate:queue:lock/{name}", 1, 1)
+    await hold.release()
+
+    with pytest.raises(LockLost):
+        await asyncio.wait_for(removed, PATIENCE_S)
+    await (await asyncio.wait_for(last, PATIENCE_S)).release()
 
 
 async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: str) -> None:
