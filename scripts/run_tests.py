@@ -49,8 +49,8 @@ STAGES = (
     # These tests spend about half of their time waiting for a server or a timer.
     Stage("integration", Path("tests/integration"), CORE_COUNT + 1),
     Stage("smoke", Path("tests/smoke"), 0),
-    # A test with real nodes keeps about two cores busy.
-    Stage("full", Path("tests/full"), CORE_COUNT // 2, is_in_gate=False),
+    # A test with real nodes keeps up to two cores busy.
+    Stage("full", Path("tests/full"), max(2, CORE_COUNT // 2), is_in_gate=False),
 )
 CHECKS = {"lowest versions": ["scripts/test-lowest"], "new seeds": ["scripts/simulate", "20"]}
 """The parts of the full suite that are programs of their own. They belong to no area."""

@@ -21,7 +21,7 @@ from tests.support.programs import serving
 from tests.support.waiting import until
 
 PREFIX = "~/.cache/quorate/kubernetes"
-"""Where .ci/run installs the programs. It is not on PATH, where the benchmarks look for their etcd."""
+"""Where .ci/full installs the programs. It is not on PATH, where the benchmarks look for their etcd."""
 INSTALL = f"micromamba create -y -p {PREFIX} -c conda-forge etcd 'kubernetes-server<1.35' 'kubernetes-client<1.35'"
 PROGRAMS = {
     name: shutil.which(name, path=Path(PREFIX, "bin").expanduser()) or shutil.which(name)

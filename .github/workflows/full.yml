@@ -1,0 +1,39 @@
+name: Full suite
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+    inputs:
+      area:
+        description: One area, such as transactions. Leave it empty to run everything.
+        type: string
+
+permissions:
+  contents: read
+
+jobs:
+  full:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # Upgrade tests run earlier releases from the history.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: ${{ runner.temp }}/bin/micromamba
+      # The container is privileged because the tests mount small file systems and start a Docker engine of their own.
+      - name: Run .ci/full on Debian 12
+        env:
+          AREA: ${{ inputs.area }}
+        run: |
+          sudo chown -R root:root .
+          docker run --rm --init --privileged --volume /var/lib/docker \
+            --volume "$RUNNER_TEMP/bin/micromamba:/usr/local/bin/micromamba:ro" \
+            --volume "$PWD:/quorate" --workdir /quorate debian:12 .ci/full ${AREA:+"$AREA"}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() }}
+        with:
+          name: test-results
+          path: build/test-results
