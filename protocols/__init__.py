@@ -1,1 +1,1 @@
-"""Floor 0: pure algorithms. No I/O, no clock, no randomness of their own; tests/integration/test_house.py has the ban list."""
+"""Floor 0: pure algorithms. No I/O, no clock, no randomness of their own; tests/integration/test_repository.py has the ban list."""

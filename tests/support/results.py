@@ -19,16 +19,22 @@ OUTCOMES = ("passed", "skipped", "timed out", "failed")
 
 
 def is_timeout(error: BaseException) -> bool:
-    """Whether the error says only that a deadline expired. A timeout during the clean-up after a failed assertion does not count."""
-    earlier: BaseException | None = error
-    while earlier is not None:
-        if isinstance(earlier, AssertionError):
-            return False
-        earlier = earlier.__cause__ or earlier.__context__
+    """Whether the error says only that a deadline expired. A timeout during the clean-up after a failed check does not count."""
     if isinstance(error, BaseExceptionGroup):
         return all(is_timeout(each) for each in error.exceptions)
-    is_from_pytest_timeout = isinstance(error, pytest.fail.Exception) and str(error).startswith("Timeout")
-    return is_from_pytest_timeout or isinstance(error, TIMEOUTS)
+    return (isinstance(error, TIMEOUTS) or _is_from_pytest_timeout(error)) and not _involves_failed_check(error)
+
+
+def _is_from_pytest_timeout(error: BaseException) -> bool:
+    return isinstance(error, pytest.fail.Exception) and str(error).startswith("Timeout")
+
+
+def _involves_failed_check(error: BaseException | None) -> bool:
+    if error is None:
+        return False
+    if isinstance(error, AssertionError | pytest.fail.Exception) and not _is_from_pytest_timeout(error):
+        return True
+    return any(map(_involves_failed_check, (error.__cause__ or error.__context__, *getattr(error, "exceptions", ()))))
 
 
 class Results:

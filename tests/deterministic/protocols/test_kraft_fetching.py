@@ -19,6 +19,7 @@ from quorate.protocols.log import pack
 from quorate.protocols.terms.ballots import Vote
 from quorate.protocols.terms.roles import Candidate
 from tests.deterministic.protocols.kraft_lone import AMPLE, OPTIONS, THREE, Lone, history
+from tests.deterministic.protocols.rule_ablations import fails_without
 
 
 def answer(asked: Fetch, *epochs: int, high_watermark: int = 0, round: int = 1) -> Fetched:
@@ -27,6 +28,7 @@ def answer(asked: Fetch, *epochs: int, high_watermark: int = 0, round: int = 1) 
     return Fetched(asked.epoch, asked.id, asked.offset, asked.last_epoch, high_watermark, round, pack(entries))
 
 
+@fails_without("acknowledged")
 def test_a_fetch_asks_from_the_logs_end_and_acknowledges_what_is_durable() -> None:
     lone = Lone(epoch=1, entries=history(1, 1))
     asked = lone.follow()
@@ -45,6 +47,7 @@ def test_nothing_is_fetched_under_an_epoch_that_is_not_durable() -> None:
     assert [Fetch] == [type(message) for _, message in lone.take()]
 
 
+@fails_without("continues")
 def test_an_answer_that_comes_twice_is_taken_in_once() -> None:
     lone = Lone(epoch=1)
     asked = lone.follow()
@@ -69,6 +72,7 @@ def test_a_late_answer_to_an_earlier_fetch_moves_on_to_the_next_at_once() -> Non
     assert next_ == lone.last(Fetch), "an answer that brings nothing new asks for nothing more"
 
 
+@fails_without("meets")
 def test_records_are_not_taken_in_after_another_entry_than_the_leaders() -> None:
     """Steps: 1. a life before asked after (2, 1). 2. This one ends with (2, 2). 3. The answer arrives late."""
     lone = Lone(epoch=3, entries=history(1, 2))
@@ -107,6 +111,7 @@ def test_divergence_truncates_to_the_last_place_that_both_may_hold() -> None:
     assert (3, 2) == (again.offset, again.last_epoch)
 
 
+@fails_without("truncation_point")
 def test_a_diverging_epoch_that_ends_earlier_here_truncates_to_its_end_here() -> None:
     lone = Lone(epoch=4, entries=history(1, 1, 3, 3))
     asked = lone.follow(epoch=4)
@@ -115,6 +120,7 @@ def test_a_diverging_epoch_that_ends_earlier_here_truncates_to_its_end_here() ->
     assert [2] == lone.truncated
 
 
+@fails_without("concerns")
 def test_a_late_divergence_truncates_nothing() -> None:
     lone = Lone(epoch=4, entries=history(1, 1, 3))
     asked = lone.follow(epoch=4)

@@ -10,6 +10,7 @@ from quorate.protocols.kraft.messages import BeginQuorumEpoch, Diverging, EndQuo
 from quorate.protocols.log import unpack
 from quorate.protocols.terms.ballots import VoteReply
 from tests.deterministic.protocols.kraft_lone import OPTIONS, THREE, Lone, fetch, history
+from tests.deterministic.protocols.rule_ablations import fails_without
 
 TOKEN = origin(1, 1, 1)
 
@@ -106,6 +107,7 @@ def test_an_older_fetch_does_not_replace_a_newer_one() -> None:
     assert {1} == {message.offset for _, message in lone.said if isinstance(message, Fetched)}
 
 
+@fails_without("counts_offset")
 def test_an_offset_that_diverges_counts_for_nothing_and_is_told_where_the_logs_may_meet() -> None:
     lone = Lone(epoch=3, entries=history(1, 1, 3)).lead()
     said = lone.hear("n2", fetch(lone, 1, 4, 2, 4))

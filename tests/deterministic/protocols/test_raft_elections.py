@@ -6,6 +6,7 @@ from quorate.protocols.raft import HardState, RaftOptions
 from quorate.protocols.raft.messages import Append, Heartbeat, PreVote, PreVoteReply, Vote, VoteReply
 from quorate.protocols.raft.roles import Follower, PreCandidate
 from tests.deterministic.protocols.raft_cluster import Cluster, configuration
+from tests.deterministic.protocols.rule_ablations import fails_without
 
 
 def to_timeout(cluster: Cluster, name: str) -> None:
@@ -15,6 +16,7 @@ def to_timeout(cluster: Cluster, name: str) -> None:
         core.tick()
 
 
+@fails_without("opens_term_with_noop")
 def test_a_node_that_hears_no_leader_is_elected_and_commits_a_noop() -> None:
     """3.4; the no-op of 6.4."""
     cluster = Cluster("n1", "n2", "n3")
@@ -47,6 +49,7 @@ def test_a_single_node_leads_only_after_its_vote_is_durable() -> None:
     assert HardState(1, "n1") == cluster.disks["n1"].promise
 
 
+@fails_without("term_to_persist")
 def test_a_vote_is_not_sent_before_the_fsync() -> None:
     """Figure 3.1: currentTerm and votedFor are updated on stable storage before responding."""
     cluster = Cluster("n1", "n2", "n3")
@@ -60,6 +63,7 @@ def test_a_vote_is_not_sent_before_the_fsync() -> None:
     assert HardState(5, "n1") == cluster.disks["n2"].promise
 
 
+@fails_without("own_vote_counts")
 def test_votes_are_asked_for_after_the_fsync_and_a_stray_one_elects_nobody_before_it() -> None:
     """1. n1 stands for election, its own vote still being written. 2. Votes of its term arrive all the same. 3. Its fsync ends."""
     cluster = Cluster("n1", "n2", "n3")
@@ -77,6 +81,7 @@ def test_votes_are_asked_for_after_the_fsync_and_a_stray_one_elects_nobody_befor
     assert "leader" == cluster.cores["n1"].status.role
 
 
+@fails_without("may_grant")
 def test_one_vote_per_term_first_come_first_served() -> None:
     """3.4."""
     cluster = Cluster("n1", "n2", "n3")
@@ -88,6 +93,7 @@ def test_one_vote_per_term_first_come_first_served() -> None:
     assert [("n1", True), ("n2", False), ("n1", True)] == [(to, message.granted) for _, to, message in cluster.wire]  # type: ignore[attr-defined]
 
 
+@fails_without("vote_to_persist")
 def test_a_vote_survives_a_crash() -> None:
     """Figure 3.1: a node that forgot its vote would vote twice in one term."""
     cluster = Cluster("n1", "n2", "n3")
@@ -101,6 +107,7 @@ def test_a_vote_survives_a_crash() -> None:
     assert ("n3", "n2", VoteReply(1, False)) == cluster.wire[-1]
 
 
+@fails_without("is_up_to_date")
 def test_a_vote_goes_only_to_a_log_at_least_as_up_to_date() -> None:
     """3.6.1: the last term first, then the last index."""
     cluster = Cluster("n1", "n2", "n3")
@@ -121,6 +128,7 @@ def test_a_vote_goes_only_to_a_log_at_least_as_up_to_date() -> None:
     assert [False, False, True, True, True] == answers
 
 
+@fails_without("count_votes")
 def test_the_same_vote_arriving_twice_elects_nobody() -> None:
     """3.4: votes are counted by voter, not by message."""
     cluster = Cluster("n1", "n2", "n3", "n4", "n5")
@@ -147,6 +155,7 @@ def test_a_vote_of_a_stranger_or_a_learner_is_not_counted() -> None:
     assert "candidate" == cluster.cores["n1"].status.role
 
 
+@fails_without("is_stale")
 def test_a_stale_vote_of_an_older_term_is_not_counted() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster.cores["n1"].receive("n2", Vote(7, 0, 0, False))
@@ -159,6 +168,7 @@ def test_a_stale_vote_of_an_older_term_is_not_counted() -> None:
     assert 8 == cluster.cores["n1"].state.term
 
 
+@fails_without("asks_before_campaigning")
 def test_a_node_cut_off_does_not_raise_its_term() -> None:
     """9.6: pre-vote."""
     cluster = Cluster("n1", "n2", "n3")
@@ -210,6 +220,7 @@ def test_a_leader_that_can_speak_but_not_hear_steps_down_and_another_is_elected(
     assert "quorum_lost" in cluster.seen["n1"].kinds()
 
 
+@fails_without("leaves_without_quorum")
 def test_a_leader_that_reaches_no_quorum_steps_down_by_itself() -> None:
     """6.2: within one election timeout."""
     cluster = Cluster("n1", "n2", "n3")
@@ -236,6 +247,7 @@ def test_a_higher_term_in_an_answer_ends_a_leadership() -> None:
     assert {cluster.leader()} == {core.leader for core in cluster.cores.values()}
 
 
+@fails_without("promised_at_start")
 def test_a_restarted_voter_grants_nothing_for_one_lease_period() -> None:
     """6.4.1: it does not remember whom it promised what."""
     cluster = Cluster("n1", "n2", "n3")
@@ -372,6 +384,7 @@ def test_figures_that_contradict_each_other_are_refused(field: str, value: int, 
         RaftOptions(**{field: value})
 
 
+@fails_without("sticks_to_leader")
 def test_a_leader_silent_for_less_than_an_election_timeout_is_not_deposed() -> None:
     """4.2.3: the promise to its lease is over, the node still believes in it."""
     cluster = Cluster("n1", "n2", "n3")

@@ -7,6 +7,7 @@ from quorate.protocols.raft.messages import HeartbeatReply, TimeoutNow, Vote
 from quorate.protocols.raft.roles import Follower
 from quorate.protocols.terms.roles import Leader
 from tests.deterministic.protocols.raft_cluster import Cluster, configuration
+from tests.deterministic.protocols.rule_ablations import fails_without
 
 N4 = Member("n4", 4)
 
@@ -94,6 +95,7 @@ def test_a_silent_learner_is_not_promoted() -> None:
     assert ["n1", "n2", "n3"] == voters(cluster, "n1")
 
 
+@fails_without("change_is_alone")
 def test_one_change_at_a_time() -> None:
     """4.1: majorities of two configurations that differ by more than one need not overlap."""
     cluster = led("n1", "n2", "n3")
@@ -104,6 +106,7 @@ def test_one_change_at_a_time() -> None:
     assert [Reason.CHANGE_IN_FLIGHT] == reasons(cluster, "n1")
 
 
+@fails_without("own_term_committed")
 def test_no_change_before_an_entry_of_the_leaders_own_term_is_committed() -> None:
     """Ongaro, raft-dev 2015: the bug in single-server membership changes."""
     cluster = Cluster("n1", "n2", "n3")
@@ -118,6 +121,7 @@ def test_no_change_before_an_entry_of_the_leaders_own_term_is_committed() -> Non
     assert [token] == cluster.seen["n1"].done
 
 
+@fails_without("governing")
 def test_a_configuration_is_in_force_from_its_append_on() -> None:
     """4.1: the majority of the new configuration commits it, not that of the old."""
     cluster = led("n1", "n2", "n3", "n4")
@@ -321,6 +325,7 @@ def test_a_lost_request_to_take_over_is_repeated() -> None:
     assert "n2" == cluster.leader()
 
 
+@fails_without("drops_lease_before_hand_over")
 def test_the_lease_is_dropped_before_the_hand_over_and_for_the_rest_of_the_term() -> None:
     """The request may arrive at any later time, and its election waits for no promise: a lease read would be stale then."""
     cluster = led("n1", "n2", "n3")

@@ -6,6 +6,7 @@ from quorate.protocols.raft.messages import Appended, Heartbeat, HeartbeatReply
 from quorate.protocols.reads import ReadIndex, ReadIndexReply
 from quorate.protocols.terms.roles import Leader
 from tests.deterministic.protocols.raft_cluster import Cluster
+from tests.deterministic.protocols.rule_ablations import fails_without
 
 
 def led(*names: str, options: RaftOptions | None = None) -> Cluster:
@@ -56,6 +57,7 @@ def test_one_round_serves_all_reads_of_a_turn_and_the_next_all_that_came_meanwhi
     assert 100 == len(cluster.seen["n1"].reads)
 
 
+@fails_without("read_round")
 def test_a_read_is_not_confirmed_by_a_round_sent_before_it_arrived() -> None:
     """1. A round is under way. 2. A read arrives. 3. The round's answers arrive: they say nothing about the time after."""
     cluster = led("n1", "n2", "n3")
@@ -75,6 +77,7 @@ def test_a_read_is_not_confirmed_by_a_round_sent_before_it_arrived() -> None:
     assert [early, late] == [ready.token for ready in cluster.seen["n1"].reads]
 
 
+@fails_without("may_read")
 def test_a_leader_answers_no_read_before_it_committed_in_its_own_term() -> None:
     """6.4, step 1: it does not know yet what is committed."""
     cluster = Cluster("n1", "n2", "n3")
@@ -116,6 +119,7 @@ def test_a_lease_read_is_answered_at_once_after_a_confirmed_round() -> None:
     assert not heartbeats(cluster)
 
 
+@fails_without("lease_start")
 def test_a_lease_counts_from_the_tick_at_which_its_heartbeat_was_sent() -> None:
     """1. A heartbeat leaves. 2. Its answers arrive many ticks later: the lease is nearly over already."""
     cluster = led("n1", "n2", "n3")
@@ -144,6 +148,7 @@ def test_a_lease_counts_from_the_tick_at_which_its_heartbeat_was_sent() -> None:
     assert too_late not in answered
 
 
+@fails_without("lease_holds")
 def test_a_lease_read_without_a_lease_is_confirmed_by_a_round() -> None:
     cluster = led("n1", "n2", "n3")
     cluster.cores["n1"].tick(1000)

@@ -6,6 +6,7 @@ from quorate.protocols.raft import HardState, RaftOptions
 from quorate.protocols.raft.messages import Append, Appended, Commit, Heartbeat, HeartbeatReply, Rejected
 from quorate.protocols.terms.roles import Leader
 from tests.deterministic.protocols.raft_cluster import Cluster, appends
+from tests.deterministic.protocols.rule_ablations import fails_without
 
 
 def led(*names: str, options: RaftOptions | None = None) -> Cluster:
@@ -41,6 +42,7 @@ def test_followers_learn_of_a_commit_at_once_without_further_traffic() -> None:
     assert [2, 2, 2] == [core.state.commit for core in cluster.cores.values()]
 
 
+@fails_without("own_match")
 def test_a_leader_sends_appends_before_its_own_log_is_durable_but_counts_itself_only_after() -> None:
     """10.2.1: the leader may write to its disk in parallel with replicating."""
     cluster = led("n1", "n2", "n3")
@@ -66,6 +68,7 @@ def test_a_majority_of_others_commits_while_the_leaders_disk_is_slow() -> None:
     assert 1 == cluster.cores["n1"].state.log.durable
 
 
+@fails_without("acks_after_sync")
 def test_a_follower_acknowledges_only_what_is_durable() -> None:
     """3.8."""
     cluster = led("n1", "n2", "n3")
@@ -103,6 +106,7 @@ def test_nothing_commits_without_a_majority() -> None:
     assert 1 == cluster.cores["n1"].state.commit
 
 
+@fails_without("commits_by_counting")
 def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
     """3.6.2, figure 3.7 (figure 8 of the paper): (c) the entry of term 2 is on a majority, and may yet be overwritten (d).
 
@@ -153,6 +157,7 @@ def test_a_divergent_suffix_is_replaced_and_reported_superseded() -> None:
     }
 
 
+@fails_without("previous_matches")
 def test_figure_7_every_kind_of_divergent_log_is_made_equal() -> None:
     """Figure 3.6 of the thesis (figure 7 of the paper): followers (a) to (f) under the leader of term 8."""
     leader = (1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
@@ -197,6 +202,7 @@ def test_the_hint_skips_a_whole_conflicting_term_at_a_time() -> None:
     assert Rejected(5, 99, 0, 66, 1) == cluster.wire.pop()[2]
 
 
+@fails_without("first_new")
 def test_a_suffix_that_matches_is_never_truncated_by_a_late_append() -> None:
     """3.5: 1. Appends of 2 and of 3-4 arrive and are acknowledged. 2. The first arrives again."""
     cluster = led("n1", "n2", "n3")
@@ -228,6 +234,7 @@ def test_a_stale_append_of_an_older_term_changes_nothing_and_is_answered_with_th
     assert 5 == answer.term
 
 
+@fails_without("commit_to_believe")
 def test_a_commit_index_is_believed_only_as_far_as_the_log_is_known_to_match() -> None:
     """Figure 3.1: the minimum of leaderCommit and the last *new* entry's index."""
     cluster = Cluster("n1", "n2", "n3")

@@ -13,6 +13,7 @@ from quorate.protocols.raft import HardState, RaftOptions, raft
 from quorate.protocols.raft.messages import Append, Appended, Heartbeat
 from quorate.protocols.terms.roles import Leader
 from tests.deterministic.protocols.raft_cluster import Cluster, appends, configuration
+from tests.deterministic.protocols.rule_ablations import fails_without
 
 NO_MARGIN = RaftOptions(margin_entries=0)
 
@@ -150,6 +151,7 @@ def test_no_snapshot_is_sent_to_a_silent_node() -> None:
     assert 1 == len(cluster.seen["n1"].transfers)
 
 
+@fails_without("may_install")
 def test_a_snapshot_that_is_behind_the_commit_index_is_refused() -> None:
     cluster = led("n1", "n2", "n3")
     old = snapshot_of(cluster, "n1")
@@ -253,6 +255,7 @@ def test_a_dead_leader_is_replaced_soon_after_its_lease() -> None:
     assert max(gaps) < RaftOptions().election_ticks
 
 
+@fails_without("keeps_promise")
 def test_nobody_votes_before_the_promise_to_the_lease_is_over() -> None:
     """The hint ends stickiness, never the promise: the old leader may still answer lease reads."""
     cluster = led("n1", "n2", "n3")

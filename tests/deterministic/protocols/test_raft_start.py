@@ -5,6 +5,7 @@ from quorate.protocols.raft import RaftOptions
 from quorate.protocols.raft.messages import PreVoteReply, Vote
 from quorate.protocols.raft.roles import Follower
 from tests.deterministic.protocols.raft_cluster import NEVER, Cluster
+from tests.deterministic.protocols.rule_ablations import fails_without
 
 QUICK = RaftOptions(starts_quickly=True)
 
@@ -57,6 +58,7 @@ def stand(cluster: Cluster, name: str) -> None:
     cluster.take(name)
 
 
+@fails_without("asks_after_sync")
 def test_a_vote_for_a_log_that_a_crash_took_does_not_count_for_what_is_left_of_it() -> None:
     """1. n1 and n2 commit an entry that n3 has not synced. 2. n1 is lost; n3 stands for election with that entry. 3. n3 crashes:
     entry and term are gone. 4. It stands again, in the same term. 5. What its first life sent and was sent arrives only now."""

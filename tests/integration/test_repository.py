@@ -1,4 +1,4 @@
-"""The house keeps its own rules: floors, no path of one machine, and a wheel of exactly the tracked files."""
+"""Rules for the tracked files: imports between layers and between tests, module docstrings, and no path of one machine."""
 
 import ast
 import sys
@@ -88,6 +88,24 @@ def test_the_floors_are_imported_by_their_full_name(modules: list[Module]) -> No
     ]
 
     assert [] == wrong
+
+
+def test_no_test_file_is_imported_as_a_library(modules: list[Module]) -> None:
+    wrong = [
+        f"{path}: {module}"
+        for path, _, imported in modules
+        for module, names in imported
+        if module.startswith("tests.") and any(part.startswith(("test_", "conftest")) for part in (*module.split("."), *names))
+    ]
+
+    assert [] == wrong
+
+
+def test_every_test_file_is_in_a_stage(modules: list[Module]) -> None:
+    """scripts/test would never run a test file in another folder."""
+    folders = {path.parts[:2] for path, _, _ in modules if path.name.startswith("test_")}
+
+    assert {("tests", stage) for stage in ("deterministic", "integration", "smoke", "full")} == folders
 
 
 def test_every_module_says_what_it_is(modules: list[Module]) -> None:

@@ -1,0 +1,124 @@
+"""scripts/test on a small suite of its own: its stages, its summary, the rerun of timeouts, and the rules that it enforces."""
+
+import csv
+import os
+import shutil
+import subprocess
+import sys
+from textwrap import dedent
+
+import pytest
+
+from tests.support.paths import ROOT
+
+COPIED = ("scripts/run_tests.py", "tests/conftest.py", "tests/deterministic/conftest.py", "pyproject.toml")
+PASSES = "def test_passes(): pass"
+FAILS_ONCE = """
+    from pathlib import Path
+
+    def test_once():
+        if not Path("ran").exists():
+            Path("ran").touch()
+            raise {error}
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Writes test files, given by their path below tests/, and runs scripts/test on them."""
+    for name in COPIED:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    for stage in ("integration", "smoke", "full"):
+        (tmp_path / "tests" / stage).mkdir()
+
+    def run(files, *arguments, **environment):
+        for name, text in files.items():
+            (tmp_path / "tests" / name).parent.mkdir(exist_ok=True)
+            (tmp_path / "tests" / name).write_text(dedent(text))
+        command = [sys.executable, tmp_path / "scripts/run_tests.py", "--numprocesses=0", *arguments]
+        environment = os.environ | {"PYTHONPATH": str(ROOT), "REQUIRE_SERVERS": ""} | environment
+        done = subprocess.run(command, env=environment, capture_output=True, text=True)
+        return done.returncode, done.stdout.partition("=== Summary")[2] or done.stderr
+
+    return run
+
+
+def stages_in(summary):
+    return [line.split()[0] for line in summary.splitlines() if line.endswith(("  passed", "  FAILED"))]
+
+
+def test_the_gate_runs_three_stages_and_records_each_test(run, tmp_path):
+    code, summary = run({f"{stage}/test_a.py": PASSES for stage in ("deterministic", "integration", "smoke", "full")})
+
+    assert (0, ["deterministic", "integration", "smoke"]) == (code, stages_in(summary))
+    assert summary.endswith("3 passed, 0 failed, 0 skipped\n")
+    [row] = csv.DictReader((tmp_path / "build/test-results/smoke.csv").read_text().splitlines())
+    assert ("tests/smoke/test_a.py::test_passes", "passed") == (row["test"], row["outcome"])
+    assert float(row["seconds"]) >= 0
+
+
+def test_the_full_suite_of_an_area_includes_marked_tests_and_no_other_area(run):
+    marked = f"import pytest\n@pytest.mark.full\n{PASSES}"
+    files = {"deterministic/locks/test_a.py": marked, "full/locks/test_a.py": PASSES, "full/queues/test_a.py": PASSES}
+
+    code, summary = run(files, "--all", "--area", "locks")
+
+    assert (0, ["deterministic", "full"]) == (code, stages_in(summary))
+    assert summary.endswith("2 passed, 0 failed, 0 skipped\n")
+
+
+def test_a_selection_without_tests_does_not_pass(run):
+    files = {"smoke/locks/test_a.py": PASSES}
+
+    assert 5 == run(files, "--area", "locks", "-k", "nothing")[0]
+    code, error = run(files, "--area", "lokcs")
+    assert 2 == code and "the areas are locks" in error
+
+
+def test_a_timeout_of_real_processes_is_rerun_once_and_named(run):
+    code, summary = run({"smoke/test_a.py": FAILS_ONCE.format(error="TimeoutError")}, "tests/smoke")
+
+    assert 0 == code
+    assert "TIMED OUT, then passed when run alone: tests/smoke/test_a.py::test_once" in summary
+
+
+def test_a_second_timeout_fails(run):
+    code, summary = run({"smoke/test_a.py": "def test_hangs(): raise TimeoutError"}, "tests/smoke")
+
+    assert 1 == code
+    assert summary.endswith("0 passed, 1 failed, 0 skipped\n")
+
+
+@pytest.mark.parametrize(("stage", "error"), [("smoke", "AssertionError"), ("deterministic", "TimeoutError")])
+def test_a_failed_assertion_or_a_deterministic_test_is_never_rerun(run, stage, error):
+    code, summary = run({f"{stage}/test_a.py": FAILS_ONCE.format(error=error)}, f"tests/{stage}")
+
+    assert 1 == code
+    assert "run alone" not in summary
+
+
+def test_ci_counts_a_skip_as_a_failure(run):
+    code, summary = run({"smoke/test_a.py": "import pytest\ndef test_skips(): pytest.skip()"}, "tests/smoke", REQUIRE_SERVERS="1")
+
+    assert 1 == code
+    assert "FAILED: tests/smoke/test_a.py::test_skips" in summary
+
+
+def test_a_deterministic_test_may_not_use_processes_sockets_or_real_time(run):
+    tests = """
+        import asyncio, selectors, socket, subprocess, time
+
+        def test_process(): subprocess.run(["true"])
+        def test_socket(): socket.create_server(("127.0.0.1", 0)).close()
+        def test_sleep(): time.sleep(0.001)
+        def test_timer(): selectors.DefaultSelector().select(0.001)
+        async def test_yield(): await asyncio.sleep(0)
+    """
+
+    code, summary = run({"deterministic/test_a.py": tests}, "tests/deterministic")
+
+    assert 1 == code
+    assert {"test_process", "test_socket", "test_sleep", "test_timer"} == {
+        line.rpartition("::")[2] for line in summary.splitlines() if line.startswith("FAILED:")
+    }
