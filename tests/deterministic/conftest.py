@@ -1,9 +1,13 @@
-"""Enforces the rule of this stage: a test starts no process, uses no network socket and never waits for the wall clock."""
+"""Enforces the rule of this stage: a test starts no process, uses no network socket and never waits for the wall clock.
 
+While a test runs, asyncio's clock is virtual: it stands still while there is work, and jumps to the next timer when there is none.
+"""
+
+import asyncio
 import selectors
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 
 import pytest
 
@@ -18,13 +22,15 @@ FORBIDDEN_EVENTS = {
     "socket.sendto": "sends a datagram",
 }
 """Python's audit events, and what each says about the test."""
+THREAD_EVENTS = ("_thread.start_new_thread", "_thread.start_joinable_thread")
 
-_violations: set[str] = set()
+_events: set[str] = set()
+"""The audit events since the set-up of the current test began."""
 
 
 def _audit(event: str, arguments: tuple[object, ...]) -> None:
-    if event in FORBIDDEN_EVENTS:
-        _violations.add(FORBIDDEN_EVENTS[event])
+    if event in FORBIDDEN_EVENTS or event in THREAD_EVENTS:
+        _events.add(event)
 
 
 sys.addaudithook(_audit)
@@ -32,28 +38,31 @@ sys.addaudithook(_audit)
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
-    _violations.clear()
+    _events.clear()
 
 
-@pytest.fixture(autouse=True)
-def only_virtual_time() -> Iterator[None]:
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
     """Reports violations after the test, because the code under test might catch an exception that is raised on the spot."""
-    sleep, select = time.sleep, selectors.DefaultSelector.select
+    violations: set[str] = set()
+    now, select = time.monotonic(), selectors.DefaultSelector.select
 
-    def checked_sleep(seconds):
-        if seconds:
-            _violations.add("sleeps")
-        sleep(seconds)
-
-    def checked_select(selector, timeout=None):
-        # Without a timeout the event loop waits for a thread, and the outcome does not depend on how long that takes.
-        if timeout:
-            _violations.add("lets the event loop wait with a real timer running")
-        return select(selector, timeout)
+    def jump(selector, timeout=None):
+        nonlocal now
+        # Without a timer, the loop may wait for a thread: the outcome does not depend on how long the thread takes.
+        is_race = timeout and not _events.isdisjoint(THREAD_EVENTS)
+        if is_race:
+            violations.add("races a timer against a thread")
+        ready = select(selector, timeout if is_race or timeout is None else 0)
+        if timeout and not ready:
+            now += timeout
+        return ready
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(time, "sleep", checked_sleep)
-        patch.setattr(selectors.DefaultSelector, "select", checked_select)
+        patch.setattr(time, "sleep", lambda seconds: violations.add("sleeps"))
+        patch.setattr(asyncio.BaseEventLoop, "time", lambda loop: now)
+        patch.setattr(selectors.DefaultSelector, "select", jump)
         yield
-    if _violations:
-        pytest.fail(f"this test {' and '.join(sorted(_violations))}: use virtual time, or move it to tests/integration", pytrace=False)
+    violations |= {FORBIDDEN_EVENTS[event] for event in _events & FORBIDDEN_EVENTS.keys()}
+    if violations:
+        pytest.fail(f"this test {' and '.join(sorted(violations))}: use virtual time, or move it to tests/integration", pytrace=False)

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from quorate import BadRequest, Contender, Election, Here, LeadershipEnded, LeadershipStarted, ManualClock, Term
+from tests.support.waiting import until
 
-TURNS_MAX = 1_000
 
 
 class Worker:
@@ -221,18 +221,8 @@ async def seen(leaders: AsyncIterator[Contender | None]) -> Contender:
     return leader
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Everything here happens in a few turns of the event loop."""
-    for _ in range(TURNS_MAX):
-        if condition():
-            return
-        await asyncio.sleep(0)
-    raise AssertionError("it does not happen")
-
-
 async def until_contenders(here: Here, count: int) -> None:
-    for _ in range(TURNS_MAX):
-        if len(await here.contenders("election", "scheduler")) == count:
-            return
-        await asyncio.sleep(0)
-    raise AssertionError(f"there are not {count}")
+    async def are_there() -> bool:
+        return len(await here.contenders("election", "scheduler")) == count
+
+    await until(are_there, f"{count} contenders")

@@ -107,13 +107,15 @@ def test_ci_counts_a_skip_as_a_failure(run):
 
 def test_a_deterministic_test_may_not_use_processes_sockets_or_real_time(run):
     tests = """
-        import asyncio, selectors, socket, subprocess, time
+        import asyncio, socket, subprocess, time
 
         def test_process(): subprocess.run(["true"])
         def test_socket(): socket.create_server(("127.0.0.1", 0)).close()
         def test_sleep(): time.sleep(0.001)
-        def test_timer(): selectors.DefaultSelector().select(0.001)
-        async def test_yield(): await asyncio.sleep(0)
+        async def test_timer():
+            await asyncio.to_thread(int)
+            await asyncio.sleep(0.001)
+        async def test_virtual_time(): await asyncio.sleep(3600)
     """
 
     code, summary = run({"deterministic/test_a.py": tests}, "tests/deterministic")

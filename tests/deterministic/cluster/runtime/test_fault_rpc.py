@@ -12,6 +12,7 @@ from quorate.cluster.storage.faulty import Faults, FaultyFiles
 from quorate.cluster.storage.files import RealFiles, read_file
 from quorate.cluster.wire.errors import BadRequest
 from tests.deterministic.cluster.service.serving import Client
+from tests.support.waiting import until
 
 
 class Node:
@@ -92,18 +93,11 @@ async def test_a_fault_is_ended_by_its_id_alone_and_not_after_another_has_replac
     assert ({}, 0) == (after["disk"], after["clock_offset_ms"])
 
 
-async def until_sound(node: Node) -> None:
-    """The loop's own timers end what is waited for."""
-    async with asyncio.timeout(10):
-        while node.told()["disk"] or node.clock.offset_ms:  # noqa: ASYNC110
-            await asyncio.sleep(0)
-
-
 async def test_a_time_to_live_ends_by_itself_and_a_later_fault_brings_its_own() -> None:
     node = Node(FaultyFiles(RealFiles()))
     node.ask("fault_disk", {"fail_sync": 5}, 20, "")
     node.ask("fault_clock", 1_000, 0, 20, "")
-    await until_sound(node)
+    await until(lambda: not node.told()["disk"] and not node.clock.offset_ms, "the end of both faults")
     node.ask("fault_disk", {"fail_sync": 5}, 1, "")
     node.ask("fault_disk", {"fail_sync": 6}, 60_000, "")
     await asyncio.sleep(0.002)  # the first one's time is over, and nothing may happen

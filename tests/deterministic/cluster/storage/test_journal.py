@@ -293,7 +293,7 @@ async def test_with_threads_every_write_is_told_and_comes_back(tmp_path: Path) -
             mark = snapshot(serial - 2) if serial % 20 == 0 else None
             journal.group(group).write(batch(serial, entry(serial, 1, b"x" * 400), snapshot=mark), partial(tell, group))
         await asyncio.sleep(0)
-    await asyncio.wait_for(finished.wait(), 30)
+    await finished.wait()
     position = journal.close()
     counters = journal.counters
     again = Journal.open(str(tmp_path / "wal"), loop, fresh=False, clean=position, options=options)
@@ -314,7 +314,7 @@ async def test_with_threads_a_failure_is_told_in_the_loop(tmp_path: Path) -> Non
     files.faults.fail_sync = EIO
     told: list[int] = []
     journal.group("g").write(batch(1, entry(1)), told.append)
-    problem = await asyncio.wait_for(failed, 30)
+    problem = await failed
 
     assert isinstance(problem.cause, OSError)
     assert (None, []) == (journal.close(), told)

@@ -13,6 +13,7 @@ from quorate.protocols.sessions import Status
 from quorate.transactions.records import Answer
 from quorate.transactions.topics.client import COMMAND_BYTES, COMMANDS_MAX, Consuming, Message, Topics
 from quorate.transactions.topics.records import Operation
+from tests.support.waiting import until
 
 
 class Log:
@@ -147,9 +148,7 @@ async def test_what_a_program_says_of_a_message_is_written_again_until_the_clust
     log.answers.set()
 
     await topics.answer(Consuming(topics, "t", "g", 1, 60), Operation.DONE, 7)
-    async with asyncio.timeout(10):
-        while len(log.commands) < 2:  # noqa: ASYNC110  (it is written in the background)
-            await asyncio.sleep(0.01)
+    await until(lambda: len(log.commands) == 2, "the retry in the background")
     await topics.close()
 
     assert [[[Operation.DONE, "t", "g", 0, [7]]]] * 2 == log.commands
