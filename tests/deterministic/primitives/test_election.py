@@ -1,13 +1,12 @@
 """One process at a time leads, is told when it no longer does, and leads again."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 import pytest
 
 from quorate import BadRequest, Contender, Election, Here, LeadershipEnded, LeadershipStarted, ManualClock, Term
 from tests.support.waiting import until
-
 
 
 class Worker:

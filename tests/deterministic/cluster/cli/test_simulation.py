@@ -2,7 +2,10 @@
 
 import json
 import re
+import time
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -63,18 +66,22 @@ def test_a_cell_shows_the_phases_that_were_reached() -> None:
     assert rows[0].split() == ["crash", "5", f"{letters[PHASES[0]]}{dots[2:]}{letters[PHASES[-1]]}", *[dots] * (len(ROLES) - 1)]
 
 
-def test_a_fresh_run_says_where_it_began(quorate: Command) -> None:
-    document = json.loads(quorate("sim", "--fresh", "--seeds", "1", "--steps", "50", "--json").out)
-    later = json.loads(quorate("sim", "--fresh", "--seeds", "1", "--steps", "50", "--json").out)
+def test_a_fresh_run_takes_its_first_seed_from_the_clock_and_reports_it(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "time_ns", lambda: 1_700_000_000_123_000_000)
 
-    assert 1_600_000_000_000 < document["first_seed"] < later["first_seed"]
+    ran = quorate("sim", "--fresh", "--seeds", "1", "--steps", "50", "--json")
+
+    assert 1_700_000_000_123 == json.loads(ran.out)["first_seed"]
+    assert "seeds from 1700000000123" in ran.err
 
 
-def test_a_run_may_be_bounded_by_time(quorate: Command) -> None:
-    ran = quorate("sim", "--for", "0.1", "--workers", "1", "--steps", "50", "--json")
+def test_a_run_may_be_bounded_by_time(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cluster.cli.seeds.time", SimpleNamespace(monotonic=count().__next__))  # A second passes at each look.
+
+    ran = quorate("sim", "--for", "3.5", "--workers", "1", "--steps", "50", "--json")
 
     assert 0 == ran.code
-    assert json.loads(ran.out)["seeds"] >= 1
+    assert 3 == json.loads(ran.out)["seeds"]
     assert [5] == list(until(60, [5]))
     assert [] == list(until(-1, [5]))
 
