@@ -6,6 +6,7 @@ While a test runs, asyncio's clock is virtual: it stands still while there is wo
 import asyncio
 import selectors
 import sys
+import threading
 import time
 from collections.abc import Generator
 
@@ -22,15 +23,14 @@ FORBIDDEN_EVENTS = {
     "socket.sendto": "sends a datagram",
 }
 """Python's audit events, and what each says about the test."""
-THREAD_EVENTS = ("_thread.start_new_thread", "_thread.start_joinable_thread")
 
-_events: set[str] = set()
-"""The audit events since the set-up of the current test began."""
+_violations: set[str] = set()
+"""What the current test has done wrong since its set-up began."""
 
 
 def _audit(event: str, arguments: tuple[object, ...]) -> None:
-    if event in FORBIDDEN_EVENTS or event in THREAD_EVENTS:
-        _events.add(event)
+    if event in FORBIDDEN_EVENTS:
+        _violations.add(FORBIDDEN_EVENTS[event])
 
 
 sys.addaudithook(_audit)
@@ -38,31 +38,30 @@ sys.addaudithook(_audit)
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
-    _events.clear()
+    _violations.clear()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Generator[None, None, None]:
     """Reports violations after the test, because the code under test might catch an exception that is raised on the spot."""
-    violations: set[str] = set()
+    threads_before = set(threading.enumerate())
     now, select = time.monotonic(), selectors.DefaultSelector.select
 
     def jump(selector, timeout=None):
         nonlocal now
         # Without a timer, the loop may wait for a thread: the outcome does not depend on how long the thread takes.
-        is_race = timeout and not _events.isdisjoint(THREAD_EVENTS)
+        is_race = timeout and not threads_before.issuperset(threading.enumerate())
         if is_race:
-            violations.add("races a timer against a thread")
+            _violations.add("races a timer against a thread")
         ready = select(selector, timeout if is_race or timeout is None else 0)
         if timeout and not ready:
             now += timeout
         return ready
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(time, "sleep", lambda seconds: violations.add("sleeps"))
+        patch.setattr(time, "sleep", lambda seconds: _violations.add("sleeps"))
         patch.setattr(asyncio.BaseEventLoop, "time", lambda loop: now)
         patch.setattr(selectors.DefaultSelector, "select", jump)
         yield
-    violations |= {FORBIDDEN_EVENTS[event] for event in _events & FORBIDDEN_EVENTS.keys()}
-    if violations:
-        pytest.fail(f"this test {' and '.join(sorted(violations))}: use virtual time, or move it to tests/integration", pytrace=False)
+    if _violations:
+        pytest.fail(f"this test {' and '.join(sorted(_violations))}: use virtual time, or move it to tests/integration", pytrace=False)

@@ -1,11 +1,9 @@
 """What transactions do at the same time: commands that wait for each other, and branches that vote together."""
 
 import asyncio
-from pathlib import Path
 
 import pytest
 
-from quorate.transactions import Coordinator
 from quorate.transactions.gathering import OPEN_MIN, TURNS, WAIT_S_MAX, Gathering
 from quorate.transactions.participation import together
 
@@ -50,18 +48,6 @@ async def test_a_decision_takes_along_what_waits() -> None:
     await asyncio.sleep(0)
 
     assert waiting.done()
-
-
-async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_log(tmp_path: Path) -> None:
-    async with Coordinator(data=tmp_path) as tx:
-        async with tx.begin() as deal, tx.begin():
-            first = asyncio.create_task(deal.announce())
-            await asyncio.sleep(0)
-            await deal.announce()
-
-            assert first.done()
-            assert 1 == deal.log.gathering.open_count
-        assert 0 == deal.log.gathering.open_count
 
 
 async def test_the_first_error_is_raised_once_all_have_ended() -> None:

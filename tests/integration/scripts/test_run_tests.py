@@ -29,6 +29,7 @@ def run(tmp_path):
     for name in COPIED:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
+    (tmp_path / "tests/support").symlink_to(ROOT / "tests/support")
     for stage in ("integration", "smoke", "full"):
         (tmp_path / "tests" / stage).mkdir()
 
@@ -96,6 +97,7 @@ def test_a_failed_assertion_or_a_deterministic_test_is_never_rerun(run, stage, e
 
     assert 1 == code
     assert "run alone" not in summary
+    assert summary.endswith("0 passed, 1 failed, 0 skipped\n")
 
 
 def test_ci_counts_a_skip_as_a_failure(run):

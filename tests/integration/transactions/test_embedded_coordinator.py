@@ -1,11 +1,13 @@
-"""Errors of an embedded coordinator."""
+"""A coordinator that is embedded in its program, with its log in a folder."""
 
+import asyncio
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from quorate.cluster.wire.errors import BadRequest
+from quorate.transactions import Coordinator
 from quorate.transactions.coordinator import Coordinator
 from quorate.transactions.errors import RolledBack
 
@@ -38,3 +40,15 @@ async def test_a_call_that_cannot_be_logged_rolls_back_the_whole_also_if_its_err
                     await book(object())
 
     assert [("booked", "12A"), ("gave back", "12A")] == done
+
+
+async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_log(tmp_path: Path) -> None:
+    async with Coordinator(data=tmp_path) as tx:
+        async with tx.begin() as deal, tx.begin():
+            first = asyncio.create_task(deal.announce())
+            await asyncio.sleep(0)
+            await deal.announce()
+
+            assert first.done()
+            assert 1 == deal.log.gathering.open_count
+        assert 0 == deal.log.gathering.open_count
