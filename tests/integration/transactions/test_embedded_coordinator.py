@@ -8,7 +8,6 @@ import pytest
 
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions import Coordinator
-from quorate.transactions.coordinator import Coordinator
 from quorate.transactions.errors import RolledBack
 
 
