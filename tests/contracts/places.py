@@ -4,7 +4,6 @@ import asyncio
 import gc
 import uuid
 import weakref
-from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, ExitStack, suppress
 from itertools import pairwise
 from typing import Protocol
@@ -13,13 +12,12 @@ import pytest
 
 from quorate import Busy, Election, Lock, LockLost, Term
 from quorate.primitives.places.place import Hold, Place, Wanted
-from tests.support.waiting import doubling
+from tests.support.waiting import PATIENCE_S, doubling, until
 
 SHORT_S = 2.0
 """A ttl that tests wait for."""
 LONG_S = 300.0
 """One that no test lives to see the end of: who relies on that, or on a renewal, does not get in."""
-PATIENCE_S = 20.0
 
 
 class World(Protocol):
@@ -41,12 +39,6 @@ def lock(name: str, *, timeout: float | None = None, ttl: float = LONG_S) -> Wan
     return Wanted("lock", name, ttl, timeout)
 
 
-async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not await condition():  # noqa: ASYNC110 - other processes change it
-            await asyncio.sleep(0.01)
-
-
 async def line_up(place: Place, wanted: Wanted) -> "asyncio.Task[Hold]":
     """One that waits, and is seen to."""
     before = await place.contenders(wanted.kind, wanted.name)
@@ -55,7 +47,7 @@ async def line_up(place: Place, wanted: Wanted) -> "asyncio.Task[Hold]":
     async def is_there() -> bool:
         return waiting.done() or len(await place.contenders(wanted.kind, wanted.name)) > len(before)
 
-    await eventually(is_there)
+    await until(is_there)
     return waiting
 
 
@@ -115,7 +107,7 @@ class PlaceContract:
         async def has_gone() -> bool:
             return [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
 
-        await eventually(has_gone)
+        await until(has_gone)
         await hold.release()
         await (await other.enter(lock(name, timeout=0))).release()
 
@@ -151,11 +143,11 @@ class PlaceContract:
         async def have_ended() -> bool:
             return tasks() <= before
 
-        await eventually(have_gone)
+        await until(have_gone)
         assert is_held != (turns < 10_000), "it was not tried up to the end"
         if hold is not None:
             await hold.release()
-        await eventually(have_ended)
+        await until(have_ended)
 
     async def test_a_cancelled_release_is_one(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()

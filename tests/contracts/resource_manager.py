@@ -10,6 +10,7 @@ import pytest
 from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work
+from tests.support.waiting import PATIENCE_S
 
 COORDINATOR = "c0ffee0000000001"
 _numbers = count(os.getpid() << 32)  # the workers of a run share servers, whose names of branches are not by database
@@ -40,7 +41,7 @@ class World(Protocol):
 class ResourceManagerContract:
     async def test_a_prepared_branch_takes_effect_when_it_is_committed(self, world: World) -> None:
         manager, branch = await world.manager(), new_branch()
-        work = await manager.begin(branch, timeout=5)
+        work = await manager.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
         await work.prepare()
         before = await world.read()
@@ -51,7 +52,7 @@ class ResourceManagerContract:
 
     async def test_a_prepared_branch_that_is_rolled_back_leaves_nothing(self, world: World) -> None:
         manager, branch = await world.manager(), new_branch()
-        work = await manager.begin(branch, timeout=5)
+        work = await manager.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
         await work.prepare()
         finished = await manager.finish(branch, commit=False, details=work.details)
@@ -62,7 +63,7 @@ class ResourceManagerContract:
     @pytest.mark.parametrize("commit", [True, False])
     async def test_a_decision_may_be_carried_out_again_by_anybody(self, world: World, commit: bool) -> None:
         manager, branch = await world.manager(), new_branch()
-        work = await manager.begin(branch, timeout=5)
+        work = await manager.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
         await work.prepare()
         managers = [manager, manager, await world.manager()]
@@ -73,7 +74,7 @@ class ResourceManagerContract:
 
     async def test_another_process_sees_and_finishes_what_one_has_prepared(self, world: World) -> None:
         first, second, branch = await world.manager(), await world.manager(), new_branch()
-        work = await first.begin(branch, timeout=5)
+        work = await first.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
         await work.prepare()
 
@@ -83,7 +84,7 @@ class ResourceManagerContract:
 
     async def test_two_processes_may_finish_a_branch_at_the_same_time(self, world: World) -> None:
         first, second, branch = await world.manager(), await world.manager(), new_branch()
-        work = await first.begin(branch, timeout=5)
+        work = await first.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
         await work.prepare()
         finished = await asyncio.gather(*(each.finish(branch, commit=True, details=work.details) for each in (first, second, second)))
@@ -92,7 +93,7 @@ class ResourceManagerContract:
 
     async def test_a_rollback_that_comes_before_the_prepare_makes_it_fail(self, world: World) -> None:
         first, second, branch = await world.manager(), await world.manager(), new_branch()
-        work = await first.begin(branch, timeout=5)
+        work = await first.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
         finished = await second.finish(branch, commit=False, details=work.details)
         with pytest.raises(QuorateError) as refusal:
@@ -104,7 +105,7 @@ class ResourceManagerContract:
     async def test_a_rollback_that_comes_before_the_branch_makes_its_prepare_fail(self, world: World) -> None:
         manager, branch = await world.manager(), new_branch()
         finished = await manager.finish(branch, commit=False, details={})
-        work = await manager.begin(branch, timeout=5)
+        work = await manager.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
         with pytest.raises(QuorateError):
             await work.prepare()
@@ -118,7 +119,7 @@ class ResourceManagerContract:
 
     async def test_a_rollback_of_what_is_committed_is_heuristic(self, world: World) -> None:
         manager, branch = await world.manager(), new_branch()
-        work = await manager.begin(branch, timeout=5)
+        work = await manager.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
         await work.prepare()
         await manager.finish(branch, commit=True, details=work.details)
@@ -130,7 +131,7 @@ class ResourceManagerContract:
         manager = await world.manager()
         branches = [new_branch(), new_branch()]
         for branch in branches:
-            work = await manager.begin(branch, timeout=5)
+            work = await manager.begin(branch, timeout=PATIENCE_S)
             await world.add(work, 5)
             await work.abandon()
             await work.abandon()
@@ -141,7 +142,7 @@ class ResourceManagerContract:
         manager = await world.manager()
         for commit in (True, False):
             branch = new_branch()
-            work = await manager.begin(branch, timeout=5)
+            work = await manager.begin(branch, timeout=PATIENCE_S)
             await world.add(work, 1)
             voting = asyncio.create_task(work.prepare())
             await asyncio.sleep(0)
@@ -154,17 +155,17 @@ class ResourceManagerContract:
 
     async def test_a_lock_is_not_waited_for_longer_than_the_branch_allows(self, world: World) -> None:
         manager = await world.manager()
-        first, second = await manager.begin(new_branch(), timeout=30), await manager.begin(new_branch(), timeout=1)
+        first, second = await manager.begin(new_branch(), timeout=PATIENCE_S), await manager.begin(new_branch(), timeout=1)
         await world.add(first, 1)
         with pytest.raises(Exception, match=r"(?i)lock"):
-            await asyncio.wait_for(world.add(second, 1), 20)
+            await asyncio.wait_for(world.add(second, 1), PATIENCE_S)
         await second.abandon()
         await first.abandon()
 
     async def test_branches_of_one_transaction_are_told_apart(self, world: World) -> None:
         manager, a = await world.manager(), new_branch("a")
         upper = a._replace(branch="A")
-        work = await manager.begin(a, timeout=5)
+        work = await manager.begin(a, timeout=PATIENCE_S)
         await world.add(work, 1)
         await work.prepare()
 
@@ -182,6 +183,6 @@ class ResourceManagerContract:
         manager, branch = await world.manager(), new_branch()._replace(branch="1'; DROP TABLE account; --")
 
         with pytest.raises(BadRequest):
-            await manager.begin(branch, timeout=5)
+            await manager.begin(branch, timeout=PATIENCE_S)
         with pytest.raises(BadRequest):
             await manager.finish(branch, commit=False, details={})

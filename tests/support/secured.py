@@ -1,6 +1,5 @@
 """One whole node with TLS and users, in this process."""
 
-import asyncio
 import ssl
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -17,17 +16,12 @@ from quorate.cluster.tls import authority
 from quorate.cluster.tls.credentials import connector_to, files_of
 from quorate.cluster.wire.needs import Verb
 from quorate.cluster.wire.tcp import resolve, split_address
-from tests.support.cluster.runtime.single_node import WAIT_S, alone, running
+from tests.support.cluster.runtime.single_node import alone, running
+from tests.support.waiting import PATIENCE_S, until
 
 
 def may(verbs, beginning="", group="default"):
     return [Grant(Verb(verb), group, *prefix(beginning.encode())) for verb in verbs.split(",")]
-
-
-async def eventually(condition):
-    async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 def secure_settings(directory, mode="required", **access):
@@ -51,7 +45,7 @@ class Secured:
     def credentials(self, name=None, **more):
         return Credentials(authority=self.directory / "authority.pem", certificate=name and self.directory / f"{name}.pem", **more)
 
-    async def client(self, credentials, timeout=WAIT_S):
+    async def client(self, credentials, timeout=PATIENCE_S):
         return await self._stack.enter_async_context(connect(self.address, credentials=credentials, timeout=timeout))
 
     async def change(self, *command):
@@ -97,8 +91,8 @@ async def secured(path, mode="required", audit="changes", **settings):
     async with running(alone(path, **secure_settings(directory, mode, audit=audit), **settings)) as one, AsyncExitStack() as stack:
         made = Secured(one.node, directory, stack)
         made.admin = await made.client(made.credentials("ada"))
-        made.access = await AccessAdministration.begin(made.admin, timeout=WAIT_S)
-        await eventually(lambda: len(one.node.groups) > len(one.node.config.groups) and all(each.serving for each in one.node.replicas))
-        await eventually(lambda: one.node.replica("default").machine.version)
+        made.access = await AccessAdministration.begin(made.admin, timeout=PATIENCE_S)
+        await until(lambda: len(one.node.groups) > len(one.node.config.groups) and all(each.serving for each in one.node.replicas))
+        await until(lambda: one.node.replica("default").machine.version)
         await made.admin.call("access_catch_up")
         yield made

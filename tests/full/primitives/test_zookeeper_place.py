@@ -10,11 +10,12 @@ from kazoo.client import KazooClient
 from quorate import BadRequest, Busy, ReadWriteLock, ZooKeeperPlace
 from quorate.cluster.local.ports import free_ports
 from quorate.primitives.places.place import Wanted
-from tests.contracts.places import LONG_S, PATIENCE_S, lock, name
+from tests.contracts.places import LONG_S, lock, name
 from tests.support.databases import Server
 from tests.support.lock_servers import zookeeper_server
 from tests.support.primitives.backends import ZooKeeperWorld, entered
 from tests.support.relay import Lost
+from tests.support.waiting import PATIENCE_S
 
 __all__ = ["entered", "name", "zookeeper_server"]
 

@@ -18,7 +18,7 @@ from quorate import embedded
 from quorate.cluster.runtime.services import groups_of_services
 from quorate.cluster.storage.errors import DirectoryInUse
 from tests.support.forks import in_child
-from tests.support.waiting import PATIENCE_S, POLL_S
+from tests.support.waiting import until
 
 
 async def read(data: Path, key: str) -> str | None:
@@ -151,18 +151,18 @@ async def test_it_opens_no_port_and_changes_no_setting_of_the_process(tmp_path: 
 
         assert "raft" == status.engine
         assert settings == settings_of_process()
-        assert sockets == internet_sockets()
+        assert set(internet_sockets()) <= set(sockets)  # The garbage collector may close those of earlier tests.
 
 
 async def test_it_hosts_and_leads_the_groups_of_installed_services(tmp_path: Path) -> None:
     """At the first start they are founded when the default group has its leader."""
     wanted = dict.fromkeys(["default", *groups_of_services().keys() - {"_access"}], "leader")
-    async with embedded(tmp_path / "data") as client, asyncio.timeout(PATIENCE_S):
-        while True:
-            groups = (await client.status()).groups
-            if wanted == {name: group.role for name, group in groups.items()}:
-                return
-            await asyncio.sleep(POLL_S)
+
+    async def leads_all() -> bool:
+        return wanted == {name: group.role for name, group in (await client.status()).groups.items()}
+
+    async with embedded(tmp_path / "data") as client:
+        await until(leads_all)
 
 
 async def test_a_closed_one_refuses(tmp_path: Path) -> None:

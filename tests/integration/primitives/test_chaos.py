@@ -19,7 +19,8 @@ from quorate.primitives.chaos import PERMITS, PrimitivesWorkload, QueuesWorkload
 from quorate.primitives.places.here import MemoryStore
 from quorate.primitives.places.keys import KeyPlace
 from quorate.primitives.places.place import Place
-from tests.support.primitives.workloads import BUDGET, POLL_S, USES, WORKLOADS
+from tests.support.primitives.workloads import BUDGET, USES, WORKLOADS
+from tests.support.waiting import PATIENCE_S, until
 
 FAST = Load(clients=12, rate=20_000, keys=3)
 
@@ -66,11 +67,9 @@ async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verd
     with Recorder(now_ns=clock.now_ns, facts=kind.facts()) as recorder:
         async with InMemory(FAST, {"n1": ""}, recorder, clock, 1) as workload:
             workload.start()
-            while workload.meter.acknowledged < USES:
-                workload.check()
-                await asyncio.sleep(POLL_S)
+            await until(lambda: workload.check() or workload.meter.acknowledged >= USES, "enough operations are acknowledged")
             await workload.stop()
-            await workload.read_back("n1", 5)
+            await workload.read_back("n1", PATIENCE_S)
         return check(recorder.history(), kind.models[0], BUDGET)
 
 

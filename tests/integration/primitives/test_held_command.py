@@ -74,14 +74,14 @@ async def test_one_that_does_not_listen_is_killed_with_its_children_when_the_lea
 
     assert Ended(128 + signal.SIGKILL, is_lost=True) == ended
     assert "told\n" == (tmp_path / "notes").read_text()
-    await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead", blocking=True)
+    await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
 
 
 async def test_what_a_command_leaves_behind_when_it_is_told_to_end_is_killed(tmp_path: Path) -> None:
     ended = await run(tmp_path, "(trap '' TERM; exec sleep 60) & echo $! > child; trap 'exit 4' TERM; wait", Held(is_renewed=False))
 
     assert Ended(4, is_lost=True) == ended
-    await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead", blocking=True)
+    await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
 
 
 async def test_signals_to_this_process_go_to_all_of_the_command(tmp_path: Path) -> None:

@@ -11,11 +11,12 @@ from redis.asyncio import Redis
 from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisPlace
 from quorate.primitives.places.place import Wanted
 from quorate.primitives.places.redis import LEAVE, Entry, keys_of
-from tests.contracts.places import LONG_S, PATIENCE_S, SHORT_S, eventually, line_up, lock, name
+from tests.contracts.places import LONG_S, SHORT_S, line_up, lock, name
 from tests.support.databases import Server, running
 from tests.support.lock_servers import RedisServer, redis_server
 from tests.support.primitives.backends import RedisWorld, entered
 from tests.support.relay import Lost
+from tests.support.waiting import PATIENCE_S, until
 
 __all__ = ["entered", "name", "redis_server"]
 
@@ -78,7 +79,7 @@ async def test_a_lost_publication_is_made_up_for(own_server: Server, entered: As
         async def is_cut() -> bool:
             return bool(await operator.client_kill_filter(_type="pubsub"))
 
-        await eventually(is_cut)
+        await until(is_cut)
         await hold.release()
     await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
 

@@ -12,7 +12,7 @@ from quorate.cluster.simulation.cluster import quiet_cluster
 from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.simulation.schedule import SECOND
 from quorate.transactions import Coordinator, Refused
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 
 def declared(tx: Coordinator, book: Callable[..., object], give_back: Callable[..., object]) -> Callable[..., object]:
@@ -72,9 +72,9 @@ async def test_a_no_after_an_unknown_answer_is_taken_back(tmp_path: Path) -> Non
     action = declared(tx, book, give_back)
     async with tx:
         with pytest.raises(Refused, match="taken"):
-            async with tx.begin():
+            async with tx.begin(timeout=10 * PATIENCE_S):  # The compensation must not wait for the deadline.
                 await action("12A")
-        await until(lambda: bool(given_back), "it is given back", patience_s=5, blocking=True)
+        await until(lambda: bool(given_back), "it is given back")
 
     assert ["12A"] == given_back
 

@@ -11,6 +11,7 @@ import pytest
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions import Closed, Coordinator, Mixed, Outcome, Refused, RolledBack
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
+from tests.support.waiting import PATIENCE_S
 
 
 class Shop:
@@ -177,8 +178,8 @@ async def test_a_generator_that_still_has_the_session_does_not_hold_up_the_end(s
         async with shop.session() as work:
             yield await work.read("a")
 
-    async with asyncio.timeout(5):
-        async with shop.tx.begin(timeout=30) as deal:
+    async with asyncio.timeout(PATIENCE_S):
+        async with shop.tx.begin(timeout=10 * PATIENCE_S) as deal:
             left = rows()
             await anext(left)
             await shop.add("a", 1)
@@ -230,7 +231,7 @@ async def test_an_inner_block_that_fails_rolls_back_the_whole_though_its_excepti
 
 async def test_an_inner_block_has_a_deadline_of_its_own(shop: Shop) -> None:
     with pytest.raises(RolledBack, match=r"0\.01 s are over"):
-        async with shop.tx.begin(timeout=30), shop.tx.begin(timeout=0.01):
+        async with shop.tx.begin(timeout=PATIENCE_S), shop.tx.begin(timeout=0.01):
             await asyncio.Event().wait()
 
 

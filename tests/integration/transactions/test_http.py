@@ -44,7 +44,7 @@ class World:
         await self.add(self.stock_tx, self.stock, -amount)
 
     async def stock_has_decided(self) -> None:
-        await until(lambda: not self.stock_server.prepared_branches, "the stock's branch is finished", blocking=True)
+        await until(lambda: not self.stock_server.prepared_branches, "the stock's branch is finished")
 
     def values(self) -> list[int]:
         return [self.shop_server.values["a"], self.stock_server.values["a"]]
@@ -153,12 +153,12 @@ async def test_a_request_that_is_left_by_closing_its_generator_leaves_nothing_op
             await world.take(3)
             yield
 
-    async with world.shop_tx.begin() as deal:
+    async with world.shop_tx.begin(timeout=10 * PATIENCE_S) as deal:  # The rollback must not wait for the deadline.
         await deal.announce()
         handling = handle(invite(deal))
         await anext(handling)
         await handling.aclose()
-        await until(lambda: not world.stock_server.locks, "its branch is rolled back", patience_s=5, blocking=True)
+        await until(lambda: not world.stock_server.locks, "its branch is rolled back")
         await world.add(world.shop_tx, world.shop, 3)  # the caller's transaction is the current one again
 
     assert [13, 10] == world.values()

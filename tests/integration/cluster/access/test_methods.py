@@ -15,6 +15,7 @@ from quorate.cluster.service import commands as c
 from quorate.cluster.wire.needs import Verb
 from quorate.protocols.sessions import plain
 from tests.support.secured import may, secured
+from tests.support.waiting import PATIENCE_S
 
 ROLES = {
     "reader": may("read", "app/"),
@@ -161,15 +162,15 @@ async def test_no_odd_form_of_an_operation_reads_or_writes_a_key_beyond_the_righ
     async with secured(tmp_path) as n1:
         await n1.admin.put("secret", "hidden")
         shop = await n1.user("shop", ROLES["both"])
-        for _ in range(800):
+        for _ in range(1_500):
             method, operation = rng.choice(seeds)
             try:
-                assert b"hidden" not in await getattr(shop, method)(c.encode(changed(operation, rng)), timeout=10)
+                assert b"hidden" not in await getattr(shop, method)(c.encode(changed(operation, rng)), timeout=PATIENCE_S)
                 served_count += 1
             except QuorateError as error:
                 assert error.definite, error
 
-        assert served_count > 50
+        assert served_count > 100
         assert [(b"secret", 1)] == [(item.key, item.version) async for item in n1.admin.scan() if not item.key.startswith(b"app/")]
 
 

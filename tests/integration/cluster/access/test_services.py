@@ -16,6 +16,7 @@ from quorate.cluster.tls.names import certificate_of
 from quorate.cluster.wire.tcp import split_address
 from quorate.transactions import Coordinator, RolledBack
 from tests.support.secured import may, secured
+from tests.support.waiting import PATIENCE_S
 
 TAKES_PART = may("read,write", group="_transactions")
 
@@ -44,7 +45,7 @@ async def test_an_instance_registers_under_its_own_name_alone_and_dns_finds_it(t
             DnsServer("internal", listen="127.0.0.1:0", on=names) as server,
         ):
             host, port = split_address(server.address)
-            answer = await dns.asyncquery.udp(dns.message.make_query("billing.internal", "A"), host, port=port, timeout=10)
+            answer = await dns.asyncquery.udp(dns.message.make_query("billing.internal", "A"), host, port=port, timeout=PATIENCE_S)
 
         assert ["127.0.0.7"] == list(map(str, answer.answer[0]))
         with pytest.raises(Forbidden):
@@ -53,7 +54,7 @@ async def test_an_instance_registers_under_its_own_name_alone_and_dns_finds_it(t
 
 async def test_a_transaction_with_a_forbidden_key_or_topic_is_rolled_back_whole_and_alone(tmp_path):
     async def order(key, topic):
-        async with tx.begin(timeout=10) as deal:
+        async with tx.begin(timeout=PATIENCE_S) as deal:
             await keys.put(key, "")
             await deal.send(topic, key)
 

@@ -14,7 +14,8 @@ from quorate.cluster.access.secrets import new_token, password_digest
 from quorate.cluster.service import commands
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols import sessions
-from tests.support.secured import eventually, may, secured
+from tests.support.secured import may, secured
+from tests.support.waiting import PATIENCE_S, until
 
 APP = may("read,write", "app/")
 
@@ -130,7 +131,12 @@ async def test_a_lease_is_its_users_also_after_a_snapshot_and_a_restart(tmp_path
     async with secured(tmp_path) as n1:
         shop, other = [await n1.client(credentials) for credentials in users]
         forged = commands.encode(commands.lease_grant_to(b"somebody", 1_000, id=0))
-        for attempt in (other.keep_alive(id), other.put("app/a", "", lease=id), other.revoke_lease(id), other.propose(forged, timeout=5)):
+        for attempt in (
+            other.keep_alive(id),
+            other.put("app/a", "", lease=id),
+            other.revoke_lease(id),
+            other.propose(forged, timeout=PATIENCE_S),
+        ):
             with pytest.raises(Forbidden):
                 await attempt
         with pytest.raises(Forbidden):
@@ -151,7 +157,7 @@ async def test_a_malformed_branch_of_a_transaction_does_not_hide_the_lease_in_th
         shop, hers = await n1.user("shop", may("read,write")), (await n1.admin.lease(ttl=60)).id
 
         with pytest.raises(Forbidden, match="of another user"):
-            await shop.propose(packb([commands.TXN, [], [[commands.PUT, b"x", b"", hers, 0]], ["no operation"]]), timeout=5)
+            await shop.propose(packb([commands.TXN, [], [[commands.PUT, b"x", b"", hers, 0]], ["no operation"]]), timeout=PATIENCE_S)
 
 
 async def test_a_session_gives_its_results_to_no_other_user(tmp_path):
@@ -222,7 +228,7 @@ async def test_a_user_at_its_limits_is_told_so_and_others_are_served(tmp_path):
         shop, other = await n1.add("shop", APP), await n1.user("other", APP)
         await n1.change(Change.LIMIT, "shop", 1, 2)
         await (await n1.client(shop)).close()
-        await eventually(lambda: 2 == next(sample.value for sample in n1.node.samples() if sample.name == "quorate_client_connections"))
+        await until(lambda: 2 == next(sample.value for sample in n1.node.samples() if sample.name == "quorate_client_connections"))
         call = await n1.line(shop)
 
         with pytest.raises(Overloaded, match="user shop is at its limit of 1 connections"):
@@ -256,7 +262,7 @@ async def test_observing_refuses_only_changes_of_users_and_lists_the_rest(tmp_pa
             await client.put("app/x", "")
             await client.get("secret")
             with pytest.raises(Forbidden):
-                await client.group("_access").query(b"", timeout=5)
+                await client.group("_access").query(b"", timeout=PATIENCE_S)
 
         listed = {(user, method, reason) for user, _, method, reason, *_ in await n1.admin.call("access_refused")}
         assert {"user shop may not read 'secret' in group default", "user shop may not administer"} == {row[2] for row in listed if row[0]}
@@ -293,6 +299,6 @@ async def test_a_connection_that_has_ended_is_freed_without_the_garbage_collecto
             before = connection_count()
             await (await n1.client(shop)).close()
 
-            await eventually(lambda: connection_count() <= before)
+            await until(lambda: connection_count() <= before)
         finally:
             gc.enable()

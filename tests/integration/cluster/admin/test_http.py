@@ -12,6 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from quorate.cluster.admin.http import AdminServer
 from quorate.cluster.admin.samples import Distribution, Sample
 from quorate.cluster.wire.errors import BadRequest, QuorateError, Unavailable
+from tests.support.waiting import PATIENCE_S
 
 
 class Asked:
@@ -51,7 +52,7 @@ async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> 
     await server.listen("127.0.0.1:0")
     reader, writer = await asyncio.open_connection(*server.address.split(":"))
     writer.write(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    await asyncio.wait_for(reader.read(), 60)
+    await asyncio.wait_for(reader.read(), PATIENCE_S)
 
     assert reader.at_eof()
     writer.close()

@@ -14,9 +14,9 @@ from quorate.cluster.verify.history import Outcome
 from quorate.cluster.verify.recorder import Recorder
 from quorate.cluster.verify.verdict import Answer
 from tests.support.cluster.client.fake import FakeCluster
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
-LOAD = Load(clients=6, rate=6_000, keys=8, timeout_s=5.0)
+LOAD = Load(clients=6, rate=6_000, keys=8, timeout_s=PATIENCE_S)
 
 
 class Watch:
@@ -38,18 +38,18 @@ async def test_clients_ask_and_are_recorded_and_their_history_holds() -> None:
         addresses = {name: node.address for name, node in cluster.nodes.items()}
         async with Workers(LOAD, addresses, recorder, watch, seed=1) as workers:
             workers.start()
-            await until(lambda: workers.meter.acknowledged >= 150, "operations are answered", blocking=True)
+            await until(lambda: workers.meter.acknowledged >= 150, "operations are answered")
             watch.ahead_s = ROUND_S
-            await until(lambda: workers.meter.acknowledged >= 300, "operations of the next round are answered", blocking=True)
+            await until(lambda: workers.meter.acknowledged >= 300, "operations of the next round are answered")
             await workers.stop()
             count = len(workers.meter)
             await asyncio.sleep(0)
             assert count == len(workers.meter), "nothing is asked after the stop"
             workers.start()
-            await until(lambda: workers.meter.acknowledged >= count + 100, "it goes on", blocking=True)
+            await until(lambda: workers.meter.acknowledged >= count + 100, "it goes on")
             await workers.stop()
             asked = len(workers.meter)
-            await workers.read_back("n2", 5.0)
+            await workers.read_back("n2", PATIENCE_S)
             keys = [key.removeprefix(workers.prefix) for key in workers.keys]
     history = recorder.history()
     functions = Counter(operation.function for operation in history.operations)
@@ -64,7 +64,7 @@ async def test_clients_ask_and_are_recorded_and_their_history_holds() -> None:
 
 async def test_two_runs_on_one_cluster_with_one_seed_share_no_key_and_touch_no_other() -> None:
     """Found by a second run with --data: "no order explains key 'k1.0'", for it read what the first had written."""
-    load = Load(clients=2, rate=6_000, keys=2, timeout_s=5.0)
+    load = Load(clients=2, rate=6_000, keys=2, timeout_s=PATIENCE_S)
     async with FakeCluster("n1") as cluster:
         await mine(cluster)
         for _ in range(2):
@@ -72,7 +72,7 @@ async def test_two_runs_on_one_cluster_with_one_seed_share_no_key_and_touch_no_o
             recorder = Recorder(now_ns=watch.now_ns, model="kv")
             async with Workers(load, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
                 workers.start()
-                await until(lambda: workers.meter.acknowledged >= 100, "operations are answered", blocking=True)
+                await until(lambda: workers.meter.acknowledged >= 100, "operations are answered")
                 await workers.stop()
             assert Answer.VALID is check(recorder.history(), "kv").answer
 
@@ -92,9 +92,9 @@ async def test_a_client_that_was_never_answered_leaves_its_operation_unknown_and
     load = Load(clients=2, rate=1_000, keys=1, reads=0.0, swaps=0.0, timeout_s=0.2)
     async with FakeCluster("n1") as cluster, Workers(load, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
         workers.start()
-        await until(lambda: workers.meter.acknowledged >= 10, "operations are answered", blocking=True)
+        await until(lambda: workers.meter.acknowledged >= 10, "operations are answered")
         cluster["n1"].holds.add("propose")
-        await until(lambda: workers.meter.count(Outcome.UNKNOWN) > 0, "one runs out of time", blocking=True)
+        await until(lambda: workers.meter.count(Outcome.UNKNOWN) > 0, "one runs out of time")
         await workers.stop()
 
         assert len(workers.meter) == len(recorder.history().operations)
@@ -114,4 +114,4 @@ async def test_a_worker_that_breaks_ends_the_run() -> None:
         async with FakeCluster("n1") as cluster, Workers(LOAD, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
             workers.start()
             workers.meter.add = None  # type: ignore[assignment, method-assign]
-            await until(lambda: looks(workers), "never: the check raises", blocking=True)
+            await until(lambda: looks(workers), "never: the check raises")

@@ -15,7 +15,7 @@ async def test_a_put_whose_answer_is_late_takes_effect_more_than_once() -> None:
         await client.start()
         cluster["n1"].holds.add("propose")
         put = asyncio.ensure_future(client.put("x", "1", timeout=20))
-        await until(lambda: cluster["n1"].held_count >= 2, "the second command", blocking=True)
+        await until(lambda: cluster["n1"].held_count >= 2, "the second command")
         cluster["n1"].release()
         await put
         found = await client.get("x")
@@ -28,7 +28,7 @@ async def test_what_was_uncertain_once_stays_so() -> None:
         await client.start()
         cluster["n1"].holds.add("propose")
         put = asyncio.ensure_future(client.put("x", "1", timeout=2 * PATIENCE_S))
-        await until(lambda: cluster["n1"].held_count > 0, "the command", blocking=True)
+        await until(lambda: cluster["n1"].held_count > 0, "the command")
         cluster.lead(None)
 
         with pytest.raises(Uncertain):

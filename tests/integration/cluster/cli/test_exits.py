@@ -30,6 +30,7 @@ from quorate.cluster.wire.errors import (
 )
 from tests.support.cluster.cli.command import Command
 from tests.support.packages import install
+from tests.support.ports import reserved_address
 
 
 @pytest.mark.parametrize(
@@ -111,10 +112,11 @@ def test_endpoints_that_are_none_are_named(quorate: Command) -> None:
 
 
 def test_an_unreachable_cluster_is_3_and_names_the_address(quorate: Command) -> None:
-    ran = quorate("put", "k", "v", "--endpoints", "127.0.0.1:1", "--timeout", "0.2")
+    address = reserved_address()
+    ran = quorate("put", "k", "v", "--endpoints", address, "--timeout", "0.2")
 
     assert 3 == ran.code
-    assert "127.0.0.1:1" in ran.err
+    assert address in ran.err
 
 
 def test_every_command_shows_how_it_is_used(quorate: Command) -> None:

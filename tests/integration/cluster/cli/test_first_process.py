@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.waiting import PATIENCE_S
+
 CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child", "--")
 """Runs a command as PID 1 of a namespace of its own."""
 
@@ -31,7 +33,7 @@ def test_a_signal_that_comes_while_modules_are_imported_ends_it() -> None:
         first = int(Path(f"/proc/{outside.pid}/task/{outside.pid}/children").read_text())
         os.kill(first, signal.SIGTERM)
         try:
-            code = outside.wait(10)
+            code = outside.wait(PATIENCE_S)
         finally:
             outside.kill()
 

@@ -11,13 +11,12 @@ from pathlib import Path
 import pytest
 
 import quorate
+from tests.support.ports import reserved_address
+from tests.support.waiting import PATIENCE_S
 
-GET = ("-m", "quorate.cluster.cli.main", "get", "k", "--endpoints", "127.0.0.1:1", "--timeout", "0.01")
+GET = ("-m", "quorate.cluster.cli.main", "get", "k", "--endpoints", reserved_address(), "--timeout", "0.01")
 HEAVY = ("aiohttp", "rich", "uvloop", "structlog", "prometheus_client", "pydantic_settings", "sortedcontainers", "xxhash", "unittest")
 """What `quorate get` must not pay for. (typer brings pydantic.)"""
-
-ENDS_S = 30.0
-"""Far more than an end takes; a hang fails here and not after the command's own timeout."""
 
 
 def run(*words: str, path: Path | None = None) -> "subprocess.CompletedProcess[str]":
@@ -86,6 +85,6 @@ def test_ctrl_c_while_the_client_looks_for_a_node_ends_it_quietly() -> None:
         words = [sys.executable, "-m", "quorate.cluster.cli.main", "get", "k", "--endpoints", endpoint, "--timeout", "60"]
         with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as command, server.accept()[0]:
             command.send_signal(signal.SIGINT)
-            out, err = command.communicate(timeout=ENDS_S)
+            out, err = command.communicate(timeout=PATIENCE_S)
 
     assert (130, "", "") == (command.returncode, out, err)

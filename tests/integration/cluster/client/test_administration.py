@@ -10,7 +10,8 @@ from quorate.cluster.client.status import decode_identity, decode_status
 from quorate.cluster.wire.errors import BadRequest, ChangeRefused, ProtocolError, QuorateError, Unavailable, Uncertain
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.core import PromoteByHand
-from tests.support.cluster.client.fake import FakeCluster, spin, until
+from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.waiting import until
 
 
 async def test_the_status_is_the_leaders_unless_a_node_is_named(cluster: FakeCluster) -> None:

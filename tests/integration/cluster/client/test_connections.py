@@ -11,7 +11,8 @@ from quorate.cluster.wire.rpc import ServerConnection
 from quorate.cluster.wire.tcp import Address, NotResolved, resolve
 from quorate.protocols.sessions import plain
 from tests.integration.cluster.client.tasks import start, value_of
-from tests.support.cluster.client.fake import FakeCluster, spin, until
+from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.waiting import until
 
 
 async def test_a_silent_leader_is_left_within_a_second_or_so(cluster: FakeCluster) -> None:

@@ -7,8 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from quorate.cluster.client import Client
-from tests.support.cluster.client.fake import FakeCluster, until
+from tests.support.cluster.client.fake import FakeCluster
 from tests.support.forks import in_child
+from tests.support.ports import reserved_address
+from tests.support.waiting import until
 
 KEYS = 50
 
@@ -70,14 +72,14 @@ async def test_a_child_can_close_its_copy_in_a_loop_of_its_own_and_take_a_new_on
 
     async def close_and_begin() -> str:
         await client.close()
-        async with Client("127.0.0.1:1", timeout=0.01) as own:
+        async with Client(reserved_address(), timeout=0.01) as own:
             return type(own).__name__
 
     assert "Client" == in_child(lambda: asyncio.run(close_and_begin()))
 
 
 async def test_a_client_that_has_not_begun_before_the_fork_begins_after_it(cluster: FakeCluster) -> None:
-    client = Client("127.0.0.1:1", timeout=0.01)
+    client = Client(reserved_address(), timeout=0.01)
 
     name, text = in_child(lambda: asyncio.run(client.start()))  # type: ignore[misc]
 

@@ -8,7 +8,8 @@ from quorate.cluster.client import transaction as txn
 from quorate.cluster.replicated_log import Consistency, ReplicatedLog
 from quorate.cluster.service.commands import FutureRevision, KeyLocked, decode_get, decode_put, encode, finish, get, prepare, put
 from quorate.cluster.wire.errors import BadRequest, Compacted, NotLeader, Unavailable
-from tests.support.cluster.client.fake import FakeCluster, spin, until
+from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.waiting import until
 
 
 async def test_what_is_put_is_read(cluster: FakeCluster) -> None:

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from quorate.cluster.wire.errors import LeaseNotFound
-from tests.support.cluster.client.fake import FakeCluster, spin, until
+from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.waiting import until
 
 
 async def test_a_lease_ends_with_its_block_and_takes_its_keys_along(cluster: FakeCluster) -> None:

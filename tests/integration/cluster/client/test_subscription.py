@@ -6,7 +6,8 @@ import pytest
 
 from quorate.cluster.client.subscription import QUIET_MS, WAITING_MAX
 from quorate.cluster.wire.errors import BadRequest, NotLeader, Overloaded, Unavailable, Uncertain
-from tests.support.cluster.client.fake import FakeCluster, spin, until
+from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.waiting import until
 
 
 async def test_a_method_is_called_once_at_the_leader() -> None:

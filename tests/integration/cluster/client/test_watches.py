@@ -11,7 +11,8 @@ from quorate.cluster.client.watches import Watch
 from quorate.cluster.service.commands import FutureRevision, WatchEvent, encode, put
 from quorate.cluster.wire.errors import BadRequest, Compacted, Unavailable
 from quorate.protocols.sessions import plain
-from tests.support.cluster.client.fake import FakeCluster, FakeNode, spin, until
+from tests.support.cluster.client.fake import FakeCluster, FakeNode, spin
+from tests.support.waiting import until
 
 
 def write(cluster: FakeCluster, key: str, value: str) -> None:

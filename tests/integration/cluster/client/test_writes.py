@@ -17,7 +17,8 @@ from quorate.cluster.wire.errors import (
 )
 from quorate.protocols.sessions import IN_SESSION, OPEN, TOUCH, close
 from tests.integration.cluster.client.tasks import failure, start, value_of
-from tests.support.cluster.client.fake import FakeCluster, spin, until
+from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.waiting import until
 
 
 async def test_a_write_follows_the_leader_that_a_refusal_names(cluster: FakeCluster) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 import aiohttp
 import msgpack
@@ -16,17 +16,10 @@ from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.runtime.peers import GroupTransport, PeerNetwork
 from quorate.protocols.core import Configuration, Message, NodeId
+from tests.support.ports import reserved_address
+from tests.support.waiting import until
 
 NAMES = ("n1", "n2", "n3")
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Let the loop run until it is so."""
-    for _ in range(20_000):
-        if condition():
-            return
-        await asyncio.sleep(0.001)
-    raise AssertionError("it never came to be")
 
 
 class Node:
@@ -34,7 +27,7 @@ class Node:
 
     def __init__(self, name: NodeId) -> None:
         self.name = name
-        self.party = PeerIdentity("demo", name, f"disk-{name}", 1, "127.0.0.1:1", Configuration, engine="raft")
+        self.party = PeerIdentity("demo", name, f"disk-{name}", 1, reserved_address(), Configuration, engine="raft")
         self.network = PeerNetwork(self.party, self._on_message, lambda peer: self.lost.append(peer))
         self.transport = GroupTransport(self.network, "default")
         self.got: list[tuple[NodeId, Message]] = []
@@ -53,7 +46,7 @@ class World:
     async def begin(self) -> "World":
         self.nodes = {name: Node(name) for name in NAMES}
         for node in self.nodes.values():
-            await node.network.listen("127.0.0.1:0")
+            await node.network.listen(reserved_address())
         self.client_port = await asyncio.start_server(self._echo, "127.0.0.1", 0)
         client = f"127.0.0.1:{self.client_port.sockets[0].getsockname()[1]}"
         upstreams = {name: Upstream(f"127.0.0.1:{node.network.port}", client) for name, node in self.nodes.items()}
@@ -101,7 +94,7 @@ async def dial(address: str, *frames: object) -> tuple[asyncio.StreamReader, asy
 
 
 def hello(source: str, destination: str) -> object:
-    return (0, 7, "hello", (PROTOCOL_VERSION, "demo", source, destination, 1, f"disk-{source}", [], "127.0.0.1:1", "raft", {}))
+    return (0, 7, "hello", (PROTOCOL_VERSION, "demo", source, destination, 1, f"disk-{source}", [], reserved_address(), "raft", {}))
 
 
 class Api:

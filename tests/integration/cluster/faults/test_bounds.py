@@ -13,8 +13,9 @@ from quorate.cluster.faults.pipe import HELD_BYTES_MAX
 from quorate.cluster.faults.timing import LoopTiming
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER
 from quorate.protocols.simulation.policy import Rule
-from tests.integration.cluster.faults.proxied import World, dial, hello, until
+from tests.integration.cluster.faults.proxied import World, dial, hello
 from tests.support.paths import ROOT
+from tests.support.waiting import until
 
 PIECE = bytes(1 << 18)
 READ_AT_ONCE = 1 << 20

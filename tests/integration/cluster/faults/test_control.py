@@ -9,7 +9,8 @@ from quorate.cluster.faults.serving import load
 from quorate.cluster.faults.timing import LoopTiming
 from quorate.cluster.runtime.config import ConfigError
 from quorate.protocols.raft.messages import Heartbeat
-from tests.integration.cluster.faults.proxied import Api, api, until
+from tests.integration.cluster.faults.proxied import Api, api
+from tests.support.waiting import until
 
 __all__ = ["api"]
 

@@ -14,7 +14,8 @@ from quorate.cluster.faults.timing import LoopTiming
 from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.raft.messages import Append, Heartbeat
 from quorate.protocols.simulation.policy import Rule
-from tests.integration.cluster.faults.proxied import World, dial, hello, until
+from tests.integration.cluster.faults.proxied import World, dial, hello
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -8,8 +8,9 @@ from quorate.cluster.faults.fault import Fault, Mode
 from quorate.cluster.faults.tap import FrameRecord, Tap
 from quorate.protocols.raft.messages import Append, Heartbeat
 from quorate.protocols.simulation.policy import Rule
-from tests.integration.cluster.faults.proxied import Api, api, until  # noqa: F401  a fixture
+from tests.integration.cluster.faults.proxied import Api, api  # noqa: F401  a fixture
 from tests.support.cluster.faults.lines import MS, HandTiming, Line, frame_of
+from tests.support.waiting import until
 
 PPM = 1_000_000
 END_NS = 1 << 62

@@ -13,7 +13,8 @@ from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
 
 from quorate.cluster.local.ports import free_ports
 from quorate.protocols.raft.messages import Heartbeat
-from tests.integration.cluster.faults.proxied import Api, World, until
+from tests.integration.cluster.faults.proxied import Api, World
+from tests.support.waiting import until
 
 T = TypeVar("T")
 

@@ -6,7 +6,6 @@ import signal
 import subprocess
 import sys
 import tomllib
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from quorate.cluster.wire.errors import Unavailable
 from tests.integration.cluster.local.scripted import scripted, wait_ended
 from tests.support.forks import in_child
 from tests.support.paths import ROOT
+from tests.support.waiting import PATIENCE_S, wait_until
 
 
 def test_a_cluster_starts_is_ready_and_knows_its_leader(cluster: LocalCluster) -> None:
@@ -73,7 +73,7 @@ def test_a_paused_node_does_not_answer_and_can_be_resumed_or_stopped(cluster: Lo
     assert cluster.record.nodes["n1"].paused
     assert cluster.statuses(timeout_s=0.1)["n1"] is None
     cluster.resume("n1")
-    assert cluster.status("n1").ready
+    assert cluster.status("n1", timeout_s=PATIENCE_S).ready
     cluster.pause("n1")
     cluster.stop("n1")
     assert 0 == cluster.exit_code("n1")
@@ -111,12 +111,13 @@ def test_a_node_that_accepts_connections_and_answers_nothing_is_brought_back(clu
     cluster.configure("n2", {"script": {"mute": True}})
     cluster.start("n2")
     hanging = cluster.pid("n2")
-    while True:
-        with suppress(Unavailable):  # it listens not yet
-            with pytest.raises(Silent):
-                cluster.status("n2", timeout_s=0.05)
-            break
 
+    def is_silent() -> bool:
+        with pytest.raises(Unavailable) as raised:
+            cluster.status("n2", timeout_s=0.05)
+        return raised.type is Silent
+
+    wait_until(is_silent, "n2 accepts connections")
     assert ("n2",) == cluster.bring_back("n2", silent_s=0.05)
     assert hanging != cluster.pid("n2")
 
@@ -261,7 +262,7 @@ def test_detached_nodes_live_on(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", program, str(tmp_path / "c")], cwd=ROOT, check=True)
 
     with LocalCluster.open(tmp_path / "c") as cluster:
-        assert cluster.status("n1").ready
+        assert cluster.status("n1", timeout_s=PATIENCE_S).ready
 
 
 def test_a_node_is_known_although_its_starter_was_killed_at_the_next_one(tmp_path: Path) -> None:

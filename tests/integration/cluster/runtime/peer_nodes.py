@@ -1,7 +1,6 @@
 """The peer connections of a node without the rest of it, on loopback sockets."""
 
 import asyncio
-from collections.abc import Callable
 
 import msgpack
 
@@ -9,17 +8,9 @@ from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.runtime.peers import GroupTransport, PeerNetwork
 from quorate.protocols.core import Configuration, Message, NodeId, Transport
+from tests.support.ports import reserved_address
 
 GROUP = "default"
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Let the loop run until it is so."""
-    for _ in range(20_000):
-        if condition():
-            return
-        await asyncio.sleep(0.001)
-    raise AssertionError("it never came to be")
 
 
 class Node:
@@ -27,7 +18,7 @@ class Node:
 
     def __init__(self, name: NodeId, *, cluster: str = "demo", link_queue_max: int = 1 << 20) -> None:
         self.configuration = Configuration()
-        self.identity = PeerIdentity(cluster, name, f"disk-{name}", 1, "127.0.0.1:1", lambda: self.configuration, engine="raft")
+        self.identity = PeerIdentity(cluster, name, f"disk-{name}", 1, reserved_address(), lambda: self.configuration, engine="raft")
         self.network = PeerNetwork(self.identity, self._on_message, self._on_lost, link_queue_max=link_queue_max)
         self.transport: Transport = GroupTransport(self.network, GROUP)
         self.got: list[Message] = []
@@ -39,8 +30,8 @@ class Node:
     def _on_lost(self, peer: NodeId) -> None:
         self.lost.append(peer)
 
-    async def listen(self, address: str = "127.0.0.1:0") -> "Node":
-        await self.network.listen(address)
+    async def listen(self, address: str = "") -> "Node":
+        await self.network.listen(address or reserved_address())
         self.identity.address = f"127.0.0.1:{self.network.port}"
         return self
 
@@ -69,7 +60,7 @@ def hello(source: NodeId, to: Node, **changes: object) -> list[object]:
         "incarnation": 1,
         "storage": f"disk-{source}",
         "claim": [],
-        "address": "127.0.0.1:1",
+        "address": reserved_address(),
         "engine": "raft",
         "group_claims": {},
     }

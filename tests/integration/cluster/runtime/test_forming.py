@@ -11,6 +11,7 @@ from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.peers import PeerNetwork
 from quorate.cluster.wire.tcp import Address, resolve
 from quorate.protocols.core import Configuration
+from tests.support.ports import reserved_address
 
 
 class Member:
@@ -18,12 +19,12 @@ class Member:
 
     def __init__(self, name: str, storage: str) -> None:
         self.known = Configuration()
-        self.identity = PeerIdentity("demo", name, storage, 1, "127.0.0.1:1", lambda: self.known, engine="raft")
+        self.identity = PeerIdentity("demo", name, storage, 1, reserved_address(), lambda: self.known, engine="raft")
         self.network = PeerNetwork(self.identity, lambda group, sender, message: None, lambda peer: None)
         self.address = ""
 
     async def listen(self) -> None:
-        await self.network.listen("127.0.0.1:0")
+        await self.network.listen(reserved_address())
         assert self.network.port is not None
         self.address = f"127.0.0.1:{self.network.port}"
 

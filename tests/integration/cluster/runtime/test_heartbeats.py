@@ -19,8 +19,9 @@ from quorate.protocols.core import Configuration, Effects, Entry, Member, Messag
 from quorate.protocols.raft import RaftOptions, raft
 from quorate.protocols.raft.engine import Raft
 from quorate.protocols.raft.messages import Append, Heartbeat, HeartbeatReply, Vote
-from tests.integration.cluster.runtime.peer_nodes import Node, dialled, hello, until
+from tests.integration.cluster.runtime.peer_nodes import Node, dialled, hello
 from tests.support.cluster.runtime.world import NoDisk
+from tests.support.waiting import until
 
 GROUPS = ("orders", "users", "stock")
 

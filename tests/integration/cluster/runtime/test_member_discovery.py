@@ -16,8 +16,8 @@ from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.tls import authority
 from quorate.cluster.wire.tcp import split_address
-from tests.integration.cluster.runtime.peer_nodes import until
 from tests.support.cluster.runtime.single_node import alone
+from tests.support.waiting import PATIENCE_S, until
 
 SERVICE = "_quorate._tcp.example.test"
 TIMING = {"election_timeout_ms": 300, "heartbeat_ms": 50, "lease_ms": 100}
@@ -82,7 +82,7 @@ async def test_only_the_expected_number_of_nodes_forms_a_cluster(tmp_path: Path,
         names.nodes = [n3, n1, n2]
         await until(lambda: all(node.is_serving for node in names.nodes) and "quorate member add n4" in n4.ready()[1])
 
-        async with connect(n1.config.client_address, timeout=30) as client:
+        async with connect(n1.config.client_address, timeout=PATIENCE_S) as client:
             members = [(member.number, member.client_address) for member in await client.members()]
         assert list(enumerate((node.config.client_address for node in (n1, n2, n3)), 1)) == members
         assert "" != n1.cluster_id == n2.cluster_id == n3.cluster_id

@@ -20,7 +20,8 @@ from quorate.cluster.runtime.node import Node
 from quorate.cluster.service.commands import encode, put
 from quorate.cluster.storage.faulty import Faults
 from quorate.cluster.wire.tcp import split_address
-from tests.support.cluster.runtime.single_node import WAIT_S, alone, running
+from tests.support.cluster.runtime.single_node import alone, running
+from tests.support.waiting import PATIENCE_S, until
 
 
 async def test_health_and_readiness_fail_with_the_log_and_say_why(tmp_path: Path) -> None:
@@ -31,7 +32,7 @@ async def test_health_and_readiness_fail_with_the_log_and_say_why(tmp_path: Path
         assert n1.node.faulty_files is not None
         n1.node.faulty_files.faults = Faults(fail_sync=EIO)
         with pytest.raises(Uncertain):
-            await n1.node.replica("default").propose(encode(put(b"lost", b"perhaps")), timeout=WAIT_S)
+            await n1.node.replica("default").propose(encode(put(b"lost", b"perhaps")), timeout=PATIENCE_S)
         health, ready = await n1.get("/health"), await n1.get("/ready")
         n1.node.faulty_files.faults = Faults()
 
@@ -151,19 +152,18 @@ async def held_connections(address: str, count: int) -> AsyncIterator[None]:
         await process.communicate(b"")  # which ends it
 
 
-async def taken(client: Client) -> None:
-    """A snapshot, once none is being taken by itself."""
-    while True:
-        try:
-            await client.snapshot()
-            return
-        except ChangeRefused:
-            await asyncio.sleep(0.01)
+async def takes_snapshot(client: Client) -> bool:
+    """False while the node is taking one by itself."""
+    try:
+        await client.snapshot()
+    except ChangeRefused:
+        return False
+    return True
 
 
 async def test_a_group_that_writes_little_does_not_keep_the_log_of_a_busy_one(tmp_path: Path) -> None:
     config = alone(tmp_path, groups=["slow"], log={"segment_mib": 1, "snapshot_mib": 1})
-    async with running(config) as n1, connect(config.client_address, timeout=WAIT_S) as client:
+    async with running(config) as n1, connect(config.client_address, timeout=PATIENCE_S) as client:
         first = min((tmp_path / "data").rglob("segment*"))
         while first.exists():
             await client.put("large", bytes(200_000))
@@ -183,7 +183,7 @@ async def test_more_connections_than_open_files_are_refused_and_the_log_goes_on(
             async with held_connections(address, 300):
                 for number in range(4):
                     await client.put(f"large/{number}", bytes(600_000))
-                await taken(client)
+                await until(lambda: takes_snapshot(client))
 
                 assert 200 == (await n1.get("/health"))[0]
                 with pytest.raises(Unavailable, match="n1 takes no more clients: this process may have"):

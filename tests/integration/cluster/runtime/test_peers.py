@@ -17,7 +17,8 @@ from quorate.cluster.wire.errors import BadRequest
 from quorate.protocols.core import Configuration, Member, Message, NodeId
 from quorate.protocols.raft.messages import TimeoutNow
 from tests.contracts.transport import TransportContract
-from tests.integration.cluster.runtime.peer_nodes import GROUP, Node, dialled, hello, until
+from tests.integration.cluster.runtime.peer_nodes import GROUP, Node, dialled, hello
+from tests.support.waiting import until
 
 QUEUE_BYTES, QUEUE_MESSAGES = 4_000, 200
 """200 small messages are more than 4,000 bytes on the wire."""

@@ -16,6 +16,7 @@ from quorate.protocols.core import Kind
 from tests.contracts.machine import image, restore
 from tests.support.cluster.runtime.single_node import alone, running
 from tests.support.cluster.storage.world import HandLoop
+from tests.support.waiting import PATIENCE_S
 
 RELEASED = Path(__file__).parent / "fixtures" / "released"
 
@@ -44,7 +45,7 @@ async def test_a_node_goes_on_with_it_and_raises_its_format_when_the_upgrade_is_
         async with running(config) as n1, connect(config.client.listen) as client:
             values = [await client.get("before"), await client.get("after"), await client.group("orders").get("order")]
             await client.put("new", "1")
-            assert await client.group("_transactions").members(timeout=15)
+            assert await client.group("_transactions").members(timeout=PATIENCE_S)
             assert stored_format == json.loads((tmp_path / "data" / "identity.json").read_text())["format"]
             assert (stored_format == 2) == any(fact.what == "upgrade" for fact in n1.node.facts())
             await client.call("finish_upgrade")

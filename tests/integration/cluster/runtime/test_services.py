@@ -14,8 +14,9 @@ from quorate.cluster.runtime.node import Node
 from quorate.cluster.runtime.services import groups_of_services, installed, make_machine, settings_of_services
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.wire.errors import BadRequest, Unavailable
-from tests.support.cluster.runtime.single_node import WAIT_S, alone, running
+from tests.support.cluster.runtime.single_node import alone, running
 from tests.support.packages import install
+from tests.support.waiting import PATIENCE_S, until
 
 TALLY = """
 from aiohttp import web
@@ -146,16 +147,19 @@ async def test_a_node_does_not_start_with_a_method_or_route_that_is_taken_or_ung
 
 async def test_every_node_hosts_the_groups_of_services_which_do_not_count_for_readiness(install_tally: Install, tmp_path: Path) -> None:
     install_tally({"quorate.services": {"tally": "tally:Grouped"}})
-    async with running(alone(tmp_path)) as n1, asyncio.timeout(WAIT_S):
-        while "_tally" not in n1.node.groups:
-            with pytest.raises(Unavailable, match="n1 does not host group '_tally' yet"):
-                n1.node.replica("_tally")
-            await asyncio.sleep(0.01)
+    async with running(alone(tmp_path)) as n1:
+
+        def is_hosted() -> bool:
+            if "_tally" not in n1.node.groups:
+                with pytest.raises(Unavailable, match="n1 does not host group '_tally' yet"):
+                    n1.node.replica("_tally")
+            return "_tally" in n1.node.groups
+
+        await until(is_hosted)
         replica = n1.node.replica("_tally")
-        async for leadership in replica.leadership():
-            if leadership.is_leader:
-                break
-        assert b"1" == await replica.propose(b"word", timeout=WAIT_S)
+        async with asyncio.timeout(PATIENCE_S):
+            await anext(leadership async for leadership in replica.leadership() if leadership.is_leader)
+        assert b"1" == await replica.propose(b"word", timeout=PATIENCE_S)
         replica.fail(ValueError("broken machine"))
 
         assert (True, "") == n1.node.ready()
@@ -170,12 +174,8 @@ async def test_a_node_serves_without_a_group_of_a_service_that_cannot_be_hosted(
     install_tally({"quorate.services": {"tally": "tally:Broken"}})
     config = alone(tmp_path)
     for _ in range(2):  # when it is founded, and after a restart
-        async with running(config) as n1, asyncio.timeout(WAIT_S):
-            said = ""
-            while "a group of a service is not hosted" not in said:
-                await asyncio.sleep(0.01)
-                said += capsys.readouterr().out
-
+        async with running(config) as n1:
+            await until(lambda: "a group of a service is not hosted" in capsys.readouterr().out)
             assert ((True, ""), (True, "")) == (n1.node.ready(), n1.node.health())
 
 

@@ -30,8 +30,9 @@ from quorate.cluster.tls.node import FailedHandshakes, NodeTls
 from quorate.cluster.wire.tcp import resolve
 from quorate.protocols.core import Configuration
 from tests.integration.cluster.tls.manual_loop import ManualLoop
-from tests.support.cluster.runtime.single_node import WAIT_S, alone, running
-from tests.support.secured import eventually, secure_settings, secured
+from tests.support.cluster.runtime.single_node import alone, running
+from tests.support.secured import secure_settings, secured
+from tests.support.waiting import PATIENCE_S, until
 
 DAY = timedelta(days=1)
 
@@ -148,7 +149,7 @@ async def test_a_connection_ends_with_its_certificate(server):
 
 @pytest.mark.parametrize("change", ["authority", "certificate"])
 async def test_a_connection_ends_with_its_first_files_if_they_change_during_its_handshake(server, tmp_path, monkeypatch, change):
-    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", WAIT_S)
+    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", PATIENCE_S)
     authority.create(tmp_path / "brief", nodes={"n1": []}, life=DAY, signed_by=server.path)
     server.install(tmp_path / "brief", "n1.pem", "n1.key")
     authority.create(tmp_path / "next", nodes={"n1": []}, signed_by=server.path if change == "certificate" else None)
@@ -157,11 +158,11 @@ async def test_a_connection_ends_with_its_first_files_if_they_change_during_its_
         caller.setblocking(False)
         with suppress(ssl.SSLWantReadError):
             caller.do_handshake()
-        await eventually(lambda: select.select([caller], [], [], 0)[0])
+        await until(lambda: select.select([caller], [], [], 0)[0])
         server.install(tmp_path / "next", *(path.name for path in (tmp_path / "next").iterdir()))
-        caller.settimeout(WAIT_S)
+        caller.settimeout(PATIENCE_S)
         caller.do_handshake()
-        await eventually(lambda: not server.listener.pending_count)
+        await until(lambda: not server.listener.pending_count)
         server.now_s += 2 * DAY.total_seconds() if change == "certificate" else 0
         server.tls.check()
 
@@ -172,7 +173,7 @@ async def test_a_connection_ends_with_its_first_files_if_they_change_during_its_
 
 @pytest.mark.parametrize("make_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
 def test_data_that_arrives_with_the_end_of_a_handshake_is_not_read_if_the_authority_was_removed(tmp_path, monkeypatch, make_loop):
-    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", WAIT_S)
+    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", PATIENCE_S)
     served = []
     monkeypatch.setattr(Echo, "connection_made", lambda _, transport: served.append("connection"))
     monkeypatch.setattr(Echo, "data_received", lambda _, data: served.append(data))
@@ -186,12 +187,12 @@ def test_data_that_arrives_with_the_end_of_a_handshake_is_not_read_if_the_author
             caller.setblocking(False)
             with suppress(ssl.SSLWantReadError):
                 caller.do_handshake()
-            await eventually(lambda: select.select([caller], [], [], 0)[0])
+            await until(lambda: select.select([caller], [], [], 0)[0])
             server.install(tmp_path / "next", *(path.name for path in (tmp_path / "next").iterdir()))
-            caller.settimeout(WAIT_S)
+            caller.settimeout(PATIENCE_S)
             caller.do_handshake()
             caller.send(b"?")  # the event loop has not run since the last message of the handshake
-            await eventually(lambda: not server.listener.pending_count)
+            await until(lambda: not server.listener.pending_count)
 
     with asyncio.Runner(loop_factory=make_loop) as runner:
         runner.run(call())
@@ -219,11 +220,11 @@ async def test_silent_callers_are_counted_block_nobody_and_are_closed(server):
     silent = [await asyncio.open_connection(*server.address) for _ in range(HANDSHAKES_MAX + 1)]
     for _, writer in silent[1:]:
         writer.write(b"\x16")
-    await eventually(lambda: len(silent) == server.listener.pending_count)
+    await until(lambda: len(silent) == server.listener.pending_count)
 
     assert await works(await server.connect())
     assert 0 == server.failed.count
-    await eventually(lambda: (0, len(silent)) == (server.listener.pending_count, server.failed.count))
+    await until(lambda: (0, len(silent)) == (server.listener.pending_count, server.failed.count))
     assert not any([await works(line) for line in silent])
 
 
@@ -239,7 +240,7 @@ def test_of_a_crowd_only_a_few_shake_hands_at_once_and_the_next_begins_when_one_
 
     async def expect_begun(count):
         """A caller without TLS does not queue: once it has an answer, the listener has looked at all who came before it."""
-        deadline, is_last = time.monotonic() + WAIT_S, False
+        deadline, is_last = time.monotonic() + PATIENCE_S, False
         while not is_last:
             is_last = len(begun) >= count or time.monotonic() > deadline
             line = await asyncio.open_connection(*address)
@@ -265,7 +266,7 @@ def test_of_a_crowd_only_a_few_shake_hands_at_once_and_the_next_begins_when_one_
 
 @pytest.mark.parametrize("make_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
 def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_then_served(tmp_path, monkeypatch, make_loop):
-    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", WAIT_S)
+    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", PATIENCE_S)
     authority.create(tmp_path, nodes={"n1": ["127.0.0.1"]})
     accepting, dialling = (TlsFiles.in_directory(tmp_path, "n1").context(is_server=is_server) for is_server in (True, False))
     listening, served = socket.create_server(("127.0.0.1", 0)), []
@@ -285,7 +286,7 @@ def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_the
         listener = TlsListener(port, [listening], context=lambda: accepting, on_connected=served.append, on_failed=pytest.fail)
         with closing(listener), ExitStack() as stack:
             crowd = [stack.enter_context(begin()) for _ in range(8 * HANDSHAKES_MAX)]
-            await eventually(lambda: all_have_an_answer(crowd))
+            await until(lambda: all_have_an_answer(crowd))
             for caller in crowd:
                 caller.do_handshake()
             while (before := len(served)) < len(crowd):
@@ -295,7 +296,7 @@ def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_the
             for caller, transport in zip(crowd, served):
                 stack.callback(transport.abort)
                 caller.send(b"?")
-            await eventually(lambda: all_have_an_answer(crowd))
+            await until(lambda: all_have_an_answer(crowd))
             assert {b"?"} == {caller.recv(1) for caller in crowd}
 
     with asyncio.Runner(loop_factory=make_loop) as runner:
@@ -338,9 +339,9 @@ async def test_a_client_with_tls_at_a_node_without_is_told_the_cause_and_counted
     credentials = Credentials(authority=secure_settings(tmp_path / "certificates")["tls"]["authority"])
     async with running(config := alone(tmp_path)) as n1:
         with pytest.raises(Unavailable, match=r'its tls\.mode may be "off"'):
-            await asyncio.to_thread(probe.status, config.client_address, credentials=credentials, timeout_s=10)
+            await asyncio.to_thread(probe.status, config.client_address, credentials=credentials, timeout_s=PATIENCE_S)
 
-        await eventually(lambda: [1] == [sample.value for sample in n1.node.samples() if "handshakes_failed" in sample.name])
+        await until(lambda: [1] == [sample.value for sample in n1.node.samples() if "handshakes_failed" in sample.name])
 
 
 @pytest.mark.parametrize(
@@ -395,7 +396,7 @@ def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_traceback(tmp_pat
             if not connecting.cancel() and not connecting.exception():
                 connecting.result()[0].abort()
             await asyncio.wait([connecting])
-            await eventually(lambda: not server.listener.pending_count)
+            await until(lambda: not server.listener.pending_count)
         del connecting
         await asyncio.sleep(0)
         gc.collect()
@@ -418,11 +419,11 @@ async def test_a_client_that_is_closed_does_not_wait_for_a_node_that_stands_stil
 
         await client.close()
 
-        await eventually(asking.done)
+        await until(asking.done)
         assert isinstance(asking.exception(), Uncertain)
 
 
 async def test_a_chaos_run_observes_a_node_over_tls(tmp_path):
     async with secured(tmp_path) as n1:
         with closing(NodeConnection(n1.address, n1.credentials("ada"))) as observing:
-            assert "n1" == (await observing.ask("status", within_ms=10_000))["node"]
+            assert "n1" == (await observing.ask("status", within_ms=round(PATIENCE_S * 1000)))["node"]

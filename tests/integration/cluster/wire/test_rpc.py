@@ -10,7 +10,8 @@ import pytest
 
 from quorate.cluster.wire.errors import BadRequest, Overloaded, from_wire
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, IN_FLIGHT_MAX, WRITE_HIGH_WATER, Stream
-from tests.support.cluster.wire.server import Server, connected, until
+from tests.support.cluster.wire.server import Server, connected
+from tests.support.waiting import until
 
 
 @pytest.fixture

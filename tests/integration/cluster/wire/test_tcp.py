@@ -6,7 +6,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager, suppress
 from textwrap import dedent
 from typing import cast
 
@@ -23,6 +23,8 @@ from quorate.cluster.wire.tcp import (
     resolve,
     split_address,
 )
+from tests.support.ports import reserved_port
+from tests.support.waiting import PATIENCE_S, doubling, until
 
 SILENT = "silent.test"
 
@@ -58,16 +60,22 @@ def look_ups() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == f"look-up of {SILENT}"]
 
 
-@pytest.fixture
-def silent_port() -> Iterator[int]:
-    """A port of 127.0.0.1 that answers no connection: its queue is full, so that the kernel drops what else arrives."""
+@contextmanager
+def silent(host: str, port: int) -> Iterator[None]:
+    """An address that answers no connection: its queue is full, so that the kernel drops what else arrives."""
     with closing(socket.socket()) as listener, closing(socket.socket()) as first, closing(socket.socket()) as second:
-        listener.bind(("127.0.0.1", 0))
+        listener.bind((host, port))
         listener.listen(0)
         first.connect(listener.getsockname())
         second.setblocking(False)
         second.connect_ex(listener.getsockname())
-        yield listener.getsockname()[1]
+        yield
+
+
+@pytest.fixture
+def silent_port() -> Iterator[int]:
+    with silent("127.0.0.1", port := reserved_port()):
+        yield port
 
 
 def listening() -> socket.socket:
@@ -86,6 +94,7 @@ async def test_a_silent_name_holds_up_no_other(names: NameServer) -> None:
 
     assert 7001 == found[0][4][1]
     assert not any(one.done() for one in waiting)
+    await until(lambda: names.asked)
     assert [SILENT] == names.asked, "one look-up serves all who ask for a name"
 
     names.answer.set()
@@ -98,6 +107,7 @@ async def test_a_lookup_that_takes_too_long_has_failed_and_the_next_begins_anew(
         with pytest.raises(NotResolved, match="the name server does not answer"):
             await resolve(SILENT, 1)
 
+    await until(lambda: len(names.asked) >= 3)
     assert 3 == len(names.asked)
 
 
@@ -138,7 +148,7 @@ def test_a_process_ends_while_the_name_server_is_silent() -> None:
                 print(error)
         asyncio.run(main())
     """
-    ended = subprocess.run([sys.executable, "-c", dedent(program)], capture_output=True, text=True, timeout=30)
+    ended = subprocess.run([sys.executable, "-c", dedent(program)], capture_output=True, text=True, timeout=PATIENCE_S)
 
     assert (0, "") == (ended.returncode, ended.stderr)
     assert "no node can be reached" in ended.stdout and "does the name server answer?" in ended.stdout
@@ -165,8 +175,11 @@ def test_without_an_event_loop_each_address_has_its_share_of_the_time(silent_por
         return real("127.0.0.2", port, type=socket.SOCK_STREAM) + real("127.0.0.1", port, type=socket.SOCK_STREAM)
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    with listening() as good, connect_blocking("two.test", good.getsockname()[1], 5.0) as connected:
-        assert good.getsockname() == connected.getpeername()
+    with socket.create_server(("127.0.0.1", port := reserved_port())) as good, silent("127.0.0.2", port):
+        for timeout_s in doubling(0.2, "the second address is tried"):
+            with suppress(TimeoutError, NotResolved), connect_blocking("two.test", port, timeout_s) as connected:
+                assert good.getsockname() == connected.getpeername()
+                break
     with pytest.raises(TimeoutError):
         connect_blocking("127.0.0.1", silent_port, 0.05)
 

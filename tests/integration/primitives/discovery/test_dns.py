@@ -20,6 +20,7 @@ from quorate.cluster.service.commands import put
 from quorate.cluster.wire.errors import Unavailable
 from quorate.primitives.discovery.records import SERVICES, Record
 from tests.support.cluster.client.fake import spin
+from tests.support.waiting import PATIENCE_S
 
 NOERROR, NXDOMAIN = dns.rcode.NOERROR, dns.rcode.NXDOMAIN
 
@@ -46,7 +47,7 @@ async def here() -> AsyncIterator[Here]:
 
 async def ask(server: DnsServer, name: str, kind: str = "A", **options: object) -> dns.message.Message:
     host, port = server.address.split(":")
-    return await dns.asyncquery.udp(dns.message.make_query(name, kind, **options), host, port=int(port), timeout=10)
+    return await dns.asyncquery.udp(dns.message.make_query(name, kind, **options), host, port=int(port), timeout=PATIENCE_S)
 
 
 def answers(message: dns.message.Message) -> list[str]:
@@ -121,8 +122,8 @@ async def test_what_is_too_large_is_cut_and_says_so(here: Here) -> None:
         question.use_edns(payload=4096)
         larger = server.answer(question.to_wire(), is_datagram=True)
         host, port = server.address.split(":")
-        stream = await dns.asyncquery.tcp(question, host, port=int(port), timeout=10)
-        addresses = await dns.asyncquery.tcp(dns.message.make_query("v.large.internal", "A"), host, port=int(port), timeout=10)
+        stream = await dns.asyncquery.tcp(question, host, port=int(port), timeout=PATIENCE_S)
+        addresses = await dns.asyncquery.tcp(dns.message.make_query("v.large.internal", "A"), host, port=int(port), timeout=PATIENCE_S)
 
         assert small is not None and larger is not None
         assert len(small) <= 512 < len(larger) <= 1232
@@ -206,7 +207,8 @@ async def test_an_instance_that_dns_cannot_name_does_not_hide_the_others(here: H
     assert [["10.0.0.9"], ["fe80::1"], targets] == found
 
 
-async def test_connections_end_with_the_server(here: Here) -> None:
+async def test_connections_end_with_the_server(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.primitives.discovery.dns.server.IDLE_S_MAX", 10 * PATIENCE_S)
     async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
         host, port = server.address.split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
@@ -214,7 +216,7 @@ async def test_connections_end_with_the_server(here: Here) -> None:
         writer.write(len(query).to_bytes(2, "big") + query)
         answer = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
 
-    async with asyncio.timeout(5):  # an idle connection lives for longer
+    async with asyncio.timeout(PATIENCE_S):
         assert b"" == await reader.read()
     writer.close()
     assert ["127.0.0.1"] == answers(dns.message.from_wire(answer))

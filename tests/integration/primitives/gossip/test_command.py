@@ -10,7 +10,9 @@ import pytest
 
 from quorate import Unavailable
 from quorate.primitives.gossip.observer import Observer
-from tests.support.primitives.gossip.members import PATIENCE_S, gossip, until
+from tests.support.ports import reserved_address
+from tests.support.primitives.gossip.members import gossip
+from tests.support.waiting import PATIENCE_S, until
 
 
 async def start(*words: str) -> Process:
@@ -22,7 +24,7 @@ async def start(*words: str) -> Process:
 async def test_in_a_pipe_it_prints_the_members_once() -> None:
     async with gossip("web-1", tags={"zone": "a"}) as one, gossip("web-2", one):
         await until(lambda: len(one.members) == 2)
-        said, _ = await (await start("--join", "127.0.0.1:1", "--join", one.address)).communicate()
+        said, _ = await (await start("--join", reserved_address(), "--join", one.address)).communicate()
 
     rows = [line.split() for line in said.decode().splitlines()]
     assert ["NAME", "ADDRESS", "STATE", "TAGS"] == rows[0]

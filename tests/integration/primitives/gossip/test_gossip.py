@@ -16,7 +16,8 @@ from quorate import BadRequest, Changed, Died, Gossip, Joined, Left, ManualClock
 from quorate.primitives.gossip.metrics import export
 from quorate.primitives.gossip.sockets import Sockets
 from quorate.protocols.gossip import Event
-from tests.support.primitives.gossip.members import PATIENCE_S, gossip, until
+from tests.support.primitives.gossip.members import gossip
+from tests.support.waiting import PATIENCE_S, until
 
 
 class Cable(Sockets):
@@ -93,7 +94,7 @@ async def test_a_value_that_fits_no_datagram_arrives_too() -> None:
 async def test_what_a_node_writes_before_it_leaves_stays() -> None:
     async with gossip("one") as one:
         async with gossip("two", one) as two:
-            await until(lambda: len(one.members) == 2)
+            await until(lambda: "one" in two.members, "it knows a member to hand its writes to")
             two.map("flags")["dark"] = "on"
             two.map("files")["large"] = bytes(60_000)
 

@@ -11,7 +11,8 @@ from quorate import BadRequest
 from quorate.primitives.gossip.keyring import AGE_MS_MAX, Keyring
 from quorate.primitives.gossip.observer import Observer
 from quorate.primitives.gossip.sockets import Sockets
-from tests.support.primitives.gossip.members import gossip, key_file, until
+from tests.support.primitives.gossip.members import gossip, key_file
+from tests.support.waiting import until
 
 OLD, NEW = (b64encode(os.urandom(32)).decode() for _ in range(2))
 

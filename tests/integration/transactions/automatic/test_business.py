@@ -10,7 +10,7 @@ from sqlalchemy.exc import DBAPIError
 from quorate.cluster.wire.errors import QuorateError
 from quorate.transactions.administration import Administration
 from tests.support.transactions.automatic.shop import Shop, Stop
-from tests.support.waiting import PATIENCE_S, POLL_S
+from tests.support.waiting import PATIENCE_S, until
 
 ROWS, TELLERS, MOVES = 6, 8, 12
 
@@ -23,7 +23,7 @@ async def test_nothing_is_lost_and_nothing_is_left(shop: Shop) -> None:
     async def move(rng: Random) -> None:
         """In two local transactions, of which the second may never come."""
         source, target = sorted(rng.sample(range(ROWS), 2))  # in the opposite order two would wait for each other
-        async with shop.tx.begin(timeout=20):
+        async with shop.tx.begin(timeout=PATIENCE_S):
             for id, change in (source, -7), (target, 7):
                 async with shop.database.session() as session:
                     await session.execute(text("UPDATE item SET n = n + :change WHERE id = :id"), {"change": change, "id": id})
@@ -42,15 +42,12 @@ async def test_nothing_is_lost_and_nothing_is_left(shop: Shop) -> None:
     async with shop.tx:
         loop = asyncio.get_running_loop()
         await asyncio.gather(*(loop.create_task(work(number), context=Context()) for number in range(TELLERS)))
-        async with asyncio.timeout(PATIENCE_S):
-            while unfinished := await left(shop):  # noqa: ASYNC110
-                await asyncio.sleep(POLL_S)
-
-    assert (0, [(100 * ROWS,)]) == (unfinished, await shop.rows("SELECT sum(n) FROM item"))
+        await until(lambda: is_finished(shop))
+    assert [(100 * ROWS,)] == await shop.rows("SELECT sum(n) FROM item")
     assert {"done", "Stop"} <= set(outcomes), outcomes
 
 
-async def left(shop: Shop) -> int:
-    """Transactions, undo records."""
+async def is_finished(shop: Shop) -> bool:
+    """Whether no transaction and no undo record is left."""
     assert shop.tx._cluster is not None
-    return (await Administration(shop.tx._cluster).survey(limit=10)).total + await shop.records()
+    return (await Administration(shop.tx._cluster).survey(limit=10)).total + await shop.records() == 0

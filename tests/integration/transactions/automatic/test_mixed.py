@@ -8,7 +8,11 @@ import pytest
 from quorate.transactions import Outcome
 from quorate.transactions.joining import invite
 from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
-from tests.support.waiting import PATIENCE_S, POLL_S
+from tests.support.waiting import PATIENCE_S, until
+
+
+async def has_rows(shop: Shop, select: str, rows: list[tuple[object, ...]]) -> bool:
+    return rows == await shop.rows(select)
 
 
 async def test_messages_are_visible_only_if_the_rows_stay(shop: Shop) -> None:
@@ -67,15 +71,12 @@ async def test_rows_that_a_called_service_has_left_as_its_caller_found_them_stay
 
     async with shop.tx:
         with pytest.raises(Stop):
-            async with shop.tx.begin(timeout=30) as deal:
+            async with shop.tx.begin(timeout=PATIENCE_S) as deal:
                 async with shop.database.session() as session:
                     await run(session, "UPDATE item SET n = n + 1")
                 await asyncio.get_running_loop().create_task(serve(invite(deal)), context=Context())
                 raise Stop
-        async with asyncio.timeout(PATIENCE_S):
-            while await shop.records():  # noqa: ASYNC110
-                await asyncio.sleep(POLL_S)
-
+        await until(lambda: has_rows(shop, "SELECT gid FROM quorate_undo WHERE length(changes) > 0", []), "no undo record is left")
     assert START == await shop.rows(ALL)
 
 
@@ -92,7 +93,7 @@ async def test_rows_that_a_called_service_has_changed_after_its_caller_are_undon
 
     async with shop.tx:
         try:
-            async with shop.tx.begin(timeout=30) as deal:
+            async with shop.tx.begin(timeout=PATIENCE_S) as deal:
                 async with shop.database.session() as session:
                     await run(session, "UPDATE item SET n = n + 1")
                 answer = await asyncio.get_running_loop().create_task(serve(invite(deal)), context=Context())
@@ -100,9 +101,6 @@ async def test_rows_that_a_called_service_has_changed_after_its_caller_are_undon
                 if not commit:
                     raise Stop
         except Stop:
-            async with asyncio.timeout(30):
-                while START != await shop.rows(ALL):  # noqa: ASYNC110
-                    await asyncio.sleep(0.05)
-
+            await until(lambda: has_rows(shop, ALL, START), "both changes are undone")
     expected = [(22,), (42,), (62,)] if commit else [(10,), (20,), (30,)]
     assert expected == await shop.rows("SELECT n FROM item ORDER BY id")

@@ -10,6 +10,7 @@ from sqlalchemy import text
 from quorate.cluster.wire.errors import BadRequest, Refused
 from tests.support.databases import Server
 from tests.support.transactions.automatic.shop import Shop, Stop, change, run
+from tests.support.waiting import PATIENCE_S
 
 FUNCTION = """
 CREATE FUNCTION spend() RETURNS int LANGUAGE sql AS 'UPDATE hidden SET n = n - 1; SELECT 1';
@@ -133,7 +134,7 @@ async def test_a_row_is_read_for_update_only_once_it_is_committed(shop: Shop) ->
                 assert 11 == await session.scalar(read, {"id": 1})
             with pytest.raises(Refused, match="which is undecided"):
                 await change(shop, "SELECT n FROM item WHERE id = 1 FOR UPDATE")
-            reading = asyncio.create_task(change(shop, "SELECT n FROM item WHERE id = 1 FOR UPDATE", lock_s=40))
+            reading = asyncio.create_task(change(shop, "SELECT n FROM item WHERE id = 1 FOR UPDATE", lock_s=PATIENCE_S))
         await reading
 
 
@@ -142,7 +143,7 @@ async def test_rows_that_others_add_between_are_neither_changed_nor_missed(shop:
     await shop.execute(*TABLES[:2])
 
     async def add(number: int) -> None:
-        await change(shop, "UPDATE item SET n = n + 1 WHERE n >= 10", lock_s=40)
+        await change(shop, "UPDATE item SET n = n + 1 WHERE n >= 10", lock_s=PATIENCE_S)
 
     async with shop.tx:
         await asyncio.gather(*map(add, range(20)))

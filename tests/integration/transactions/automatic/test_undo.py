@@ -16,7 +16,7 @@ from quorate.transactions.automatic.undo import Rules
 from quorate.transactions.errors import Closed
 from quorate.transactions.participants import Participants
 from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, change, run
-from tests.support.waiting import PATIENCE_S, POLL_S
+from tests.support.waiting import PATIENCE_S, until
 
 
 @pytest.mark.parametrize(
@@ -147,12 +147,12 @@ async def test_without_comparing_other_peoples_changes_are_lost(shop: Shop, monk
 
 async def parked(shop: Shop, gid: str) -> str:
     """What an operator reads, once there is something."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            transaction = await shop.tx._opened().show(gid)
-            if transaction is not None and transaction.branches[0].note:
-                return transaction.branches[0].note
-            await asyncio.sleep(POLL_S)
+
+    async def note() -> str | None:
+        transaction = await shop.tx._opened().show(gid)
+        return transaction and transaction.branches[0].note
+
+    return await until(note, "the branch is parked")
 
 
 async def test_a_row_is_locked_until_its_transaction_is_decided(shop: Shop) -> None:
@@ -198,7 +198,7 @@ async def late(shop: Shop) -> object:
                 branch = deal.next_branch("shop")
                 raise Stop
         assert "" == await database.undo(branch)
-        work = await database.work(branch, timeout=5, check_free=no_check)
+        work = await database.work(branch, timeout=PATIENCE_S, check_free=no_check)
         await run(work.session, "UPDATE item SET n = 1")
 
         async def lock(keys: list[bytes]) -> int:

@@ -66,7 +66,7 @@ async def test_a_process_that_dies_before_prepare_has_done_nothing(account: Acco
     process.kill()
     await process.wait()
     finished = await manager.finish(branch, commit=False, details=details)
-    work = await manager.begin(new_branch(), timeout=5)
+    work = await manager.begin(new_branch(), timeout=PATIENCE_S)
     await account.add(work, 1)  # its lock is free
     await work.abandon()
 
@@ -101,7 +101,7 @@ async def test_only_the_connection_that_prepared_is_closed(mariadb: Server) -> N
     account = Account(mariadb.url(await mariadb.new_database(), "asyncmy"))
     await account.create()
     first, second, branch = await account.manager(), await account.manager(), new_branch()
-    work = await first.begin(branch, timeout=30)
+    work = await first.begin(branch, timeout=PATIENCE_S)
     await account.add(work, 5)
     await work.prepare()
     async with first.engine.connect() as innocent:
@@ -117,7 +117,7 @@ async def test_only_the_connection_that_prepared_is_closed(mariadb: Server) -> N
 async def test_a_prepare_whose_answer_is_lost_is_a_yes(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager, branch = await account.manager(), new_branch()
-    work = await manager.begin(branch, timeout=5)
+    work = await manager.begin(branch, timeout=PATIENCE_S)
     await account.add(work, 5)
     between.lose(Lost.ANSWER, "PREPARE")
     await work.prepare()
@@ -130,7 +130,7 @@ async def test_a_prepare_whose_answer_is_lost_is_a_yes(lossy: tuple[Account, Rel
 async def test_a_prepare_that_is_lost_is_a_definite_no(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager, branch = await account.manager(), new_branch()
-    work = await manager.begin(branch, timeout=5)
+    work = await manager.begin(branch, timeout=PATIENCE_S)
     await account.add(work, 5)
     between.lose(Lost.REQUEST, "PREPARE")
     with pytest.raises(QuorateError) as refusal:
@@ -145,7 +145,7 @@ async def test_a_prepare_that_is_lost_is_a_definite_no(lossy: tuple[Account, Rel
 async def test_a_decision_is_carried_out_though_a_connection_is_lost(lossy: tuple[Account, Relay], lost: Lost, commit: bool) -> None:
     account, between = lossy
     manager, branch = await account.manager(), new_branch()
-    work = await manager.begin(branch, timeout=5)
+    work = await manager.begin(branch, timeout=PATIENCE_S)
     await account.add(work, 5)
     await work.prepare()
     between.lose(lost, branch.gid)
@@ -164,7 +164,7 @@ async def test_a_branch_is_given_up_though_its_server_has_gone_without_a_word(lo
         async with asyncio.timeout(PATIENCE_S):
             await work.abandon()
 
-    other = await manager.begin(new_branch(), timeout=30)
+    other = await manager.begin(new_branch(), timeout=PATIENCE_S)
     await account.add(other, 1)  # its lock is free
     await other.abandon()
 
@@ -213,7 +213,7 @@ class TestRestart:
     @pytest.mark.parametrize("commit", [False, True])
     async def test_a_finished_branch_is_not_prepared_again_after_a_crash(self, server: Server, account: Account, commit: bool) -> None:
         manager, branch = await account.manager(), new_branch()
-        work = await manager.begin(branch, timeout=30)
+        work = await manager.begin(branch, timeout=PATIENCE_S)
         await account.add(work, 5)
         await work.prepare()
         await manager.finish(branch, commit=commit, details=work.details)
@@ -228,13 +228,13 @@ class TestRestart:
 
     async def test_a_prepared_branch_survives_its_database(self, server: Server, account: Account) -> None:
         manager, branch, open_branch = await account.manager(), new_branch(), new_branch()
-        work = await manager.begin(branch, timeout=30)
+        work = await manager.begin(branch, timeout=PATIENCE_S)
         await account.add(work, 5)
         await work.prepare()
-        others = [await manager.begin(new_branch(), timeout=30) for _ in range(3)]  # their connections will be dead
+        others = [await manager.begin(new_branch(), timeout=PATIENCE_S) for _ in range(3)]  # their connections will be dead
         for other in others:
             await other.abandon()
-        unprepared = await manager.begin(open_branch, timeout=30)
+        unprepared = await manager.begin(open_branch, timeout=PATIENCE_S)
         await asyncio.to_thread(server.kill)
         with pytest.raises(Unavailable):
             await manager.finish(branch, commit=True, details=work.details)
@@ -246,7 +246,7 @@ class TestRestart:
         assert Finished.COMMITTED == await manager.finish(branch, commit=True, details=work.details)
         assert Finished.ROLLED_BACK == await manager.finish(open_branch, commit=False, details=unprepared.details)
         assert 5 == await account.read()
-        work = await manager.begin(new_branch(), timeout=5)
+        work = await manager.begin(new_branch(), timeout=PATIENCE_S)
         await account.add(work, 5)
         await work.abandon()
 
@@ -256,7 +256,7 @@ async def test_a_local_commit_whose_answer_is_lost_is_looked_up(server: Server, 
     """It decides about the messages of its transaction."""
     async with relay(server.port) as between, new_account(server, port=between.port, mode="local") as account:
         database, branch = await account.manager(), new_branch()
-        work = await database.begin(branch, timeout=5)
+        work = await database.begin(branch, timeout=PATIENCE_S)
         await account.add(work, 5)
         await work.prepare()
         assert isinstance(work.session, AsyncSession)

@@ -15,6 +15,7 @@ from quorate.transactions.resources import BranchId, Operation
 from tests.contracts.resource_manager import new_branch
 from tests.support.databases import DRIVERS
 from tests.support.transactions.databases.account import Account, add, new_account
+from tests.support.waiting import PATIENCE_S
 
 TRY, CONFIRM, CANCEL = Operation.TRY, Operation.CONFIRM, Operation.CANCEL
 AMOUNTS = {TRY: 1, CONFIRM: 10, CANCEL: 100}
@@ -174,7 +175,7 @@ async def test_the_commit_of_a_session_is_proved_by_its_database(account: Accoun
     database, other = await account.manager(), await account.manager()
     committed, left = new_branch(), new_branch()
     for branch in committed, left:
-        work = await database.begin(branch, timeout=5)
+        work = await database.begin(branch, timeout=PATIENCE_S)
         await account.add(work, 1)
         await work.prepare()
         if branch is left:
@@ -190,7 +191,7 @@ async def test_who_was_asked_about_before_its_commit_cannot_commit_any_more(acco
     database, other, branch = await account.manager(), await account.manager(), new_branch()
 
     assert not await other.settle(branch)
-    work = await database.begin(branch, timeout=5)
+    work = await database.begin(branch, timeout=PATIENCE_S)
     await account.add(work, 1)
     with pytest.raises(Refused, match="taken for left and rolled back"):
         await work.prepare()
@@ -201,7 +202,7 @@ async def test_who_was_asked_about_before_its_commit_cannot_commit_any_more(acco
 
 async def test_a_question_waits_for_a_commit_that_is_under_way(account: Account) -> None:
     database, other, branch = await account.manager(), await account.manager(), new_branch()
-    work = await database.begin(branch, timeout=5)
+    work = await database.begin(branch, timeout=PATIENCE_S)
     await account.add(work, 1)
     await work.prepare()
 

@@ -19,7 +19,7 @@ from quorate.transactions.resources import Finished, Operation
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.databases import PostgreSQL, Server, running
 from tests.support.transactions.databases.account import Account, new_account
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, until
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ async def test_a_user_without_rights_is_told_what_an_administrator_is_to_run(ser
     await account.execute(*str(refusal.value).partition("run: ")[2].strip(";").split("; "))
     await database.open(COORDINATOR)
     branch = new_branch()
-    work = await database.begin(branch, timeout=5)
+    work = await database.begin(branch, timeout=PATIENCE_S)
     await work.prepare()
 
     assert Finished.COMMITTED == await database.finish(branch, commit=True, details=work.details)
@@ -100,9 +100,7 @@ async def test_it_opens_while_another_process_has_made_only_the_first_table(post
             await creating.exec_driver_sql((await other.connections.tables(creating)).create()[0])
             opening = asyncio.create_task(account.manager())
             is_waited_for = text("SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))")
-            async with asyncio.timeout(PATIENCE_S):
-                while not await creating.scalar(is_waited_for):  # noqa: ASYNC110  (the event is in a database)
-                    await asyncio.sleep(0.01)
+            await until(lambda: creating.scalar(is_waited_for), "the other process waits for the table")
         await other.close()
         database = await opening
         work = await database.begin(branch := new_branch(), timeout=PATIENCE_S)
@@ -135,7 +133,7 @@ async def test_an_engine_of_the_user_stays_open(account: Account) -> None:
     database = SqlDatabase("bank", engine)
     await database.open(COORDINATOR)
     branch = new_branch()
-    work = await database.begin(branch, timeout=5)
+    work = await database.begin(branch, timeout=PATIENCE_S)
     await work.prepare()
     await database.finish(branch, commit=True, details=work.details)
     await database.close()
@@ -163,13 +161,14 @@ async def test_rows_of_long_ago_are_removed(account: Account) -> None:
         async with database.engine.connect() as connection:
             return list((await connection.execute(text("SELECT gid FROM quorate_branches"))).scalars())
 
+    async def is_old_one_removed() -> bool:
+        return old.gid not in await gids()
+
     for branch in (old, recent):
         await database.run(branch, Operation.TRY, nothing)
     await database.close()
     database = await account.manager()
-    async with asyncio.timeout(PATIENCE_S):
-        while old.gid in await gids():  # noqa: ASYNC110  (the event is in a database)
-            await asyncio.sleep(0.01)
+    await until(is_old_one_removed)
     async with database.connections.control() as connection:
         await database.tables.remove_old(connection, unix_ms())
 

@@ -12,11 +12,12 @@ from quorate.transactions.databases.database import SqlDatabase
 from quorate.transactions.resources import Finished
 from tests.contracts.resource_manager import COORDINATOR, new_branch, waiting
 from tests.support.transactions.databases.account import Account, add
+from tests.support.waiting import PATIENCE_S
 
 
 async def test_a_commit_of_the_session_waits_for_the_decision(world: Account) -> None:
     manager, branch = await world.manager(), new_branch()
-    work = await manager.begin(branch, timeout=5)
+    work = await manager.begin(branch, timeout=PATIENCE_S)
     async with work.session.begin():
         await add(work.session, 1)
     await add(work.session, 10)
@@ -31,7 +32,7 @@ async def test_a_commit_of_the_session_waits_for_the_decision(world: Account) ->
 
 async def test_a_session_that_outlives_its_branch_is_refused_and_keeps_nothing_of_it(world: Account) -> None:
     manager = await world.manager()
-    transaction = await manager.connections.begin(None, isolation=None, timeout=5)
+    transaction = await manager.connections.begin(None, isolation=None, timeout=PATIENCE_S)
     session, left = transaction.session, ref(transaction)
     await transaction.rollback()
     del transaction
@@ -43,7 +44,7 @@ async def test_a_session_that_outlives_its_branch_is_refused_and_keeps_nothing_o
 
 async def test_a_savepoint_rolls_back_a_part(world: Account) -> None:
     manager, branch = await world.manager(), new_branch()
-    work = await manager.begin(branch, timeout=5)
+    work = await manager.begin(branch, timeout=PATIENCE_S)
     await add(work.session, 1)
     with pytest.raises(IntegrityError):
         async with work.session.begin_nested():
@@ -57,7 +58,7 @@ async def test_a_savepoint_rolls_back_a_part(world: Account) -> None:
 
 async def test_a_rollback_of_the_session_gives_the_branch_up(world: Account) -> None:
     manager, branch = await world.manager(), new_branch()
-    work = await manager.begin(branch, timeout=5)
+    work = await manager.begin(branch, timeout=PATIENCE_S)
     await add(work.session, 1)
     await work.session.rollback()
     with pytest.raises(Refused, match="begin_nested"):
@@ -70,7 +71,7 @@ async def test_a_rollback_of_the_session_gives_the_branch_up(world: Account) -> 
 
 async def test_a_commit_past_the_session_is_refused(world: Account) -> None:
     manager = await world.manager()
-    work = await manager.begin(new_branch(), timeout=5)
+    work = await manager.begin(new_branch(), timeout=PATIENCE_S)
     await add(work.session, 1)
     with pytest.raises(BadRequest, match="leave out"):
         await (await work.session.connection()).commit()
@@ -82,7 +83,7 @@ async def test_a_commit_past_the_session_is_refused(world: Account) -> None:
 async def test_after_a_failed_statement_that_was_swallowed_nothing_is_lost_silently(world: Account) -> None:
     """MariaDB undoes the statement alone; PostgreSQL fails the transaction, and answers PREPARE with ROLLBACK and no error."""
     manager, branch = await world.manager(), new_branch()
-    work = await manager.begin(branch, timeout=5)
+    work = await manager.begin(branch, timeout=PATIENCE_S)
     await add(work.session, 1)
     with pytest.raises(IntegrityError):
         await work.session.execute(text("INSERT INTO account VALUES (NULL)"))
@@ -104,7 +105,7 @@ async def test_the_isolation_level_is_the_users(world: Account, where: str) -> N
         engine = create_async_engine(world.url, **({"isolation_level": level} if where == "engine" else {}))
         database = SqlDatabase("bank", engine)
         await database.open(COORDINATOR)
-        work = await database.begin(new_branch(), timeout=5)
+        work = await database.begin(new_branch(), timeout=PATIENCE_S)
         if where == "session":
             await work.session.connection(execution_options={"isolation_level": level})
         balances = [await work.session.scalar(text("SELECT balance FROM account"))]

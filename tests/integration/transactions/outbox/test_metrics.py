@@ -25,7 +25,7 @@ async def test_what_waits_is_exported_for_each_database(tmp_path: Path) -> None:
         def waiting(name: str = name) -> float | None:
             return registry.get_sample_value("quorate_outbox_waiting", {"database": name})
 
-        await until(lambda: waiting() is not None, "a first look", blocking=True)
+        await until(lambda: waiting() is not None, "a first look")
         await outbox.stop()
         await connections.close()
 

@@ -17,9 +17,9 @@ from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.outbox.store import Store
 from tests.contracts.resource_manager import COORDINATOR, new_branch
+from tests.support.waiting import PATIENCE_S
 
 SETTINGS = RelaySettings(attempts=3, lease_s=60, pause_s_max=1)
-SOON_S = 20.0
 
 
 async def sender(shop: Connections, closing: AsyncExitStack) -> Outbox:
@@ -38,7 +38,7 @@ async def test_a_message_goes_with_the_decision_about_a_prepared_branch(
     await database.open(COORDINATOR)
     closing.push_async_callback(database.close)
     outbox, store = await sender(server_shop, closing), Store(server_shop)
-    work = await database.begin(branch, timeout=5)
+    work = await database.begin(branch, timeout=PATIENCE_S)
     await outbox.send(work.session, "orders", 1)
     await work.prepare()
     before = await store.claim(10, 0)
@@ -52,7 +52,7 @@ async def test_a_message_goes_with_the_decision_about_a_prepared_branch(
 async def test_a_commit_wakes_the_relays_of_other_processes(server_shop: Connections, closing: AsyncExitStack) -> None:
     woken = asyncio.Event()
     listening = asyncio.create_task(listen(server_shop, woken.set))
-    async with asyncio.timeout(SOON_S):
+    async with asyncio.timeout(PATIENCE_S):
         await woken.wait()  # it listens
         woken.clear()
         outbox = await sender(server_shop, closing)
@@ -89,7 +89,7 @@ async def test_a_relay_can_publish_to_the_topics_of_its_own_coordinator(tmp_path
         await tx.send(topic, message.body, id=message.id)
 
     outbox = shop.outbox(publish)
-    async with tx, asyncio.timeout(SOON_S):
+    async with tx, asyncio.timeout(PATIENCE_S):
         async with AsyncSession(shop.engine) as session, session.begin():
             await outbox.send(session, "orders", {"order": 7})
         async for message in tx.messages("orders", group="billing"):

@@ -15,7 +15,8 @@ from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import IN_FLIGHT_MAX, PROBE_COUNT, RelaySettings
 from quorate.transactions.outbox.store import Store
-from tests.support.transactions.outbox.backlog import SOON_S, backlog, send, until_empty
+from tests.support.transactions.outbox.backlog import backlog, send, until_empty
+from tests.support.waiting import PATIENCE_S, until
 
 FAST = RelaySettings(attempts=3, lease_s=60, pause_s_max=0.01)
 
@@ -25,29 +26,20 @@ pytestmark = pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True
 class Receiver:
     """Keeps what it gets. `answer` may raise instead, or wait."""
 
-    def __init__(self, answer: Callable[[object], Awaitable[None]] | None = None, *, has_changed: asyncio.Condition | None = None) -> None:
+    def __init__(self, answer: Callable[[object], Awaitable[None]] | None = None) -> None:
         self.received: list[object] = []
         self.attempts: Counter[object] = Counter()
         self._answer = answer
-        self._has_changed = has_changed or asyncio.Condition()
 
     async def publish(self, topic: str, message: OutboxMessage) -> None:
         body = message.body
-        async with self._has_changed:
-            self.attempts[body] += 1
-            self._has_changed.notify_all()
+        self.attempts[body] += 1
         if self._answer is not None:
             await self._answer(body)
-        async with self._has_changed:
-            self.received.append(body)
-            self._has_changed.notify_all()
-
-    async def until(self, is_it: Callable[[], bool]) -> None:
-        async with asyncio.timeout(SOON_S), self._has_changed:
-            await self._has_changed.wait_for(is_it)
+        self.received.append(body)
 
     async def until_received(self, *bodies: object) -> None:
-        await self.until(lambda: set(bodies) <= set(self.received))
+        await until(lambda: set(bodies) <= set(self.received))
 
 
 @asynccontextmanager
@@ -92,7 +84,7 @@ async def test_a_message_that_is_published_twice_takes_effect_once(shop: Connect
     [claimed] = await Store(shop).claim(1, lease_s=0)
     await receiver.publish("orders", claimed.message)
     async with relaying(shop, receiver):
-        await receiver.until(lambda: [1, 1] == receiver.received)
+        await until(lambda: [1, 1] == receiver.received)
 
     assert [1] == billed
     assert 0 == await backlog(shop)
@@ -160,7 +152,7 @@ async def test_while_nobody_answers_few_messages_are_tried_and_none_is_given_up(
     async with relaying(shop, None) as outbox:
         await send(outbox, shop, *range(1000))
     async with relaying(shop, receiver):
-        await receiver.until(lambda: len(at_once) > IN_FLIGHT_MAX + 20)
+        await until(lambda: len(at_once) > IN_FLIGHT_MAX + 20)
         is_away = False
         await receiver.until_received(*range(1000))
 
@@ -185,7 +177,7 @@ async def test_a_topic_that_nobody_takes_holds_up_no_other(shop: Connections) ->
     await outbox.stop()
     relay = Outbox(shop, publish, FAST)
     await relay.start()
-    async with asyncio.timeout(SOON_S):
+    async with asyncio.timeout(PATIENCE_S):
         await received.wait()
     await relay.stop()
 
@@ -193,8 +185,11 @@ async def test_a_topic_that_nobody_takes_holds_up_no_other(shop: Connections) ->
 async def test_a_message_is_not_given_up_because_nobody_was_there_for_long(shop: Connections) -> None:
     """Neither when it is refused once afterwards, nor when a process dies with it."""
     errors: list[Exception] = [ConnectionError("the broker is away")] * 10 + [ValueError("it has just started")]
+    is_away = False
 
     async def answer(body: object) -> None:
+        if is_away:
+            raise ConnectionError("it is away again")
         if errors:
             raise errors.pop(0)
 
@@ -203,12 +198,12 @@ async def test_a_message_is_not_given_up_because_nobody_was_there_for_long(shop:
         await send(outbox, shop, 1)
         await receiver.until_received(1)
 
-    errors += [ConnectionError("it is away again")] * 10
+    is_away = True
     async with relaying(shop, receiver) as outbox:
         await send(outbox, shop, 2)
-        await receiver.until(lambda: receiver.attempts[2] == 10)
-    errors.clear()
-    await Store(shop).claim(1, lease_s=0)
+        await until(lambda: receiver.attempts[2] >= 10)
+    is_away = False
+    await until(lambda: Store(shop).claim(1, lease_s=0), "the message is due again")
     async with relaying(shop, receiver):
         await receiver.until_received(2)
 
@@ -228,26 +223,35 @@ async def test_whatever_publish_raises_is_noted_and_the_message_given_up(shop: C
 
 
 async def test_a_message_without_an_answer_delays_no_other(shop: Connections) -> None:
+    is_answered = asyncio.Event()
+
     async def hang(body: object) -> None:
         if body == "hangs":
-            await asyncio.Event().wait()
+            await is_answered.wait()
 
     receiver = Receiver(hang)
-    async with relaying(shop, receiver, RelaySettings(attempts=3, lease_s=2, pause_s_max=0.01)) as outbox:
+    async with relaying(shop, receiver, RelaySettings(attempts=3, lease_s=3_600, pause_s_max=0.01)) as outbox:
         await send(outbox, shop, "hangs", *range(100))
         await receiver.until_received(*range(100))
-        await receiver.until(lambda: receiver.attempts["hangs"] > 1)
+        assert (1, False) == (receiver.attempts["hangs"], "hangs" in receiver.received)
+        is_answered.set()
+
+
+async def test_a_message_without_an_answer_is_tried_again_and_kept(shop: Connections) -> None:
+    receiver = Receiver(lambda body: asyncio.Event().wait())
+    async with relaying(shop, receiver, RelaySettings(attempts=1_000, lease_s=0.5, pause_s_max=0.01)) as outbox:
+        await send(outbox, shop, "hangs")
+        await until(lambda: receiver.attempts["hangs"] > 1)
 
     assert 1 == await backlog(shop)
 
 
 async def test_several_relays_share_the_work_and_each_message_is_published_once(shop: Connections) -> None:
-    changed = asyncio.Condition()
-    receivers = [Receiver(has_changed=changed) for _ in range(3)]
+    receivers = [Receiver() for _ in range(3)]
     async with relaying(shop, receivers[0]) as outbox, relaying(shop, receivers[1]), relaying(shop, receivers[2]):
         for start in range(0, 1000, 100):
             await send(outbox, shop, *range(start, start + 100))
-        await receivers[0].until(lambda: sum(len(receiver.received) for receiver in receivers) >= 1000)
+        await until(lambda: sum(len(receiver.received) for receiver in receivers) >= 1000)
 
     assert list(range(1000)) == sorted(body for receiver in receivers for body in receiver.received if isinstance(body, int))
 
@@ -262,7 +266,7 @@ async def test_a_relay_that_is_stopped_gives_back_what_it_has_claimed(shop: Conn
     outbox = Outbox(shop, first.publish, FAST)
     await outbox.start()
     await send(outbox, shop, *range(9), key="one")
-    await first.until(lambda: first.attempts.total() == 1)
+    await until(lambda: first.attempts.total() == 1)
     stopping = asyncio.create_task(outbox.stop())
     await asyncio.sleep(0)
     may_end.set()

@@ -12,6 +12,7 @@ from sqlalchemy.exc import OperationalError
 from quorate.cluster.wire.errors import BadRequest, Unavailable
 from quorate.transactions import Coordinator, Outcome, RolledBack
 from tests.support.transactions.topics.shop import Shop
+from tests.support.waiting import PATIENCE_S
 
 
 @pytest.fixture
@@ -128,7 +129,7 @@ async def test_a_loop_that_is_left_has_its_answers_written_before_others_get_its
             await is_consuming.wait()
             if is_done:
                 await message.done()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(PATIENCE_S):
             await other
 
     assert [("other", 1), *([] if is_done else [("first", 2)]), ("last", 1)] == got
@@ -146,5 +147,5 @@ async def test_a_loop_over_messages_ends_with_its_coordinator(tmp_path: Path) ->
         await tx.send("orders", 1)
 
     with pytest.raises(Unavailable, match="the Coordinator is closed"):
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(PATIENCE_S):
             await consuming

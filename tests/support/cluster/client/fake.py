@@ -23,9 +23,8 @@ from quorate.cluster.wire.errors import LeaseNotFound, NotLeader, QuorateError, 
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.sessions import IN_SESSION, PLAIN, Sessions
+from tests.support.ports import reserved_port
 
-TURNS_MAX = 20_000
-"""Turns of the event loop that a test may wait for something that TCP must bring; far more than any needs."""
 STEPS_MAX = 3_000
 """Steps of 10 ms that `finish` lets pass: half a minute of the client's time."""
 
@@ -86,15 +85,6 @@ async def spin(turns: int = 30) -> None:
         await asyncio.sleep(0)
 
 
-async def until(predicate: Callable[[], object]) -> None:
-    """Turn the event loop until something has come about."""
-    for _ in range(TURNS_MAX):
-        if predicate():
-            return
-        await asyncio.sleep(0)
-    raise AssertionError("it did not come about")
-
-
 class FakeNode:
     """One node. `requests` is what it was asked; `errors` are raised for the next proposals and queries, one each."""
 
@@ -102,7 +92,7 @@ class FakeNode:
         self.cluster = cluster
         self.name = name
         self.number = number
-        self.port = 0
+        self.port = reserved_port()
         self.cluster_id = "c1"
         self.storage = f"disk-{name}"
         self.advertised = ""
@@ -152,7 +142,6 @@ class FakeNode:
             return ServerConnection(methods, on_open=self.connections.append, on_closed=self._on_closed)
 
         self._server = await asyncio.get_running_loop().create_server(make, "127.0.0.1", self.port)
-        self.port = self._server.sockets[0].getsockname()[1]
 
     def crash(self) -> None:
         """Gone at once, connections and all. `start` brings it back on the same port."""
@@ -378,7 +367,7 @@ class FakeCluster:
             if task.done():
                 break
             await self.timing.advance(10, turns=10)
-        assert task.done(), "it did not come to an end"
+        assert task.done(), f"the work has not finished after {STEPS_MAX} steps of the client's clock"
         return await task
 
     def lead(self, name: str | None) -> None:

@@ -13,8 +13,7 @@ from quorate.cluster.runtime.config_loading import load
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.runtime.services import settings_of_services
-
-WAIT_S = 90
+from tests.support.waiting import PATIENCE_S, until
 
 
 def alone(path: Path, **settings: object) -> NodeConfig:
@@ -41,10 +40,11 @@ class Running:
 async def running(config: NodeConfig) -> AsyncIterator[Running]:
     node = Node(config, Environment(on_hosting=lambda: None))
     life = asyncio.create_task(node.run())
-    async with asyncio.timeout(WAIT_S), aiohttp.ClientSession() as session:
-        while not node.groups or not node.ready()[0]:
-            assert not life.done(), life.exception()
-            await asyncio.sleep(0.01)
-        yield Running(node, session)
+    try:
+        await until(lambda: life.done() or (node.groups and node.ready()[0]), "the node is ready")
+        assert not life.done(), life.exception()
+        async with aiohttp.ClientSession() as session:
+            yield Running(node, session)
+    finally:
         node.stop()
-        await life
+        await asyncio.wait_for(life, PATIENCE_S)

@@ -1,22 +1,12 @@
 """A server on real TCP whose methods echo, hold, fail and flood, and a client that may send anything."""
 
 import asyncio
-from collections.abc import Callable
 
 import msgpack
 
 from quorate.cluster.wire.errors import NotLeader
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, Method, ServerConnection
-
-TURNS_MAX = 5_000
-
-
-async def until(predicate: Callable[[], object]) -> None:
-    for _ in range(TURNS_MAX):
-        if predicate():
-            return
-        await asyncio.sleep(0)
-    raise AssertionError("it did not come about")
+from tests.support.waiting import until
 
 
 class Server:

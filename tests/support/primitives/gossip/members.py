@@ -1,24 +1,15 @@
 """Creates gossip members with short intervals, and their key files."""
 
-import asyncio
-from collections.abc import Callable
 from pathlib import Path
 
 from quorate import Gossip
 from quorate.protocols.gossip import GossipOptions
 
 FAST = GossipOptions(probe_ms=200, timeout_ms=100, gossip_ms=100, suspicion_ms_min=500, sync_ms=1_000, reunion_ms=300)
-PATIENCE_S = 30.0
 
 
 def gossip(name: str, *join: Gossip, **more: object) -> Gossip:
     return Gossip(name, listen="127.0.0.1:0", join=[other.address for other in join], options=FAST, **more)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110  # it is about what other tasks do with sockets
-            await asyncio.sleep(0.01)
 
 
 def key_file(path: Path, *lines: str) -> Path:

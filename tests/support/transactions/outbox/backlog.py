@@ -1,15 +1,11 @@
 """Sends messages to an outbox and waits until its relay has delivered them."""
 
-import asyncio
-
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.outbox import Outbox
-
-SOON_S = 20.0
-POLL_S = 0.02
+from tests.support.waiting import until
 
 
 async def send(outbox: Outbox, shop: Connections, *bodies: object, key: str | None = None) -> None:
@@ -24,8 +20,7 @@ async def backlog(shop: Connections) -> int:
 
 
 async def until_empty(shop: Connections) -> None:
-    async with asyncio.timeout(SOON_S):
-        while True:
-            if not await backlog(shop):
-                return
-            await asyncio.sleep(POLL_S)
+    async def is_empty() -> bool:
+        return not await backlog(shop)
+
+    await until(is_empty, "the outbox is empty")

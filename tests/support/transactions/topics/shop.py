@@ -5,6 +5,7 @@ from pathlib import Path
 from sqlalchemy import text
 
 from quorate.transactions import Coordinator, Database, Outcome
+from tests.support.waiting import PATIENCE_S
 
 
 class Shop:
@@ -20,7 +21,7 @@ class Shop:
             await connection.execute(text("CREATE TABLE orders (id INTEGER PRIMARY KEY)"))
 
     async def order(self, number: int) -> Outcome:
-        async with self.tx.begin(timeout=10) as deal:
+        async with self.tx.begin(timeout=PATIENCE_S) as deal:
             await self.insert(number)
             await deal.send(self.topic, {"order": number})
         return deal.outcome
