@@ -39,12 +39,13 @@ def test_ctrl_c_in_the_middle_leaves_nothing_behind(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     show = subprocess.Popen([sys.executable, SCRIPTS / "quickstart.py"], stdout=subprocess.PIPE, text=True, env=environment)
     assert show.stdout is not None
-    while "revision 1" not in show.stdout.readline():
-        assert show.poll() is None
+    assert any("revision 1" in line for line in show.stdout)
+    show.send_signal(signal.SIGSTOP)  # so that it cannot finish before it is interrupted
     [directory] = tmp_path.glob("*/cluster")
     pids = [node.pid for node in LocalCluster.open(directory).record.nodes.values()]
 
     show.send_signal(signal.SIGINT)
+    show.send_signal(signal.SIGCONT)
     show.communicate(timeout=RUN_S)
 
     assert 130 == show.returncode

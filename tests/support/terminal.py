@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from functools import cache
@@ -9,7 +10,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from quorate.cluster.cli.exits import Exit
 from quorate.cluster.local import LocalCluster, NoLocalCluster
+from tests.support.waiting import TimedOut
 
 COMMAND = [sys.executable, "-m", "quorate.cluster.cli.main"]
 RUN_S = 60
@@ -21,10 +24,18 @@ class Ran(NamedTuple):
     err: str
 
 
+def succeeded(ran: Ran) -> Ran:
+    """Requires exit code 0. A command that gave up at its own deadline raises TimedOut instead of failing the assertion."""
+    if ran.code in (Exit.UNAVAILABLE, Exit.UNCERTAIN):
+        raise TimedOut(f"the command gave up: {ran}")
+    assert 0 == ran.code, ran
+    return ran
+
+
 @cache
 def command_server() -> "subprocess.Popen[str]":
     """One for each process that runs tests; it ends with it."""
-    server = [sys.executable, str(Path(__file__).with_name("command_server.py"))]
+    server = [sys.executable, "-P", str(Path(__file__).with_name("command_server.py"))]  # -P: http.py must not shadow the library
     return subprocess.Popen(server, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
@@ -47,12 +58,13 @@ class Terminal:
             order = {"words": words, "environment": self.environment, "files": [str(file) for file in files], "limit_s": RUN_S}
             print(json.dumps(order), file=server.stdin, flush=True)
             code = int(server.stdout.readline())
-            return Ran(code, files[1].read_text("utf-8"), files[2].read_text("utf-8"))
+            ran = Ran(code, files[1].read_text("utf-8"), files[2].read_text("utf-8"))
+        if code == -signal.SIGALRM:
+            raise TimedOut(f"timed out after {RUN_S} s running {words}: {ran}")
+        return ran
 
     def json(self, *words: str) -> object:
-        ran = self(*words, "--json")
-        assert 0 == ran.code, ran
-        return json.loads(ran.out)
+        return json.loads(succeeded(self(*words, "--json")).out)
 
     def begin(self, *words: str) -> "subprocess.Popen[str]":
         return subprocess.Popen([*COMMAND, *words], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=self.environment)

@@ -13,9 +13,7 @@ from random import Random
 from types import TracebackType
 
 from quorate import Client, KeyValue, QuorateError, connect
-
-TIMEOUT_S = 20.0
-"""Longer than any outage that a test makes."""
+from tests.support.waiting import PATIENCE_S, until
 
 _places = count()
 
@@ -41,6 +39,7 @@ class Workload:
     writers: int = 12
     readers: int = 4
     seed: int = 1
+    timeout_s: float = PATIENCE_S
     counters: list[Counter] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
     uncertain: int = 0
@@ -50,10 +49,9 @@ class Workload:
     """Part of the keys: several may run on one cluster, one after the other."""
     _tasks: list[asyncio.Task[None]] = field(default_factory=list)
     _client: Client | None = None
-    _progress: asyncio.Condition = field(default_factory=asyncio.Condition)
 
     async def __aenter__(self) -> "Workload":
-        self._client = await connect(self.endpoints, timeout=TIMEOUT_S, spread_reads=True)
+        self._client = await connect(self.endpoints, timeout=self.timeout_s, spread_reads=True)
         self._tasks = [asyncio.create_task(self._write(self._client, number)) for number in range(self.writers)]
         self._tasks += [asyncio.create_task(self._reading(self._client, Random(self.seed + i))) for i in range(self.readers)]
         return self
@@ -73,8 +71,7 @@ class Workload:
     async def progress(self, writes: int) -> None:
         """Until so many more writes were acknowledged."""
         goal = self.acknowledged + writes
-        async with asyncio.timeout(60), self._progress:
-            await self._progress.wait_for(lambda: self.acknowledged >= goal)
+        await until(lambda: self.acknowledged >= goal, f"{writes} more acknowledged writes")
 
     async def _write(self, client: Client, number: int) -> None:
         life = 0
@@ -99,14 +96,10 @@ class Workload:
         else:
             counter.acknowledged = number
             self.acknowledged += 1
-            async with self._progress:
-                self._progress.notify_all()
 
     async def _reading(self, client: Client, rng: Random) -> None:
+        await until(lambda: self.counters, "the first writer has begun")
         while True:
-            if not self.counters:
-                await asyncio.sleep(0)
-                continue
             counter = rng.choice(self.counters[-2 * self.writers :])
             floor = max(counter.acknowledged, counter.seen)
             try:
@@ -126,7 +119,7 @@ class Workload:
 
     async def verify(self, endpoints: str | None = None) -> list[str]:
         """Read everything back through a fresh client; all violations, those of the run too."""
-        async with connect(endpoints or self.endpoints, timeout=TIMEOUT_S) as client:
+        async with connect(endpoints or self.endpoints, timeout=self.timeout_s) as client:
             for counter in self.counters:
                 self._check(counter, await client.get(counter.key), max(counter.acknowledged, counter.seen))
         return self.violations

@@ -12,16 +12,12 @@ import pytest
 
 from quorate import connect
 from quorate.cluster.local import LocalCluster
-from tests.support.cluster.small_logs import SMALL_LOGS, cluster, put_many, settled, shared, state, told
+from tests.support.cluster.processes import follower
+from tests.support.cluster.small_logs import SMALL_LOGS, cluster, put_many, settled, state, told
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
-__all__ = ["cluster", "shared"]
-
-
-def follower(cluster: LocalCluster) -> str:
-    leader = cluster.wait_leader()
-    return next(name for name in cluster.names if name != leader)
+__all__ = ["cluster"]
 
 
 @pytest.mark.every_engine
@@ -92,7 +88,7 @@ async def test_a_node_that_waits_for_the_others_to_form_the_cluster_stops_at_onc
         assert not cluster.status("n1", timeout_s=PATIENCE_S).ready
         assert "waiting for n2" in cluster.status("n1", timeout_s=PATIENCE_S).ready_detail
         cluster.signal("n1", number)
-        await until(lambda: cluster.exit_code("n1") is not None, "n1 ends", patience_s=10, blocking=True)
+        await until(lambda: cluster.exit_code("n1") is not None, "n1 ends", blocking=True)
 
         assert 0 == cluster.exit_code("n1")
         assert (cluster.data_path("n1") / "clean.json").exists()

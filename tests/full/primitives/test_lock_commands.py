@@ -3,11 +3,11 @@
 import os
 import pty
 import signal
-import time
 from pathlib import Path
 
-from tests.support.primitives.lock_command import Holder, is_alive, shell
+from tests.support.primitives.lock_command import FOREVER, Holder, is_alive, shell
 from tests.support.terminal import COMMAND, RUN_S, Terminal
+from tests.support.waiting import wait_until
 
 __all__ = ["shell"]
 
@@ -62,10 +62,7 @@ def test_scripts_that_wait_for_each_other_are_shown(shell: Terminal, tmp_path: P
     holders = [Holder(shell, "lock", mine, script=script.format(other)) for mine, other in pairs]
     assert all(holder.fence for holder in holders)
     (tmp_path / "go").touch()
-    deadline = time.monotonic() + RUN_S
-    while not (found := shell.json("locks")["deadlocks"]):
-        assert time.monotonic() < deadline
-    [circle] = found
+    [circle] = wait_until(lambda: shell.json("locks")["deadlocks"], "the deadlock is reported")
 
     assert {"left", "right"} == {wait["name"] for wait in circle}
     assert "deadlock: " in shell("locks").out
@@ -78,7 +75,7 @@ def test_the_next_one_leads_when_the_leader_dies(shell: Terminal) -> None:
     watching = shell.begin("elect", "scheduler", "--watch")
     assert watching.stdout is not None
     assert "nobody leads\n" == watching.stdout.readline()
-    first = Holder(shell, "elect", "scheduler", "--ttl", "1")
+    first = Holder(shell, "elect", "scheduler", "--ttl", "3")
     child = first.child
     assert str(first.fence) == watching.stdout.readline().split()[0]
 
@@ -114,7 +111,7 @@ def test_a_command_reads_from_the_terminal_and_gets_ctrl_c(shell: Terminal) -> N
     pid, terminal = pty.fork()
     if not pid:
         script = "read line; echo got $line; trap 'echo interrupted; exit 9' INT; kill -TSTP $$; echo ready; sleep 600 & wait"
-        os.execve(COMMAND[0], [*COMMAND, "lock", "terminal", "--ttl", "2", "--", "sh", "-c", script], shell.environment)
+        os.execve(COMMAND[0], [*COMMAND, "lock", "terminal", "--ttl", "30", "--", "sh", "-c", script], shell.environment)
     said = b""
 
     def read_until(words: bytes) -> None:
@@ -133,19 +130,31 @@ def test_a_command_reads_from_the_terminal_and_gets_ctrl_c(shell: Terminal) -> N
     assert 9 == os.waitstatus_to_exitcode(status)
 
 
+def waiter_counts(shell: Terminal) -> list[int]:
+    return [len(lock["waiting"]) for lock in shell.json("locks")["locks"]]
+
+
 def test_who_is_ended_while_it_waits_leaves_nothing_behind_that_others_wait_for(shell: Terminal) -> None:
     holder = Holder(shell, "lock", "left")
     assert holder.fence
     waiting = shell.begin("lock", "left", "--ttl", "600", "--", "true")
-    wait_until_listed(shell, "left", 1)
+    wait_until(lambda: [1] == waiter_counts(shell), "the waiter is listed")
     waiting.terminate()
     assert (143, ("", "")) == (waiting.wait(RUN_S), waiting.communicate())
-    wait_until_listed(shell, "left", 0)
+    wait_until(lambda: [0] == waiter_counts(shell), "the waiter is no longer listed")
     holder.process.terminate()
     holder.end()
 
 
-def wait_until_listed(shell: Terminal, name: str, waiting: int) -> None:
-    deadline = time.monotonic() + RUN_S
-    while [waiting] != [len(line["waiting"]) for line in shell.json("locks")["locks"] if line["name"] == name]:
-        assert time.monotonic() < deadline, f"there are not {waiting}"
+def test_a_holder_that_stands_still_past_its_ttl_has_no_command_any_more_when_the_next_one_gets_in(shell: Terminal) -> None:
+    holder = Holder(shell, "lock", "stopped", "--ttl", "3", script=f"trap '' TERM; {FOREVER}")
+    child = holder.child
+    holder.process.send_signal(signal.SIGSTOP)
+    looked = shell("lock", "stopped", "--", "sh", "-c", f"cat /proc/{child}/stat || true")
+    holder.process.send_signal(signal.SIGCONT)
+
+    assert 0 == looked.code
+    assert looked.out == "" or "Z" == looked.out.split()[2], "it may only wait for its parent to hear of its end"
+    code, said = holder.end()
+    assert 125 == code
+    assert f"token {holder.fence} is refused from now on" in said

@@ -2,14 +2,12 @@
 
 from pathlib import Path
 
-from quorate.cluster.local import LocalCluster
+from tests.support.cluster.processes import running_cluster
 
 
 def test_a_node_that_ends_with_its_starter_still_stops_in_good_order(tmp_path: Path) -> None:
     """The thread that waits for the end of standard input must leave the signal to the node."""
-    with LocalCluster.create(tmp_path / "c", nodes=1) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path, nodes=1) as cluster:
         cluster.stop()
 
         assert 0 == cluster.exit_code("n1")

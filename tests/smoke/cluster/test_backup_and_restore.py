@@ -15,14 +15,14 @@ from quorate.cluster.runtime.restored import STEP
 from quorate.cluster.wire.errors import Compacted, Unavailable
 from tests.support.cluster.filled_cluster import cluster
 from tests.support.shell import QUORATE, shell
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, doubling, wait_until
 
 __all__ = ["cluster"]
 
 
-async def back_up(cluster: LocalCluster, file: Path, node: str | None, killed: str, patience_s: float) -> None:
+async def back_up(cluster: LocalCluster, file: Path, node: str, killed: str, patience_s: float) -> None:
     """`killed` dies when the first bytes have come."""
-    async with connect(cluster.endpoints, timeout=30) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         with new_file(file) as new:
 
             async def write(data: bytes) -> None:
@@ -36,14 +36,17 @@ async def back_up(cluster: LocalCluster, file: Path, node: str | None, killed: s
 async def test_a_backup_is_finished_without_the_leader_and_fails_without_its_node(cluster: LocalCluster, tmp_path: Path) -> None:
     whole, half = tmp_path / "whole", tmp_path / "half"
     leader = await asyncio.to_thread(cluster.wait_leader)
-    await back_up(cluster, whole, None, leader, PATIENCE_S)
+    await back_up(cluster, whole, next(name for name in cluster.names if name != leader), leader, PATIENCE_S)
     with whole.open("rb") as file:
         assert 3 == len(verify(file.read, "whole").groups)
 
     await asyncio.to_thread(cluster.start, leader)
     await asyncio.to_thread(cluster.wait_ready)
-    with pytest.raises(Unavailable):
-        await back_up(cluster, half, leader, leader, 3)
+    for patience_s in doubling(1, "the backup begins"):
+        with pytest.raises(Unavailable):
+            await back_up(cluster, half, leader, leader, patience_s)
+        if not cluster.is_running(leader):
+            break
 
     assert ["whole"] == os.listdir(tmp_path)
 
@@ -73,7 +76,7 @@ def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engin
         old.restart("n3")
         refused = "left from a former cluster, start it with an empty data directory and run `quorate member replace n3`"
         logs = (old.log_path("n3"), new.log_path("n1"), new.log_path("n2"))
-        asyncio.run(until(lambda: all(refused in log.read_text() for log in logs), "the old node is refused", blocking=True))
+        wait_until(lambda: all(refused in log.read_text() for log in logs), "the old node is refused")
         new.restart()
         new.wait_ready()
         asyncio.run(check_again(new))
@@ -82,7 +85,7 @@ def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engin
 
 
 async def write_old(cluster: LocalCluster) -> tuple[int, int]:
-    async with connect(cluster.endpoints, timeout=30) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.move_member("n3", peer_address=cluster.status("n3", timeout_s=PATIENCE_S).peer_address)  # for a later configuration
         lease = await client.lease(ttl=600)
         await client.put("leased", "here", lease=lease)
@@ -90,7 +93,7 @@ async def write_old(cluster: LocalCluster) -> tuple[int, int]:
 
 
 async def check_new(cluster: LocalCluster, lease: int, revision: int) -> None:
-    async with connect(cluster.endpoints, timeout=30) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         assert [b"here", b"old"] == [item.value for item in (await client.range()).items]
         assert 600_000 == (await client.lease_info(lease)).ttl_ms
         assert (await client.lease(ttl=600)).id > STEP
@@ -101,5 +104,5 @@ async def check_new(cluster: LocalCluster, lease: int, revision: int) -> None:
 
 
 async def check_again(cluster: LocalCluster) -> None:
-    async with connect(cluster.endpoints, timeout=30) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         assert [b"here", b"new"] == [item.value for item in (await client.range()).items]

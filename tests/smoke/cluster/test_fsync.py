@@ -47,9 +47,13 @@ def killed_writer(directory: Path, disk: str) -> tuple[int, int]:
     return told[-1], len(entries)
 
 
-def test_a_process_killed_with_9_keeps_what_was_told_durable_and_loses_it_where_the_disk_lies(tmp_path: Path) -> None:
-    told, there = killed_writer(tmp_path / "sound", "sound")
-    told_lies, there_lies = killed_writer(tmp_path / "lying", "lying")
+def test_a_killed_process_keeps_every_write_that_was_reported_durable(tmp_path: Path) -> None:
+    reported, found = killed_writer(tmp_path / "journal", "sound")
 
-    assert 300 <= told <= there
-    assert there_lies < told_lies
+    assert 300 <= reported <= found
+
+
+def test_a_killed_process_loses_such_writes_if_the_disk_ignores_fsync(tmp_path: Path) -> None:
+    reported, found = killed_writer(tmp_path / "journal", "lying")
+
+    assert found < reported

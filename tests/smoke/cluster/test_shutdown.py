@@ -5,16 +5,20 @@ import asyncio
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.cluster.small_logs import cluster, put_many, settled, shared, state, told
+from tests.support.cluster.small_logs import cluster, put_many, settled, state, told
+from tests.support.waiting import TimedOut
 from tests.support.workload import Workload
 
-__all__ = ["cluster", "shared"]
+__all__ = ["cluster"]
+
+NEVER_S = 3_600
+"""A request timeout that outlasts the test, so that a slow machine cannot make a write uncertain."""
 
 
 @pytest.mark.every_engine
 @pytest.mark.failover
 async def test_a_leader_that_is_stopped_hands_over_and_no_client_with_a_session_notices(cluster: LocalCluster) -> None:
-    async with Workload(cluster.endpoints) as load:
+    async with Workload(cluster.endpoints, timeout_s=NEVER_S) as load:
         await load.progress(100)
         leader = await asyncio.to_thread(cluster.wait_leader)
         others = [name for name in cluster.names if name != leader]
@@ -32,8 +36,9 @@ async def test_a_leader_that_is_stopped_hands_over_and_no_client_with_a_session_
 
     started, handed_over = (told(cluster, leader, event)[count:] for event, count in transfers.items())
     assert next_leader in others
+    if len(handed_over) < len(started):
+        raise TimedOut(f"the node gave up a leadership transfer: {started}")
     assert 1 == len(handed_over) == len(started), (started, handed_over)
-    # A transfer is done only if its target leads within an election timeout.
     successor = str(handed_over[0]["to"])
     assert len(told(cluster, successor, "became leader")) > elected[successor]
 

@@ -7,6 +7,7 @@ import pytest
 
 from quorate.cluster.wire.rpc import pack
 from tests.support.cluster.secured_cluster import PASSWORD, add_shop, cluster, done, strangers, terminal, tool
+from tests.support.waiting import wait_until
 
 __all__ = ["cluster", "strangers", "terminal"]
 
@@ -28,7 +29,7 @@ def test_openssl_is_served_at_each_port_as_its_certificate_deserves(cluster, str
             expected = {"no": to_nobody, "a user's": to_user}.get(kind)
 
             assert expected in answer if expected else not answer, (address, kind, answer)
-    assert "certificate has expired" in cluster.log_path("n1").read_text()
+    wait_until(lambda: "certificate has expired" in cluster.log_path("n1").read_text(), "n1 logs the expired certificate")
 
 
 @pytest.mark.failover

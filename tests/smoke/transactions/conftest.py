@@ -1,6 +1,7 @@
-"""Private database servers, and a shop in AT mode."""
+"""A private PostgreSQL server, a shop in AT mode and a bank in XA mode."""
 
-from tests.support.databases import mariadb, postgresql
+from tests.support.databases import postgresql
 from tests.support.transactions.automatic.shop import shop
+from tests.support.transactions.live_bank import bank
 
-__all__ = ["mariadb", "postgresql", "shop"]
+__all__ = ["bank", "postgresql", "shop"]

@@ -7,7 +7,7 @@ import pytest
 
 from quorate.transactions import Coordinator
 from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop
-from tests.support.waiting import PATIENCE_S, POLL_S
+from tests.support.waiting import until
 
 PROCESS = """
 import asyncio, sys
@@ -40,9 +40,12 @@ async def test_what_a_killed_process_had_committed_is_undone_by_one_that_only_fi
     before = await shop.rows(ALL)
     tx = Coordinator(data=shop.data)
     tx.finish_branches_in("shop", shop.url)
-    async with tx, asyncio.timeout(PATIENCE_S):
-        while START != await shop.rows(ALL):  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+
+    async def is_undone() -> bool:
+        return START == await shop.rows(ALL)
+
+    async with tx:
+        await until(is_undone, "the rows are as they were before the transaction")
 
     assert START != before
     assert 0 == await shop.records()

@@ -7,15 +7,14 @@ import pytest
 
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.tls import authority
-from tests.support.terminal import Terminal
+from tests.support.cluster.processes import wait_complete
+from tests.support.terminal import Terminal, succeeded
 
 PASSWORD = "a password of some length"
 
 
 def done(terminal, line, typed=b""):
-    ran = terminal(*line.split(), typed=typed)
-    assert 0 == ran.code, ran
-    return ran.out
+    return succeeded(terminal(*line.split(), typed=typed)).out
 
 
 def add_shop(terminal, name="shop"):
@@ -26,11 +25,12 @@ def add_shop(terminal, name="shop"):
     return file
 
 
-@pytest.fixture(scope="module")
-def terminal(tmp_path_factory, engine):
-    made = Terminal(tmp_path_factory.mktemp("secured") / "cluster", engine)
+@pytest.fixture
+def terminal(tmp_path, engine):
+    made = Terminal(tmp_path / "cluster", engine)
     try:
-        assert 0 == made.up("--tls", "--set", "timing.election_timeout_ms=2000").code
+        succeeded(made.up("--tls", "--set", "timing.election_timeout_ms=5000"))
+        wait_complete(LocalCluster.open(made.directory, attached=False))
         yield made
     finally:
         made.clean_up()
@@ -38,10 +38,7 @@ def terminal(tmp_path_factory, engine):
 
 @pytest.fixture
 def cluster(terminal):
-    opened = LocalCluster.open(terminal.directory, attached=False)
-    opened.bring_back()
-    opened.wait_ready()
-    return opened
+    return LocalCluster.open(terminal.directory, attached=False)
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import decode_range
+from tests.support.cluster.processes import STEADY, running_cluster
 from tests.support.waiting import PATIENCE_S, until
 
 SMALL_LOGS = {"log": {"segment_mib": 1, "snapshot_mib": 1, "keep_mib": 0}, "logging": {"format": "json"}}
@@ -18,18 +20,10 @@ SMALL_LOGS = {"log": {"segment_mib": 1, "snapshot_mib": 1, "keep_mib": 0}, "logg
 VALUE = b"v" * 4_000
 
 
-@pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path_factory.mktemp("small-logs"), engine=engine, settings=SMALL_LOGS) as made:
-        yield made
-
-
 @pytest.fixture
-def cluster(shared: LocalCluster) -> LocalCluster:
-    """All members run."""
-    shared.start()
-    shared.wait_ready()
-    return shared
+def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path / "cluster", engine=engine, settings=SMALL_LOGS | STEADY) as made:
+        yield made
 
 
 def told(cluster: LocalCluster, name: str, event: str) -> list[dict[str, object]]:
@@ -39,7 +33,7 @@ def told(cluster: LocalCluster, name: str, event: str) -> list[dict[str, object]
 
 
 async def put_many(cluster: LocalCluster, beginning: str, count: int) -> None:
-    async with connect(cluster.endpoints, timeout=20) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         for start in range(0, count, 50):
             await asyncio.gather(*(client.put(f"{beginning}{number}", VALUE) for number in range(start, min(count, start + 50))))
 

@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.documentation.pages import blocks
+from quorate.cluster.cli.exits import Exit
+from tests.support.documentation.pages import blocks, page
+from tests.support.waiting import TimedOut
 
 TOURS = (
     "README.md",
@@ -85,8 +87,24 @@ class Tour:
         done = subprocess.run(
             ["bash", "-c", command], cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=COMMAND_S
         )
+        if done.returncode in (Exit.UNAVAILABLE, Exit.UNCERTAIN) and done.returncode not in codes:
+            raise TimedOut(f"{command} gave up: {done.stdout}{done.stderr}")
         assert done.returncode in codes, f"{command}: exit {done.returncode}\n{done.stdout}{done.stderr}"
         return "\n".join(line.rstrip() for line in (done.stdout + done.stderr).strip("\n").splitlines())
+
+    def follow(self, name: str) -> None:
+        """Runs every step of the page `name` and compares the output with what the page shows."""
+        command_count = 0
+        for step in steps(page(name)):
+            if step.program:
+                (self.folder / step.command).write_text(step.program, "utf-8")
+                continue
+            output = self.run(step.command)
+            command_count += 1
+            self.environment.update(re.findall(r"export (\w+)=(\S+)", output))
+            compared = shape if step.varies else str
+            assert compared(step.output) == compared(output), f"{step.command} printed\n{output}\ninstead of\n{step.output}"
+        assert command_count, f"{name} has no commands"
 
 
 @pytest.fixture

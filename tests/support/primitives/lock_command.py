@@ -6,21 +6,20 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cluster.processes import STEADY, running_cluster
 from tests.support.terminal import RUN_S, Terminal
+from tests.support.waiting import TimedOut
 
 FOREVER = "echo in $QUORATE_FENCE; sleep 600 & echo $!; wait"
 """What runs is a child of the command: it has to end too."""
+NOT_HELD = 125
+"""The exit code of `quorate lock` when it cannot acquire or keep the lock."""
 
 
-@pytest.fixture(scope="module")
-def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
-    terminal = Terminal(tmp_path_factory.mktemp("locks") / "cluster")
-    try:
-        up = terminal.up()
-        assert 0 == up.code, up
-        yield terminal
-    finally:
-        terminal.clean_up()
+@pytest.fixture
+def shell(tmp_path: Path) -> Iterator[Terminal]:
+    with running_cluster(tmp_path / "cluster", settings=STEADY) as cluster:
+        yield Terminal(cluster.directory.path)
 
 
 class Holder:
@@ -32,13 +31,20 @@ class Holder:
     @cached_property
     def fence(self) -> int:
         """Once it is in."""
-        assert self.process.stdout is not None
-        return int(self.process.stdout.readline().split()[1])
+        return int(self._read_line().split()[1])
 
     @cached_property
     def child(self) -> int:
-        assert self.fence and self.process.stdout is not None
-        return int(self.process.stdout.readline())
+        assert self.fence
+        return int(self._read_line())
+
+    def _read_line(self) -> str:
+        assert self.process.stdout is not None
+        if line := self.process.stdout.readline():
+            return line
+        code, said = self.end()
+        assert NOT_HELD == code, said
+        raise TimedOut(f"the lock was lost, or the cluster did not answer, before the command had started: {said}")
 
     def end(self) -> tuple[int, str]:
         """Its exit code, and what it said of errors."""

@@ -31,6 +31,21 @@ def test_a_backup_waits_for_a_node_that_stands_still_for_less_than_the_timeout()
     assert verify(BytesIO(b"".join(written)).read, "backup").groups
 
 
+def test_a_backup_is_taken_from_a_follower_unless_a_node_is_named() -> None:
+    with quiet_cluster(1) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        assert cluster.run_until(cluster.has_converged, 30 * SECOND)
+        cluster.run_for(SECOND)
+        file = BytesIO()
+
+        async def write(data: bytes) -> None:
+            file.write(data)
+
+        do(cluster, take(client, write, node=None, taken_unix_ms=0, timeout=10))
+
+        assert verify(BytesIO(file.getvalue()).read, "backup").header.node in cluster.hosts.keys() - {cluster.leader()}
+
+
 def backup_without_a_leader(*, leaderless_s: int, timeout: float) -> bytes:
     with quiet_cluster(1) as cluster:
         client = do(cluster, cluster.client("c1")[0].start())

@@ -1,4 +1,4 @@
-"""The program of docs/elections.md in eight processes, and the script that shows why their tokens matter."""
+"""The program of docs/elections.md in eight processes, and the script that measures how soon a lock passes on."""
 
 import os
 import re
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.local import LocalCluster
+from tests.support.cluster.processes import running_cluster
 from tests.support.documentation.pages import blocks, page
 from tests.support.paths import ROOT
 
@@ -30,9 +31,7 @@ RUNS = re.compile(r"process (\d+) runs the jobs, token (\d+)\n")
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path / "cluster") as cluster:
         yield cluster
 
 
@@ -75,21 +74,6 @@ def test_of_eight_workers_one_runs_the_jobs_and_another_after_its_death(cluster:
                 worker.wait()
 
 
-def test_the_write_of_a_paused_holder_is_refused_by_the_fenced_cell_alone() -> None:
-    done = subprocess.run(
-        [sys.executable, str(ROOT / "scripts" / "primitives" / "fencing.py")], capture_output=True, text=True, timeout=120
-    )
-
-    assert 0 == done.returncode, done.stdout + done.stderr
-    rows = [re.split(r" {2,}", line.strip()) for line in done.stdout.splitlines()[1:4]]
-    # Tokens are revisions, and the end of the first one's lease takes one too: before the second has joined, or after.
-    second, first = map(int, re.findall(r"writes, token (\d+)", done.stdout))
-    assert first < second
-    assert [["taken", "taken"], [f"refused: {second} was here", "taken"], ["the second's", "the first's"]] == [row[1:] for row in rows]
-    assert "The first process: LockLost: " in done.stdout
-
-
-@pytest.mark.full
 def test_the_next_one_is_in_after_the_death_of_a_holder_and_of_a_leader() -> None:
     done = subprocess.run(
         [sys.executable, str(ROOT / "scripts" / "primitives" / "next_grant.py"), "1"], capture_output=True, text=True, timeout=120

@@ -1,0 +1,14 @@
+"""The coordinator's leader is killed after one of two PostgreSQL databases was told to commit."""
+
+from quorate.cluster.wire.errors import Unavailable
+from tests.support.transactions.live_bank import SECOND, Bank
+
+
+async def test_the_next_leader_has_the_rest_of_phase_two_done(bank: Bank) -> None:
+    async def fail() -> None:
+        await bank.kill_leader()
+        raise Unavailable("the database is away")
+
+    bank.faults[f"{SECOND} is told"] = fail
+
+    assert [] == await bank.transfer()
