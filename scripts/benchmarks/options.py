@@ -12,7 +12,7 @@ PEERS = ("etcd", "zookeeper", "redis")
 KINDS = ("native", "python")
 OPS = ("write", "read", "failover")
 QUORATE_OPS = ("held-handover", "task-handover")
-"""Not measured on peers."""
+"""Operations that are measured on Quorate only."""
 LOCK_OPS = ("lock", "handover", *QUORATE_OPS)
 LOCK_CLIENTS = ("etcd", "zookeeper-python", "redis-python")
 """Clients that have locks and are driven here."""

@@ -64,7 +64,7 @@ class Report:
             "read": "Linearizable reads",
             "lock": "Locks that nobody else wants, taken and released",
             "handover": "One lock that all want: from its release until the next one is in",
-            "held-handover": "The same where each holds it for 5 ms",
+            "held-handover": "The same with a hold of 5 ms, so that the next contender is already waiting",
             "task-handover": "The same among the tasks of one client",
         }
         for op, title in titles.items():

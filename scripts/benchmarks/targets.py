@@ -76,11 +76,11 @@ def _locks(results: Results) -> Iterator[Target]:
         if ratio := results.ratio("ops_per_s", "lock", peer, 64):
             yield _compare(f"locks at 64: at least {least} x {peer}", ratio, ge, least)
     put = results.median("p50_ms", op="write", system="quorate", in_flight=1)
-    for op, contenders in (("handover", "clients"), ("held-handover", "clients that hold it 5 ms"), ("task-handover", "tasks")):
-        for in_flight in results.in_flight(op):
-            handed = results.median("p50_ms", op=op, system="quorate", in_flight=in_flight)
-            if put and handed and in_flight > 1:
-                yield _compare(f"a lock handed over among {in_flight} {contenders}: at most 1.5 x a lone write", handed / put, le, 1.5)
+    # Only held-handover ensures that the next contender is already waiting. With empty blocks it may still be joining the queue.
+    for in_flight in results.in_flight("held-handover"):
+        handed = results.median("p50_ms", op="held-handover", system="quorate", in_flight=in_flight)
+        if put and handed and in_flight > 1:
+            yield _compare(f"lock hand-over to a waiting client, {in_flight} contenders: at most 1.5 x one write", handed / put, le, 1.5)
 
 
 def _reads(results: Results) -> Iterator[Target]:

@@ -20,7 +20,7 @@ VALUE = b"v" * 100
 CONNECTIONS_MAX = 8
 LOCKS_OF_A_LOOP = 100
 HELD_S = 0.005
-"""Long enough for the last holder to join the queue again. Of two with empty blocks, one is still joining when the other releases."""
+"""The hold time in held-handover: long enough for the previous holder to rejoin the queue before the lock is released."""
 # Each loop walks a fixed random walk of this length again and again: picking a key costs nothing while measuring.
 WALK_LENGTH = 4_096
 
@@ -137,7 +137,7 @@ async def hand_over(cell: Cell, lock: Lock, released: list[float], held_s: float
 
 
 async def lock_loops(op: str, locks: list[Lock], in_flight: int, warm_s: float, measured_s: float) -> None:
-    """`lock` or a hand-over, spread over `locks` (one per connection), measured and reported."""
+    """Measure and report the `lock` load or a hand-over load, spread over `locks` (one per connection)."""
     cell, released = Cell(warm_s, measured_s), [perf_counter()]
     held_s = HELD_S if op == "held-handover" else 0.0
     chosen = [locks[number % len(locks)] for number in range(in_flight)]
