@@ -26,8 +26,8 @@ ENV QUORATE_DATA=/data \
     QUORATE_HTTP__LISTEN=0.0.0.0:7201
 EXPOSE 7001 7101 7201
 
-# Ready means: a leader is known and what was committed is applied. Asked by the shell: to start Python every two seconds would take more
-# CPU than an idle node, and on a busy machine longer than the timeout.
+# Ready means that a leader is known and all committed entries are applied. The check uses the shell, because starting Python every two
+# seconds would take more CPU than an idle node, and on a busy machine longer than the timeout.
 HEALTHCHECK --interval=2s --timeout=3s --start-period=10s --retries=3 \
   CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/7201; printf 'GET /ready HTTP/1.0\\r\\n\\r\\n' >&3; grep -q '200 OK' <&3"]
 

@@ -98,7 +98,7 @@ class Admission(AsyncContextDecorator):
         """Get in without a block, and `release` the grant yourself. Nothing is cancelled when it is lost: look at `lost` and `token`."""
         if self._owner is not None:
             if self._owner.is_released:
-                raise LockLost(f"{self._wanted} was released by its owner; take it anew, without `owner`")
+                raise LockLost(f"{self._wanted} was released by its owner; acquire it again without `owner`")
             _ = self._owner.token  # raises LockLost
             return self._owner
         return self.grant(self._wanted, await self._place.enter(self._wanted))

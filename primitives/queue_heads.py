@@ -1,8 +1,8 @@
-"""The leader's part in locks: it tells a client when one of its keys has become the first of its queue. See places/keys.py.
+"""The leader's part in locks: it notifies a client when one of its keys reaches the head of its queue. See places/keys.py.
 
-The rule: a key is first when it is committed, and every older key of its queue has gone or its holder has announced the release. Neither is
-ever undone, so what is told is true even if this node no longer leads. Nothing here is replicated: the next leader begins anew from the
-keys, and an announcement that is lost only delays the next holder until the release is committed.
+A key is first when it is committed and every older key in its queue has been deleted or announced as released. Neither is ever undone, so
+a notification is true even if this node is no longer the leader. Nothing here is replicated: the next leader starts again from the keys,
+and a lost announcement only delays the next holder until the release is committed.
 """
 
 from collections.abc import Callable, Mapping
@@ -25,33 +25,33 @@ if TYPE_CHECKING:
 SUBSCRIBE, UNSUBSCRIBE, ANNOUNCE = "locks_subscribe", "locks_unsubscribe", "locks_announce"
 LOCKS = b"_quorate/lock/"
 SUBSCRIPTIONS_MAX = 1_000
-"""Of one connection. A client has one for each group and ttl; beyond this its waiters use watches."""
+"""The limit for one connection. A client needs one subscription for each group and TTL; beyond the limit its waiters use watches."""
 
 Tell = Callable[..., None]
-"""`tell(key, True)`: the key is first. `tell(key, False)`: it was deleted before that. `tell()`: nothing more will be told."""
+"""`tell(key, True)`: the key is first. `tell(key, False)`: the key was deleted while waiting. `tell()`: the subscription has ended."""
 
 
 class QueueHeads:
-    """Of one state machine. It does no work while nobody subscribes."""
+    """Tracks the heads of the lock queues in one state machine. It does no work while there are no subscribers."""
 
     def __init__(self, machine: KeyValueMachine) -> None:
         self._machine = machine
         self._subscribers: dict[int, Tell] = {}
-        """By lease."""
+        """The subscriber of each lease."""
         self._waiting: dict[bytes, dict[bytes, int]] = {}
-        """By queue: the keys that are still to be told of, with their leases."""
+        """For each queue, the keys whose subscribers have not been notified yet, with their leases."""
         self._announced: set[bytes] = set()
         self._revision = 0
-        """The changes up to here were looked at."""
+        """The revision up to which changes have been processed."""
 
     def subscribe(self, lease: int, tell: Tell) -> list[bytes]:
-        """To all locks on a lease, now and later; gives the keys that there are now."""
+        """Subscribe to all present and future lock keys of a lease. Returns the present ones."""
         found = self._machine.leases.get(lease)
         if found is None:
             raise LeaseNotFound(f"lease {lease} has expired, was revoked, or was never granted")
         self.advance()
         if (replaced := self._subscribers.get(lease)) is not None:
-            replaced()  # it may be the one in use, and this one a late copy from a connection that its client has given up
+            replaced()  # the client may still use the replaced one, if this is a late duplicate from an abandoned connection
         self._subscribers[lease] = tell
         keys = sorted(key for key in found.keys if key.startswith(LOCKS))
         for key in keys:
@@ -61,20 +61,20 @@ class QueueHeads:
         return keys
 
     def unsubscribe(self, lease: int, tell: Tell) -> None:
-        """Nothing happens if a later subscription has replaced this one."""
+        """End a subscription, unless a later one has replaced it."""
         if self._subscribers.get(lease) is tell:
             del self._subscribers[lease]
             if not self._subscribers:
                 self.end()
 
     def announce(self, key: bytes) -> None:
-        """Its holder is out, and is about to delete it."""
+        """Record that the key's holder has released the lock and is about to delete the key."""
         if self._subscribers and key.startswith(LOCKS) and key in self._machine.store.records:
             self._announced.add(key)
             self._tell_first(_queue_of(key))
 
     def advance(self) -> None:
-        """After entries were applied."""
+        """Process the changes of newly applied entries."""
         history = self._machine.history
         seen, self._revision = self._revision, self._machine.revision
         if not self._subscribers or seen == self._revision:
@@ -96,7 +96,7 @@ class QueueHeads:
             self._tell_first(queue)
 
     def end(self) -> None:
-        """All subscriptions: their clients subscribe anew."""
+        """End all subscriptions. Their clients subscribe again."""
         for tell in self._subscribers.values():
             tell()
         self._subscribers.clear()
@@ -111,7 +111,7 @@ class QueueHeads:
                     return
 
     def _tell(self, queue: bytes, key: bytes, *, is_first: bool) -> None:
-        """Once for each key."""
+        """Notify the key's subscriber, at most once for each key."""
         waiting = self._waiting.get(queue, {})
         if key in waiting:
             tell = self._subscribers.get(waiting.pop(key))
@@ -122,13 +122,13 @@ class QueueHeads:
 
 
 class LockMethods:
-    """What clients call, for all groups of a node."""
+    """The RPC methods for lock subscriptions, for all groups of a node."""
 
     def __init__(self, node: HostingNode) -> None:
         self._node = node
         self._heads: dict[str, QueueHeads] = {}
         self._subscriptions: dict[ServerConnection, dict[int, Callable[[], None]]] = {}
-        """What ends each, by its number."""
+        """For each connection, the function that ends each subscription, by subscription number."""
 
     def methods(self) -> Mapping[str, Method]:
         return {
@@ -183,10 +183,10 @@ class LockMethods:
 
 
 def would_overtake(connection: ServerConnection) -> bool:
-    """Whether an earlier request is unanswered. If that is a write, whoever acts on an announcement would not see it yet."""
+    """Whether an earlier request is still unanswered. If it is a write, the next holder could acquire the lock without seeing it."""
     return connection.in_flight > 1
 
 
 def _queue_of(key: bytes) -> bytes:
-    """The prefix of all keys of its lock."""
+    """The prefix that all keys of this key's lock share."""
     return key[: key.find(b"\0") + 1] or key

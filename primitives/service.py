@@ -1,5 +1,5 @@
-"""What the primitives add to the `quorate` command, and to the nodes: in its memory the leader decides about limits, and tells who
-is next in a lock. All else lives in the keys of the key-value service."""
+"""What the primitives add to the `quorate` command and to the nodes. The leader decides rate limits in memory and notifies the next
+holder of a lock. All other state is stored in the keys of the key-value service."""
 
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING

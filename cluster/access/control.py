@@ -29,7 +29,8 @@ NODE = "node:"
 LOGIN_S_MAX = 10.0
 """A connection without a user is closed after this. A password may wait for all others that are being checked."""
 COUNTED_APART = {"keep_alive": "renewals of leases", "locks_announce": "announcements"}
-"""Methods with a rate of their own: other requests must not crowd out a lock's renewal, nor an announcement the release behind it."""
+"""Methods with a separate rate limit. Other requests must not crowd out a lease renewal, and an announcement must not crowd out the
+release that follows it."""
 NO_USER = (
     f"this cluster serves only its users: give --certificate FILE (one with the URI {USER_URI}NAME), --token-file FILE, "
     "or --user NAME with --password-file FILE"

@@ -1,8 +1,8 @@
-"""Merging the backups of several survivors: each group has a log of its own, so another survivor may be furthest in each.
+"""Merges the backups of several survivors. Each group has its own log, so a different survivor may be furthest ahead in each group.
 
-The rule: a group is taken whole from the backup with the greatest term, of these the greatest index, as an election would choose (Raft
-5.4.1). A longer log of an earlier term loses: its end is what a deposed leader could not commit, unless a still later leader took it over,
-and no survivor's disk tells which. So every choice that drops more than a beginning of the chosen log is reported.
+A group is taken whole from the backup with the highest term and, among those, the highest index, as an election would choose (Raft 5.4.1).
+A longer log from an earlier term loses. Its tail is usually what a deposed leader could not commit, but a later leader may have committed
+it, and no survivor's disk shows which is the case. Every choice that drops entries which the chosen log lacks is therefore reported.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -14,12 +14,12 @@ from quorate.cluster.storage.errors import StorageError
 
 
 class UnrelatedBackups(StorageError):
-    """The backups are not of one cluster; nothing was written."""
+    """The backups belong to different clusters. Nothing was written."""
 
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A group as one backup has it."""
+    """One backup's copy of a group."""
 
     file: str
     node: str
@@ -29,16 +29,16 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The copy of a group that was taken."""
+    """The copy of a group that the merge chose."""
 
     taken: Copy
     diverging: tuple[Copy, ...]
-    """Others that are known to hold entries which the one taken lacks."""
+    """Other copies that are known to contain entries which the chosen copy lacks."""
 
 
 def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> dict[str, Choice]:
-    """Write one backup with every group that any of these files has; each is read twice. Gives the choice for each group.
-    DamagedBackup and UnrelatedBackups come before anything is written."""
+    """Write one backup that contains every group found in `files`, each of which is read twice. Returns the choice for each group.
+    Raises DamagedBackup or UnrelatedBackups before anything is written."""
     headers: dict[str, BackupHeader] = {}
     copies: dict[str, list[Copy]] = {}
     for name, file in files.items():
@@ -68,7 +68,7 @@ def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> di
 
 
 def _check_related(headers: Mapping[str, BackupHeader], name: str) -> None:
-    """Terms and indices of two clusters cannot be compared, not even if one was restored from the other."""
+    """Refuse a backup of another cluster: terms and indexes are not comparable, even if one cluster was restored from the other."""
     first = next(iter(headers))
     one, other = headers[first], headers[name]
     for what, ours, theirs in (

@@ -22,7 +22,7 @@ REPORT_S = 3.0
 BEGIN_S = 15.0
 """For a group's state to be frozen: longer than a node waits for its leader."""
 ELECTION_PAUSE_S = 0.25
-"""A node refuses at once while a group has no leader; it is asked again after this."""
+"""The delay before a retry. A node refuses a backup request immediately while the group has no leader."""
 
 Write = Callable[[bytes], Awaitable[None]]
 """Writes so many bytes, and waits until there is room for more."""

@@ -79,9 +79,9 @@ def create(
     Each group is as it was at one moment after the command began. The file gets its name once it is whole, on the disk and
     verified; it replaces no other. What is written to standard output is checked on its way: verify what becomes of it.
 
-    Where a majority of the nodes is lost for ever, `--data` takes what a stopped survivor has on its disk, and changes nothing
-    there. Some of the last writes may be missing, and writes that nobody acknowledged may be part of it. Of several survivors, back
-    up each and go on with `quorate backup merge`.
+    If a majority of the nodes is permanently lost, `--data` reads the disk of a stopped survivor without changing it. Some of the last
+    writes may be missing, and unacknowledged writes may be included. If there are several survivors, back up each of them and continue
+    with `quorate backup merge`.
 
     Examples:
 
@@ -174,10 +174,10 @@ def merge(
     files: Annotated[list[str], typer.Argument(metavar="FILE...", show_default=False, help="Backups of one cluster.")],
     json: JsonOption = False,
 ) -> None:
-    """Make one backup from those of several survivors: each group from the file that is furthest in it.
+    """Merge the backups of several survivors, taking each group from the file that is furthest ahead in it.
 
-    Furthest is the greatest term, and of these the greatest index. The table says which file each group came from. OUT gets its
-    name once it is whole, on the disk and verified; it replaces no file. Backups of different clusters or engines are refused.
+    The highest term wins, then the highest index. The output shows which file each group came from. OUT is created only after it has
+    been written, synced and verified, and never replaces an existing file. Backups of different clusters or engines are refused.
 
     Example:
 
@@ -228,7 +228,7 @@ def verify(file: FileArgument, json: JsonOption = False) -> None:
 
 
 def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[str, Choice] | None" = None) -> None:
-    """`choices`: of a merged backup, where each group came from."""
+    """Print a summary of a backup. For a merged backup, `choices` says which file each group came from."""
     from datetime import UTC, datetime
 
     header, groups = backup.header, backup.groups

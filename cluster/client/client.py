@@ -442,7 +442,7 @@ class Client:
         return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), first="find out whether it was")
 
     def notify(self, method: str, *params: object) -> None:
-        """Call a method of a service at this group's leader without waiting for its answer. Nobody is told if it does not arrive."""
+        """Call a service's method at this group's leader without waiting for a reply. No error is reported if the call is lost."""
         if self._leader.connection is not None:
             self._leader.connection.notify(method, params)
 

@@ -88,7 +88,7 @@ class Network:
         self.cluster_id = ""
         """Of the nodes that answer."""
         self._has_known_leader = False
-        """In that cluster."""
+        """Whether a node of the cluster with that id has reported a leader."""
         self.keeps_all = False
         """Several groups share these connections: what one of them has no member at, another may."""
         self.watch_ids = count(1)
@@ -204,8 +204,10 @@ class Network:
                 endpoint.connection.close("no longer a member")
 
     def admits(self, endpoint: Endpoint, cluster_id: str, *, knows_leader: bool) -> bool:
-        """A cluster and one that was restored from it may have one name. The client uses one at a time. It goes over to the other only
-        when none of its nodes answers any more, or for the first leader that it hears of: a node that is left over may answer first."""
+        """Whether the client may use this node. A restored cluster may share its name with the original, and the client uses only one.
+
+        It switches when no node of its current cluster answers any more, or when the first leader that it hears of is in the other
+        cluster, because a leftover node may have answered first."""
         if cluster_id and self.cluster_id not in ("", cluster_id):
             others = [each for each in self.endpoints if each.answers and each is not endpoint]
             if others and (self._has_known_leader or not knows_leader):

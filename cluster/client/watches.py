@@ -199,7 +199,7 @@ class Watches:
         # Weak: a watch that its caller has dropped without closing it ends.
         self._active: WeakValueDictionary[tuple[Connection, int], Watch] = WeakValueDictionary()
         self.awaited: set[Watch] = set()
-        """Nothing else may refer to the task that waits for one of these, and the garbage collector would destroy it."""
+        """Strong references to the watches that a task is waiting for. Without them, the garbage collector could destroy that task."""
         self._is_checking = False
         self._unready: dict[Connection, int] = {}
         self._network.on_notification.append(self._on_notification)
@@ -312,5 +312,5 @@ class Watches:
         if self._unready[connection] >= UNREADY_COUNT_MAX and len(self._network.open_connections()) > 1:
             self._unready[connection] = 0
             self._network.avoid(connection)
-            self._requests.leader.refused(connection)  # else those that want the leader would come back to it
+            self._requests.leader.refused(connection)  # otherwise requests for the leader would return to this node
             self._resume_elsewhere(connection)

@@ -74,7 +74,7 @@ def counters(cluster: LocalCluster) -> dict[str, float]:
 
 
 def figures(times: LoadTimes, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
-    """Of one load, with the counters before and after it. These count the warm-up too, so its operations share the cost."""
+    """The figures of one load. The counters `before` and `after` include the warm-up, so its operations share the cost."""
     measured = times.measured
     operations = len(measured.took_ms) + len(times.others.took_ms)
     costs = {key: (after[key] - before[key]) / operations for key in before}

@@ -78,7 +78,7 @@ class Welcome:
     address: str = ""
     client_address: str = ""
     connected: dict[NodeId, str] = dataclasses.field(default_factory=dict)
-    """The addresses that the peers of the answering node have announced: by them, nodes that have moved at once find each other."""
+    """The addresses that the answering node's peers have announced. Nodes that moved at the same time find each other through them."""
 
 
 T = TypeVar("T", Hello, Welcome)

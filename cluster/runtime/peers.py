@@ -265,7 +265,7 @@ class PeerNetwork:
         self._last_hellos: dict[NodeId, Hello] = {}
         """Of the peers that have links."""
         self._told: dict[NodeId, str] = {}
-        """Where other nodes have last said that these peers are."""
+        """The latest address of each peer as reported by other nodes."""
         self.on_heard: Callable[[], None] = lambda: None
         """Called after each hello."""
         self.corrupt_count = 0
@@ -323,7 +323,7 @@ class PeerNetwork:
         return {connection.hello.source: connection.hello for connection in self.inbound if connection.hello is not None}
 
     def announced(self) -> dict[NodeId, str]:
-        """Where the connected peers listen. Those behind a proxy announce nothing: their own addresses would bypass it."""
+        """The addresses of the connected peers. Peers behind a proxy announce none, because their own addresses would bypass it."""
         return {name: hello.address for name, hello in self.hellos().items() if hello.client_address}
 
     def on_told(self, addresses: Mapping[NodeId, object]) -> None:

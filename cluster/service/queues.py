@@ -1,7 +1,7 @@
 """Ranges read as queues: the keys that have a lease and a value, in the order in which they were created. Locks are such queues.
 
 The rule: the answer depends on the records alone. The order of a queue that was read lately is kept, and brought up to date from the
-history where that is less work than reading its keys again. So neither joining a busy lock nor finding its next holder reads all who wait.
+history where that is less work than reading its keys again. Neither joining a busy lock nor finding its next holder reads every waiter.
 """
 
 from quorate.cluster.service.answers import EMPTY_RANGE, Answer, pack_pair, pack_pairs
@@ -39,7 +39,7 @@ class Queues:
         return 5, pack(len(order)) + pack(False) + pack_pairs([pack_pair(key, store.records[key]) for key in keys])
 
     def order(self, start: bytes, end: bytes) -> Order:
-        """The whole queue; valid until the next write."""
+        """The keys of the whole queue in order. The result is valid until the next write."""
         key_count = self._store.index.count(start, end)
         return self._read(start, end) if key_count < KEYS_MIN else self._kept_order(start, end, key_count)
 

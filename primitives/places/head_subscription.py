@@ -1,6 +1,6 @@
-"""The client's side of queue_heads.py: one subscription for all locks on a lease, for as long as some of them have to wait.
+"""The client side of queue_heads.py: one subscription for all locks on a lease, open while any of them has to wait.
 
-The rule: every key that is expected gets an answer. False is always a safe one: that waiter then reads and watches the queue itself.
+Every expected key gets an answer. False is always a safe answer, because the waiter then reads and watches the queue itself.
 """
 
 import asyncio
@@ -12,11 +12,11 @@ from quorate.cluster.wire.errors import NotLeader, QuorateError, Unavailable
 from quorate.primitives.queue_heads import ANNOUNCE, SUBSCRIBE, UNSUBSCRIBE
 
 IDLE_MS = 1_000
-"""The subscription ends when nobody has waited for so long. A lock that goes from hand to hand needs no request to wait."""
+"""The subscription ends after this long without a waiter. Until then, waiting for a contended lock needs no further request."""
 
 
 class HeadSubscription:
-    """Of one lease."""
+    """Receives the leader's notifications about the lock keys of one lease."""
 
     def __init__(self, client: Client, lease: int) -> None:
         self._client = client
@@ -25,19 +25,20 @@ class HeadSubscription:
         self._expected: dict[bytes, asyncio.Future[bool]] = {}
         self._waiting_count = 0
         self._has_waited = False
-        """Since the last check for idleness."""
+        """Whether a task has waited since the last check for idleness."""
         self._reading: asyncio.Task[None] | None = None
         self._timer: Cancellable | None = None
 
     def expect(self, key: bytes) -> None:
-        """Before the key is written: the leader may tell of it together with the answer to that. `forget` has to follow."""
+        """Register a key before it is written, since its notification may arrive with the write's reply. Call `forget` afterwards."""
         self._expected[key] = self._loop.create_future()
 
     def forget(self, key: bytes) -> None:
         self._expected.pop(key, None)
 
     async def until_first(self, key: bytes) -> bool:
-        """False if the leader will not tell: the key is gone or was still on its way, or the subscription is refused, as older nodes do."""
+        """Wait until the key is first in its queue. Returns False if the leader will not report that: the key was deleted or not yet
+        committed, or the subscription was refused, as it is by older nodes."""
         self._has_waited = True
         if self._reading is None:
             self._reading = self._client.background.start(self._read())
@@ -49,7 +50,7 @@ class HeadSubscription:
             self._waiting_count -= 1
 
     def announce(self, key: bytes) -> None:
-        """That its holder is out. The leader gets it behind the writes that the holder has begun."""
+        """Announce to the leader that the key's holder has released the lock. It is sent after the writes that the holder has started."""
         self._loop.call_soon(self._client.notify, ANNOUNCE, self._client.group_name, key)
 
     def _end_if_idle(self) -> None:
@@ -64,7 +65,7 @@ class HeadSubscription:
         try:
             with suppress(QuorateError):
                 while True:
-                    with suppress(Unavailable, NotLeader):  # an outage is waited out: the lease tells when it has been too long
+                    with suppress(Unavailable, NotLeader):  # retry during an outage; the lease expires if it lasts too long
                         await self._read_from_leader()
         finally:
             assert self._timer is not None, "it begins with the task"
@@ -74,7 +75,7 @@ class HeadSubscription:
                 self._answer(key, is_first=False)
 
     async def _read_from_leader(self) -> None:
-        """Until it ends the subscription."""
+        """Subscribe, and process notifications until the leader ends the subscription."""
         async with self._client.subscribe(SUBSCRIBE, self._client.group_name, self._lease, end=UNSUBSCRIBE) as told:
             known = set(told.reply) if isinstance(told.reply, list) else set()
             for key in self._expected:

@@ -4,15 +4,14 @@ Each contender has one key on a lease: `_quorate/KIND/NAME`, a NUL, and an ID. T
 token: the oldest key holds the lock, or the oldest `permits` keys. So to release the lock and to let the next one in is one and the same
 write; and a dead process loses its locks and its places when its lease ends.
 
-Who has to wait watches the `permits` keys before its own, and reads the queue again when one of them goes. So a release wakes one waiter,
-or as many as there are permits. Older contenders never come back: so the leader's own word about them, without asking the others, is enough
-to go in.
+A waiter watches the `permits` keys before its own, and reads the queue again when one of them is deleted. A release therefore wakes one
+waiter, or as many as there are permits. Older contenders never return, so a read from the leader without a quorum is enough to acquire.
 
-For a plain lock on a cluster the leader does that work, and tells the waiter when its key is first (queue_heads.py). A holder that had to
-wait announces its release to the leader, and the next one goes in without waiting for the commit. That is safe because the next one's key
-is committed and the holder never comes back; until the key is deleted, it only keeps others waiting.
+For a plain lock on a cluster, the leader does that work and notifies the waiter when its key is first (queue_heads.py). A holder that had
+to wait announces its release to the leader, and the next waiter acquires without waiting for the commit. This is safe because that waiter's
+key is committed and the previous holder never returns. Until the released key is deleted, it can only delay other waiters.
 
-A key with an empty value has left its queue: clients of the older release leave so.
+A key with an empty value has left its queue. Clients of older releases release a lock in that way.
 """
 
 import asyncio
@@ -116,7 +115,7 @@ class KeyWaiter(Waiter):
         self._unseen_count = 0
         """Older ones between the ends of the queue."""
         self._heads: HeadSubscription | None = None
-        """Where the leader is to tell of its turn."""
+        """The subscription through which the leader reports this waiter's turn, if it uses one."""
         self.has_waited = False
 
     async def _line_up(self) -> Hold:
@@ -137,7 +136,7 @@ class KeyWaiter(Waiter):
         return KeyHold(self, self._session, token)
 
     async def _wait_behind(self, before: RangeResult) -> int:
-        """Until its turn; gives its token."""
+        """Wait for this contender's turn and return its token."""
         assert self._session is not None, self
         if self._heads is None or before.more:
             return await self._watch_queue(self._queue_after(before))
@@ -148,7 +147,7 @@ class KeyWaiter(Waiter):
         return await self._watch_queue(await self._queue_since(before.revision))
 
     async def _watch_queue(self, found: RangeResult) -> int:
-        """The same without the leader's help. `found`: the whole queue."""
+        """Wait for the turn with watches instead of the leader's notifications. `found` is the whole queue. Returns the token."""
         wanted = self.wanted
         while True:
             if found.more:
@@ -215,7 +214,7 @@ class KeyWaiter(Waiter):
             self._heads = None
 
     def _queue_after(self, before: RangeResult) -> RangeResult:
-        """All that are in it since `_write`."""
+        """The queue as it was immediately after `_write`, including this contender."""
         assert self._session is not None and self._writing is not None, self
         if before.more:
             return before
@@ -227,11 +226,11 @@ class KeyWaiter(Waiter):
 
     @property
     def is_plain_lock(self) -> bool:
-        """Nobody else is in with it, and the next one may follow at once. Not an election, whose observers must see who leads."""
+        """True for an exclusive lock without a delay. An election does not qualify, because its observers must see the current leader."""
         return self.wanted.kind == "lock" and not self.wanted.is_shared and not self.wanted.delay
 
     async def _wait_for_one_of(self, keys: set[bytes], revision: int) -> RangeResult:
-        """Until one of them has gone since `revision`; what there is then."""
+        """Wait until one of `keys` leaves the queue after `revision`, and return the queue as it is then."""
         store = self.place.store
         try:
             async with store.watch(start=min(keys), end=max(keys) + b"\0", from_revision=revision + 1, from_leader=True) as changes:
@@ -353,7 +352,7 @@ class KeyHold(Hold):
         self._looking = self._place.store.background.start(self._look())
 
     async def _delete_older(self) -> None:
-        """Keys whose release was announced and then lost would pass for the holder's until their leases end."""
+        """Delete keys whose release was announced but never committed. They would be shown as the holder until their leases expire."""
         store = self._place.store
         with suppress(QuorateError):
             for item in in_order(await store.range(prefix=self._waiter.prefix)):

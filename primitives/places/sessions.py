@@ -58,9 +58,9 @@ class Session:
         self.lease = lease
         self.dependents: dict[Dependent, None] = {}
         self.heads = HeadSubscription(store, lease.id) if isinstance(store, Client) else None
-        """None where there is no leader to ask."""
+        """None if the store is in memory and so has no leader."""
         self._store = store
-        self._loop = asyncio.get_running_loop()  # to ask for it is a system call
+        self._loop = asyncio.get_running_loop()  # cached, because get_running_loop makes a system call
         self._joined = Joined()
         store.background.start(self._watch())
 

@@ -79,7 +79,7 @@ class Books(ABC):
 
     @abstractmethod
     async def locked(self) -> str:
-        """Which lock keeps an account from being written; empty if none does. QuorateError if that cannot be found out now."""
+        """Describe a lock that blocks writes to an account, or return an empty string. Raises QuorateError if the check gets no answer."""
 
     @abstractmethod
     async def close(self) -> None: ...

@@ -99,7 +99,7 @@ class Audit:
         return ""
 
     async def check(self, transfers: Sequence[Transfer]) -> list[str]:
-        """What is wrong, as sentences. The history learns how the open transfers ended. After a QuorateError it can be repeated."""
+        """Return the violations, and record in the history how the open transfers ended. It is safe to retry after a QuorateError."""
         receipts = {books.name: await books.receipts() for books in self._books}
         balances = {books.name: await books.balances() for books in self._books}
         locks = [why for books in self._books if (why := await books.locked())]

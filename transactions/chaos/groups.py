@@ -9,9 +9,9 @@ from quorate.transactions.chaos.accounts import OPENING_BALANCE, Accounts, Books
 from quorate.transactions.keys import GroupKeys, Keys
 
 WRITE_S = 2.0
-"""For a plain write to an account."""
+"""The timeout of a plain write to an account."""
 LOCKED_TRIES, LOCKED_PAUSE_S = 10, 0.2
-"""An account counts as locked if so many writes in a row meet a lock."""
+"""An account counts as locked if this many consecutive writes are refused because of a lock."""
 
 
 def account_key(prefix: str, account: str) -> str:
@@ -94,7 +94,7 @@ class GroupBooks(Books):
         return ""
 
     async def _lock_on(self, account: str, balance: str) -> str:
-        """By a swap, not a put: one that got no answer may still be made after the next transfer."""
+        """Probe for a lock with a compare-and-swap. A put that got no answer could still be applied later and undo a transfer."""
         swap = commands.encode(commands.compare_and_swap(account_key(self._prefix, account), balance, balance))
         for _ in range(LOCKED_TRIES):
             refusal = commands.error_of(await self._client.propose(swap, timeout=WRITE_S))

@@ -119,7 +119,8 @@ class Dialect(ABC):
         return []
 
     async def ensure_table(self, connection: AsyncConnection, name: str, create: str) -> None:
-        """Run `create` if the table is missing. It needs `control_options`: in a transaction PostgreSQL refuses all after an error."""
+        """Run `create` if the table is missing, even while other processes do the same. The connection needs `control_options`,
+        because within a transaction PostgreSQL refuses every statement after an error."""
         look = f"SELECT 1 FROM {name} WHERE 1 = 0"
         try:
             await connection.exec_driver_sql(look)
@@ -130,7 +131,7 @@ class Dialect(ABC):
                 await connection.exec_driver_sql(create)
             except DBAPIError as refusal:
                 try:
-                    await connection.exec_driver_sql(look)  # of two processes that create a table at once, PostgreSQL fails one
+                    await connection.exec_driver_sql(look)  # PostgreSQL fails one of two concurrent CREATE TABLE statements
                 except DBAPIError:
                     raise refusal from None
 
