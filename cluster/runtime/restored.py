@@ -10,20 +10,18 @@ a crash, the installation is repeated with the same result.
 """
 
 import asyncio
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Iterator
 from statistics import median_high
+from typing import Protocol, runtime_checkable
 
 from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.runtime.logs import logger
-from quorate.cluster.runtime.services import KEYVALUE, make_machine
-from quorate.cluster.service.keyvalue import KeyValueMachine
-from quorate.cluster.service.limits import CHOSEN_LEASE_ID_MIN
-from quorate.cluster.service.snapshot import renumbered
+from quorate.cluster.runtime.services import make_machine
 from quorate.cluster.storage.backups import BackupReader, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory, first_start_unix_ms
 from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.snapshots import SnapshotStore
-from quorate.protocols.core import Configuration, Snapshot
+from quorate.protocols.core import Configuration, Snapshot, StateMachine
 
 ENTRIES_PER_MS_MAX = 1_000
 """No group sustains a million log entries per second, so its index never overtakes the clock."""
@@ -31,8 +29,15 @@ ENTRIES_PER_MS_MAX = 1_000
 STEP = 1 << 40
 """The distance from the backup's index when the clocks are unusable: a year of writes at 35,000 per second."""
 
-START_INDEX_MAX = CHOSEN_LEASE_ID_MIN - STEP
+START_INDEX_MAX = (1 << 53) - STEP
 """Indexes must stay below 2^53, where caller-chosen lease ids begin and float64 loses precision. The clock gets there in the year 2255."""
+
+
+@runtime_checkable
+class _RenumbersBytes(Protocol):
+    """A state machine that can renumber its encoded state without building it."""
+
+    def renumbering(self, index: int) -> StateMachine: ...
 
 
 async def install_restored(directory: DataDirectory, journal: Journal, members: Configuration) -> bool:
@@ -71,7 +76,8 @@ def start_index(backup_index: int, *, taken_unix_ms: int, formed_unix_ms: int) -
 
 def renumbered_state(backup: BackupReader, group: GroupHeader, index: int) -> Iterator[bytes]:
     """The encoded state of the backup's current group for a new cluster whose log begins after `index`. Raises DamagedBackup."""
-    machine = GroupMachine(_EncodedKeys(index) if group.machine == KEYVALUE.name else make_machine(group.machine))
+    inner = make_machine(group.machine)
+    machine = GroupMachine(inner.renumbering(index) if isinstance(inner, _RenumbersBytes) else inner)
     rebuild(backup, group, machine)
     machine.begin_anew(index)
     return machine.freeze()()
@@ -108,20 +114,3 @@ def _write_snapshots(directory: DataDirectory, members: Configuration) -> dict[s
                     writing.write(part)
                 written[group.group] = writing.finish()
     return written
-
-
-class _EncodedKeys(KeyValueMachine):
-    """Keeps its state as bytes, renumbered to `index`, because building a million keys only to encode them again takes seconds."""
-
-    def __init__(self, index: int) -> None:
-        super().__init__()
-        self._index = index
-        self._parts: list[bytes] = []
-
-    def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
-        self._parts = list(renumbered(chunks, self._index))
-        yield
-        return iter(())
-
-    def freeze(self) -> Callable[[], Iterator[bytes]]:
-        return lambda: iter(self._parts)

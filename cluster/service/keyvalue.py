@@ -46,7 +46,7 @@ from quorate.cluster.service.limits import (
 from quorate.cluster.service.locks import Rules
 from quorate.cluster.service.prepared import finish, prepare
 from quorate.cluster.service.records import SHARD_MASK
-from quorate.cluster.service.snapshot import encoder, restored
+from quorate.cluster.service.snapshot import encoder, renumbered, restored
 from quorate.cluster.service.store import Store, pack
 from quorate.protocols.core import Entry
 
@@ -142,6 +142,10 @@ class KeyValueMachine:
         """Revisions go on from `index`; earlier ones are compacted, so that a watch of the old cluster's does not go on here."""
         assert index >= self.store.revision, (index, self.store.revision)
         self.store.revision, self.store.history = index, History(index)
+
+    def renumbering(self, index: int) -> "KeyValueMachine":
+        """A machine that only turns a restored state into that of `begin_anew(index)`, which is much faster than building it."""
+        return _EncodedKeys(index)
 
     def _adopt(self, store: Store) -> None:
         self.store = store
@@ -286,3 +290,20 @@ def _adds_data(operation: object) -> bool:
 def _packed(*fields: object) -> bytes:
     result: bytes = pack(fields)
     return result
+
+
+class _EncodedKeys(KeyValueMachine):
+    """Keeps its state as bytes, renumbered to `index`, because building a million keys only to encode them again takes seconds."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__()
+        self._index = index
+        self._parts: list[bytes] = []
+
+    def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
+        self._parts = list(renumbered(chunks, self._index))
+        yield
+        return iter(())
+
+    def freeze(self) -> Callable[[], Iterator[bytes]]:
+        return lambda: iter(self._parts)

@@ -15,6 +15,7 @@ from quorate.cluster.runtime.group_machine import GroupMachine, found
 from quorate.cluster.runtime.restored import STEP, install_restored, renumbered_state, start_index
 from quorate.cluster.service import commands
 from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.service.limits import CHOSEN_LEASE_ID_MIN
 from quorate.cluster.service.snapshot import digest, renumbered
 from quorate.cluster.storage.backups import FORMAT, MAGIC, START, BackupHeader, BackupReader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import OF_BACKUP, DataDirectory
@@ -91,7 +92,7 @@ async def first_start(settings: NodeConfig, unix_ms: int) -> dict[str, tuple[int
         pytest.param(4, NOW_MS - 1, (NOW_MS - 1) * 1000, id="clocks slightly behind the backup"),
         pytest.param(4, 0, 4 + STEP, id="clocks that were never set"),
         pytest.param(NOW_MS * 1000 - 9, 0, NOW_MS * 1000 - 9 + STEP, id="clocks that were never set, and a restored cluster"),
-        pytest.param(4, 2**53 // 1000, 4 + STEP, id="clocks that would reach the lease ids that callers choose"),
+        pytest.param(4, CHOSEN_LEASE_ID_MIN // 1000, 4 + STEP, id="clocks that would reach the lease ids that callers choose"),
     ],
 )
 def test_a_log_begins_at_the_current_time_and_always_above_the_backup(backup_index: int, formed_unix_ms: int, expected: int) -> None:

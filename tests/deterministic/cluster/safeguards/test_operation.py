@@ -12,7 +12,7 @@ from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.member_discovery import MemberDiscovery
 from quorate.cluster.runtime.peers import PeerNetwork
 from quorate.cluster.runtime.upgrade import Upgrade
-from quorate.cluster.service import snapshot
+from quorate.cluster.service import keyvalue, snapshot
 from quorate.cluster.service.leases import Deadlines
 from quorate.cluster.service.store import pack
 from quorate.cluster.simulation.settings import CONSENSUS
@@ -72,7 +72,7 @@ ABLATIONS = {
     },
     numbers_are_new: {
         "IndexGoesOn": Ablation([restored], "start_index", lambda backup_index, **times: backup_index, 0, "lease id given twice"),
-        "RevisionGoesOn": Ablation([restored], "renumbered", lambda chunks, revision: chunks, 0, "revision went back"),
+        "RevisionGoesOn": Ablation([keyvalue], "renumbered", lambda chunks, revision: chunks, 0, "revision went back"),
     },
     numbers_are_new_after_every_restore: {
         "IgnoresClocks": Ablation([restored], "start_index", next_step, 0, "revision went back"),
@@ -89,7 +89,7 @@ ABLATIONS = {
     },
     old_clients_are_told: {
         "KeepsSessions": Ablation([GroupMachine], "forget_sessions", lambda _: None, 0, "old session goes on"),
-        "NothingIsCompacted": Ablation([restored], "renumbered", renumbered_without_compacting, 0, "old watch goes on"),
+        "NothingIsCompacted": Ablation([keyvalue], "renumbered", renumbered_without_compacting, 0, "old watch goes on"),
     },
     leases_begin_anew: {
         "LeasesEndAtOnce": Ablation([Deadlines], "_observe", no_time_in_a_new_term, 0, "lease ended early"),
