@@ -16,6 +16,7 @@ All conditions hold, or `otherwise` runs: one write, one revision. Each operatio
 
 from collections.abc import Awaitable, Callable
 
+from quorate.cluster.service import commands
 from quorate.cluster.service.commands import (
     Comparison,
     Operation,
@@ -38,6 +39,7 @@ __all__ = [
     "Subject",
     "Transaction",
     "absent",
+    "bounds",
     "create_revision",
     "delete",
     "delete_range",
@@ -50,6 +52,13 @@ __all__ = [
     "value",
     "version",
 ]
+
+
+def bounds(start: Text, end: Text, prefix: Text | None) -> tuple[bytes, bytes]:
+    """Returns the first key and the exclusive end of a range as bytes: `start` and `end`, or the range of all keys with `prefix`.
+
+    Raises BadRequest if both a range and a prefix are given."""
+    return commands.bounds(start, end, prefix)
 
 
 class Subject:

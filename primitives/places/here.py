@@ -139,6 +139,11 @@ class Here(KeyPlace):
     def __init__(self, *, clock: Timing | None = None) -> None:
         self._memory = MemoryStore(clock or LoopTiming())
         super().__init__(self._memory, settled_ms=0)
+        self.successors: dict[bytes, object] = {}
+        """Always empty, and kept for compatibility: the store tells a waiter when it is at the head of the queue."""
+
+    def wake_successor(self, key: bytes, *, is_in: bool = False) -> None:
+        """Does nothing, and is kept for compatibility: the store tells a waiter when it is at the head of the queue."""
 
     def cut_off(self) -> None:
         """As if this process had not reached the cluster for longer than any ttl: what it holds is lost, and free for others."""

@@ -1,0 +1,63 @@
+"""Programs, scripts and configuration files that were written for an earlier release keep working.
+
+The folder `releases` holds the public interface of each release. tests/support/compatibility.py explains how to record another one.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from quorate import BadRequest, txn
+from tests.support.compatibility import Promise, breaking_changes, describe_installed, from_text
+
+RELEASES = sorted(Path(__file__).with_name("releases").glob("*.txt"))
+ACCEPTED = {
+    # The manual of this release describes none of these, and 29d1e7e was released without them.
+    "799a95c": [
+        "quorate.Lease.__init__: no longer takes the parameter calls",
+        "quorate.Lease.begin_keeping: was removed",
+        "quorate.Watch.__init__: no longer takes the parameter source",
+        "quorate.Watch.on_end: was removed",
+        "quorate.Watch.on_events: was removed",
+        "quorate.Watch.on_lost: was removed",
+        "quorate.cluster.chaos.acts.Acts.end: no longer takes the parameter ongoing",
+        "quorate.cluster.chaos.acts.Acts.take_over: no longer takes the parameter ongoing",
+        "quorate.cluster.chaos.acts.Acts.tried: was removed",
+        "quorate.cluster.local.NodeRecord.__init__: no longer takes pid at position 6",
+        "quorate.protocols.core.Message.is_beat: was removed",
+        "quorate.protocols.core.born: was removed",
+        "quorate.protocols.core.message: no longer takes the parameter is_beat",
+        "quorate.protocols.raft.HardState.is_beat: was removed",
+        "quorate.protocols.raft.Raft.idleness: was removed",
+        "quorate.protocols.raft.Raft.office: was removed",
+        "quorate.protocols.raft.Raft.turn: was removed",
+        "quorate.protocols.raft.Raft: lost the base class LedCore",
+        "quorate.protocols.raft.RaftOptions.__init__: no longer takes the parameter beats_together",
+        "quorate.protocols.raft.RaftOptions: lost the field beats_together",
+    ],
+}
+"""The breaking changes that are accepted, by release."""
+
+
+@pytest.fixture(scope="module")
+def current() -> list[Promise]:
+    return list(describe_installed())
+
+
+def test_the_releases_are_recorded() -> None:
+    assert {"799a95c", "29d1e7e"} <= {release.stem for release in RELEASES}
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
+def test_the_public_interface_of_a_release_is_kept(release: Path, current: list[Promise]) -> None:
+    recorded = list(from_text(release.read_text("utf-8")))
+
+    assert {"class", "coroutine", "command", "option", "setting"} <= {promise.kind for promise in recorded}
+    assert ACCEPTED.get(release.stem, []) == breaking_changes(recorded, current)
+
+
+def test_txn_bounds_gives_a_range_or_the_range_of_a_prefix() -> None:
+    assert (b"a", b"c") == txn.bounds("a", b"c", None)
+    assert (b"app/", b"app0") == txn.bounds(start="", end="", prefix="app/")
+    with pytest.raises(BadRequest, match="not both"):
+        txn.bounds("a", "", "app/")
