@@ -18,11 +18,11 @@ from quorate.cluster.service.store import lease_of
 from quorate.cluster.wire.errors import BadRequest, LeaseNotFound
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.primitives.places.place import ANNOUNCE, SUBSCRIBE, UNSUBSCRIBE
 
 if TYPE_CHECKING:
     from quorate.cluster.runtime.replica import Replica
 
-SUBSCRIBE, UNSUBSCRIBE, ANNOUNCE = "locks_subscribe", "locks_unsubscribe", "locks_announce"
 LOCKS = b"_quorate/lock/"
 SUBSCRIPTIONS_MAX = 1_000
 """The limit for one connection. A client needs one subscription for each group and TTL; beyond the limit its waiters use watches."""

@@ -12,7 +12,8 @@ import typer
 
 from quorate.cluster.cli.exits import Exit, UsageError, run_and_report
 from quorate.cluster.cli.invocation import Invocation
-from quorate.cluster.cli.output import error_line
+from quorate.cluster.cli.output import discard_output, error_line
+from quorate.cluster.cli.plain_arguments import parse_plain
 from quorate.cluster.runtime.startup import resume_garbage_collection
 
 if TYPE_CHECKING:
@@ -46,6 +47,10 @@ PLUGINS = "quorate.commands"
 """Entry points that add sub-commands: each is a typer.Typer, or a function that is given the application."""
 SERVICE_COMMANDS = "quorate.service_commands"
 """Entry points, named after a sub-command of `Service.add_commands`, that add this sub-command without importing any service."""
+PLAIN_COMMANDS = ("put", "get", "del", "cas")
+"""The sub-commands that scripts call most often. Their parameters use no callback, prompt or environment variable of Typer."""
+COMPLETION = "_QUORATE_COMPLETE"
+"""The variable with which a shell asks for completions."""
 ROOT_SWITCHES = ("--version", "--help", "-h", "--install-completion", "--show-completion")
 """The options of `quorate` itself that take no value."""
 
@@ -85,7 +90,7 @@ def quorate(
 
     Try it: `quorate up` in one terminal; `quorate put greeting hello`, `quorate get greeting`, `quorate status` in another.
     """
-    resume_garbage_collection()  # Typer has finished its imports, and the sub-command comes next.
+    resume_garbage_collection()  # The sub-command comes next.
     if not isinstance(context.obj, Invocation):
         context.obj = Invocation()
     context.obj.endpoints, context.obj.data, context.obj.named_group = endpoints, data, group
@@ -136,7 +141,9 @@ def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
 
     def invoke() -> int:
         try:
-            application_for(words)(args=words, prog_name="quorate", obj=invocation or Invocation())
+            app, here = application_for(words), invocation or Invocation()
+            if not _run_plain(app, words, here):
+                app(args=words, prog_name="quorate", obj=here)
         except SystemExit as end:  # Typer ends a finished command, a usage error and --help alike with SystemExit.
             if end.code == Exit.USAGE:
                 _tell_of_misplaced_credentials(words)
@@ -146,9 +153,29 @@ def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
     return run_and_report(invoke)
 
 
+def _run_plain(app: typer.Typer, words: Sequence[str], invocation: Invocation) -> bool:
+    """Runs one of PLAIN_COMMANDS if its arguments need no conversion by Typer. Returns False if nothing was run."""
+    if not words or words[0] not in PLAIN_COMMANDS or COMPLETION in os.environ:
+        return False
+    command = typer.main.get_group(app).commands[words[0]]
+    function = next(info.callback for info in app.registered_commands if info.name == words[0])
+    assert function is not None
+    arguments = parse_plain(command, function, words[1:])
+    if arguments is None:
+        return False
+    context = typer.Context(command, obj=invocation)
+    quorate(context)
+    try:
+        function(context, **arguments)
+    except BrokenPipeError:
+        discard_output()
+        raise SystemExit(1) from None  # Typer exits with this code when the reader has closed the pipe.
+    return True
+
+
 def application_for(words: Sequence[str]) -> typer.Typer:
     """Returns the smallest application that treats these arguments as the complete application does."""
-    if "_QUORATE_COMPLETE" not in os.environ:
+    if COMPLETION not in os.environ:
         name = next(iter(_without_root_options(words)), "")
         app = root_application()
         if name == "--version" or _add_module_of(app, name):

@@ -9,7 +9,7 @@ from contextlib import suppress
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import Cancellable
 from quorate.cluster.wire.errors import NotLeader, QuorateError, Unavailable
-from quorate.primitives.queue_heads import ANNOUNCE, SUBSCRIBE, UNSUBSCRIBE
+from quorate.primitives.places.place import ANNOUNCE, SUBSCRIBE, UNSUBSCRIBE
 
 IDLE_MS = 1_000
 """The subscription ends after this long without a waiter. Until then, waiting for a contended lock needs no further request."""

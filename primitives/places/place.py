@@ -15,6 +15,8 @@ from quorate.cluster.wire.errors import BadRequest
 
 PREFIX = "_quorate/"
 """Of all keys that primitives keep."""
+SUBSCRIBE, UNSUBSCRIBE, ANNOUNCE = "locks_subscribe", "locks_unsubscribe", "locks_announce"
+"""The methods of a node that report the head of a lock's queue (see queue_heads.py)."""
 OBSERVE_S = 1.0
 """A place that does not tell of changes is asked so often."""
 
