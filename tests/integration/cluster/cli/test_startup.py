@@ -1,4 +1,4 @@
-"""What a start costs, and what Ctrl-C does to it. Each in a process of its own: imports happen once."""
+"""The lazy names of the package, and Ctrl-C during a start. tests/smoke/test_imports.py lists what must not be imported."""
 
 import ast
 import os
@@ -15,22 +15,11 @@ from tests.support.ports import reserved_address
 from tests.support.waiting import PATIENCE_S
 
 GET = ("-m", "quorate.cluster.cli.main", "get", "k", "--endpoints", reserved_address(), "--timeout", "0.01")
-HEAVY = ("aiohttp", "rich", "uvloop", "structlog", "prometheus_client", "pydantic_settings", "sortedcontainers", "xxhash", "unittest")
-"""What `quorate get` must not pay for. (typer brings pydantic.)"""
 
 
 def run(*words: str, path: Path | None = None) -> "subprocess.CompletedProcess[str]":
     environment = {**os.environ, "PYTHONPATH": str(path)} if path else None
     return subprocess.run([sys.executable, *words], capture_output=True, text=True, check=False, env=environment)
-
-
-def test_a_simple_command_imports_nothing_that_it_does_not_need() -> None:
-    done = run("-X", "importtime", *GET)
-
-    imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines() if line.startswith("import time:")}
-    assert {"asyncio", "quorate.cluster.client.client"} <= imported
-    assert set() == imported.intersection(HEAVY)
-    assert set() == {name for name in imported if name.startswith(("quorate.cluster.storage", "quorate.protocols.raft"))}
 
 
 def test_the_package_imports_what_stands_behind_a_name_when_it_is_used() -> None:

@@ -1,0 +1,135 @@
+"""Lists the modules that commands, clients and nodes must not import, because every start would pay for them.
+
+`python -m scripts.benchmarks.starts` measures the starts themselves.
+"""
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from http.client import HTTPConnection
+
+import pytest
+
+from quorate.cluster.cli.dispatch import COMMANDS
+from quorate.cluster.local import LocalCluster
+from tests.support.waiting import PATIENCE_S
+
+NEVER_AT_START = ("aiohttp", "cryptography", "dns", "jinja2", "prometheus_client", "pygments", "rich", "sqlalchemy", "unittest", "yaml")
+SERVER = (
+    "pydantic_settings",
+    "quorate.cluster.embedded",
+    "quorate.cluster.runtime.config",
+    "quorate.cluster.runtime.node",
+    "quorate.cluster.storage",
+    "quorate.protocols.raft",
+    "sortedcontainers",
+    "structlog",
+    "uvloop",
+)
+COMMAND_LINE = ("quorate.cluster.cli.application", *(f"quorate.cluster.cli.{module}" for module in COMMANDS))
+
+NOT_FOR_CLIENTS = (*NEVER_AT_START, *SERVER, "pydantic", "quorate.cluster.cli", "quorate.cluster.runtime.services", "typer")
+NOT_FOR_GET = (
+    *NEVER_AT_START,
+    *SERVER,
+    *(module for module in COMMAND_LINE if module != "quorate.cluster.cli.keys"),
+    "pydantic",
+    "quorate.cluster.local.cluster",
+    "quorate.cluster.runtime.services",
+    "quorate.primitives",
+    "quorate.transactions",
+    "xxhash",
+)
+NOT_FOR_NODES = (
+    *NEVER_AT_START,
+    *COMMAND_LINE,
+    "quorate.cluster.chaos",
+    "quorate.cluster.client",
+    "quorate.cluster.local",
+    "quorate.cluster.verify",
+    "quorate.protocols.simulation",
+    "quorate.protocols.zab",
+    "typer",
+)
+
+
+def modules_in(verbose_output: str) -> set[str]:
+    """Reads the output of `python -v`. Unlike `-X importtime`, it includes the modules that `import_module` loads."""
+    return set(re.findall(r"import '([\w.]+)' #", verbose_output))
+
+
+def imported_by(*words: str) -> set[str]:
+    done = subprocess.run([sys.executable, "-v", *words], capture_output=True, text=True, check=True, timeout=PATIENCE_S)
+    return modules_in(done.stderr)
+
+
+def imported_by_command(cluster: LocalCluster, *words: str) -> set[str]:
+    return imported_by("-m", "quorate.cluster.cli.main", *words, "--data", str(cluster.directory.path))
+
+
+def among(imported: set[str], forbidden: Iterable[str]) -> list[str]:
+    return sorted(imported.intersection(forbidden))
+
+
+def http_status(cluster: LocalCluster, path: str) -> int:
+    connection = HTTPConnection(cluster.http_address("n1"), timeout=PATIENCE_S)
+    try:
+        connection.request("GET", path)
+        return connection.getresponse().status
+    finally:
+        connection.close()
+
+
+@pytest.fixture
+def cluster(tmp_path) -> Iterator[LocalCluster]:
+    with LocalCluster.create(tmp_path / "cluster", nodes=1) as made:
+        made.start(environment={"PYTHONVERBOSE": "1"})
+        made.wait_ready()
+        yield made
+
+
+def test_a_command_imports_neither_other_commands_nor_the_server(cluster: LocalCluster) -> None:
+    imported_by_command(cluster, "put", "key", "value")
+    by_get = imported_by_command(cluster, "get", "key")
+    by_command_of_service = imported_by_command(cluster, "locks")
+    by_version = imported_by_command(cluster, "--version")
+
+    assert {"quorate.cluster.cli.keys", "quorate.cluster.client.client"} <= by_get
+    assert [] == among(by_get, NOT_FOR_GET)
+    assert [] == among(by_command_of_service, (*NEVER_AT_START, *SERVER, *COMMAND_LINE, "quorate.transactions"))
+    assert [] == among(by_version, (*NOT_FOR_GET, *COMMAND_LINE, "asyncio"))
+
+
+def test_a_node_imports_no_command_and_aiohttp_only_for_a_request_that_is_not_a_probe(cluster: LocalCluster) -> None:
+    assert [200, 200] == [http_status(cluster, path) for path in ("/health", "/ready")]
+    imported = modules_in(cluster.log_path("n1").read_text())
+
+    assert "quorate.protocols.raft" in imported
+    assert [] == among(imported, NOT_FOR_NODES)
+
+    assert [200, 200] == [http_status(cluster, path) for path in ("/metrics", "/")]
+    assert "aiohttp" in modules_in(cluster.log_path("n1").read_text())
+
+
+@pytest.mark.parametrize(
+    ("statement", "also_forbidden"),
+    [
+        ("from quorate import connect", ("quorate.primitives", "quorate.transactions", "xxhash")),
+        ("from quorate import Election, Lock, Queue", ("quorate.transactions",)),
+        ("from quorate.transactions import Coordinator", ("quorate.primitives", "quorate.transactions.service")),
+    ],
+)
+def test_a_client_imports_neither_the_server_nor_the_command_line(statement: str, also_forbidden: tuple[str, ...]) -> None:
+    imported = imported_by("-c", statement)
+
+    assert "quorate.cluster.client.client" in imported
+    assert [] == among(imported, (*NOT_FOR_CLIENTS, *also_forbidden))
+
+
+def test_local_primitives_import_no_client() -> None:
+    names = "Balancer, Breaker, Bulkhead, ConcurrencyLimiter, Guard, Limiter, RateLimit, Throttle, retry"
+    imported = imported_by("-c", f"from quorate import {names}, Ketama, Maglev, Rendezvous, Ring, jump")
+
+    assert "quorate.primitives.hashing.ring" in imported
+    assert [] == among(imported, (*NOT_FOR_CLIENTS, "msgpack", "quorate.cluster.client"))
