@@ -14,10 +14,12 @@ from quorate import Busy, Election, Lock, LockLost, Term
 from quorate.primitives.places.place import Hold, Place, Wanted
 from tests.support.waiting import PATIENCE_S, doubling, until
 
-SHORT_S = 2.0
-"""A ttl that tests wait for."""
+SHORT_S = 0.5
+"""A ttl that tests wait for. A lease that short can rightly expire on a slow machine, so a test that needs it to live doubles it."""
 LONG_S = 300.0
 """One that no test lives to see the end of: who relies on that, or on a renewal, does not get in."""
+TURN_COUNT_MAX = 2_000
+"""After so many turns of the event loop a contender has usually joined the queue."""
 
 
 class World(Protocol):
@@ -41,11 +43,11 @@ def lock(name: str, *, timeout: float | None = None, ttl: float = LONG_S) -> Wan
 
 async def line_up(place: Place, wanted: Wanted) -> "asyncio.Task[Hold]":
     """One that waits, and is seen to."""
-    before = await place.contenders(wanted.kind, wanted.name)
+    before = {contender.token for contender in await place.contenders(wanted.kind, wanted.name)}
     waiting = asyncio.create_task(place.enter(wanted))
 
     async def is_there() -> bool:
-        return waiting.done() or len(await place.contenders(wanted.kind, wanted.name)) > len(before)
+        return waiting.done() or any(contender.token not in before for contender in await place.contenders(wanted.kind, wanted.name))
 
     await until(is_there)
     return waiting
@@ -124,18 +126,25 @@ class PlaceContract:
     async def test_cancellation_anywhere_leaves_neither_a_contender_nor_a_task(self, world: World, name: str, is_held: bool) -> None:
         place = await world.place()
         await (await place.enter(lock(name))).release()
-        before, turns = tasks(), 0
+        before = tasks()
         hold = await place.enter(lock(name)) if is_held else None
-        while turns < 10_000:
+
+        async def acquires_within(turn_count: int) -> bool:
             entering = asyncio.create_task(place.enter(lock(name)))
-            for _ in range(turns):
+            for _ in range(turn_count):
                 await asyncio.sleep(0)
             entering.cancel()
             await asyncio.wait([entering])
             if not entering.cancelled():
                 await entering.result().release()
-                break
-            turns += 1 + turns // 4
+            return not entering.cancelled()
+
+        turn_count = 0
+        async with asyncio.timeout(PATIENCE_S):
+            # A free lock is tried until it is acquired, however many turns of the event loop the server needs.
+            while not (has_acquired := await acquires_within(turn_count)) and not (is_held and turn_count > TURN_COUNT_MAX):
+                turn_count += 1 + turn_count // 4
+        assert is_held != has_acquired
 
         async def have_gone() -> bool:
             return len(await place.contenders("lock", name)) == is_held
@@ -144,8 +153,9 @@ class PlaceContract:
             return tasks() <= before
 
         await until(have_gone)
-        assert is_held != (turns < 10_000), "it was not tried up to the end"
         if hold is not None:
+            (await line_up(place, lock(name))).cancel()  # The last moment: it is in the queue.
+            await until(have_gone)
             await hold.release()
         await until(have_ended)
 
@@ -172,34 +182,41 @@ class PlaceContract:
 
     async def test_a_lock_outlives_its_ttl_while_its_holder_lives(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        for ttl in doubling(SHORT_S, "the lock is renewed"):  # a holder or a server that is held up for a ttl rightly loses it
-            hold = await place.enter(lock(name, ttl=ttl))
-            with suppress(Busy):
-                following = await other.enter(lock(name, timeout=1.5 * ttl))
-                assert not hold.is_certain
-                await following.release()
-            is_kept = hold.is_certain
-            await hold.release()
-            if is_kept:
-                break
+        for ttl in doubling(SHORT_S, "the lock is renewed"):
+            with suppress(LockLost):
+                hold = await place.enter(lock(name, ttl=ttl))
+                with suppress(Busy):
+                    following = await other.enter(lock(name, timeout=1.5 * ttl))
+                    assert not hold.is_certain
+                    await following.release()
+                is_kept = hold.is_certain
+                await hold.release()
+                if is_kept:
+                    break
 
     async def test_a_holder_that_is_cut_off_knows_it_before_the_next_one_is_in(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        hold = await place.enter(lock(name, ttl=SHORT_S))
-        with world.cut_off(place):
-            following = await asyncio.wait_for(other.enter(lock(name)), PATIENCE_S)
+        for ttl in doubling(SHORT_S, "a lease lives while its holder is connected"):
+            with suppress(LockLost):
+                key = f"{name}-{ttl}"  # An attempt that is given up may leave its lock held.
+                hold = await place.enter(lock(key, ttl=ttl))
+                with world.cut_off(place):
+                    following = await asyncio.wait_for(other.enter(lock(key)), PATIENCE_S)
 
-            assert not hold.is_certain
-            assert following.token > hold.token
-            await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
-        await hold.release()
-        with pytest.raises(Busy):
-            await place.enter(lock(name, timeout=0, ttl=SHORT_S))
-        await following.release()
-        again = await asyncio.wait_for(place.enter(lock(name, ttl=SHORT_S)), PATIENCE_S)
-        assert again.is_certain
-        assert again.token > following.token
-        await again.release()
+                    assert not hold.is_certain
+                    assert following.token > hold.token
+                    await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
+
+                await hold.release()
+                with pytest.raises(Busy):
+                    await place.enter(lock(key, timeout=0, ttl=ttl))
+                await following.release()
+                again = await asyncio.wait_for(place.enter(lock(key, ttl=ttl)), PATIENCE_S)
+                assert again.token > following.token
+                is_certain = again.is_certain
+                await again.release()
+                if is_certain:
+                    break
 
     async def test_a_waiter_that_is_cut_off_is_told_and_not_waited_for(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
@@ -212,10 +229,15 @@ class PlaceContract:
 
     async def test_a_block_is_cancelled_when_its_lock_is_lost(self, world: World, name: str) -> None:
         place = await world.place()
-        with ExitStack() as faults, pytest.raises(LockLost):
-            async with Lock(name, on=place, ttl=SHORT_S) as grant:
-                faults.enter_context(world.cut_off(place))
-                await asyncio.wait_for(asyncio.Event().wait(), PATIENCE_S)
+        grant = None
+        for ttl in doubling(SHORT_S, "the block is entered"):
+            with ExitStack() as faults, pytest.raises(LockLost):
+                async with Lock(name, on=place, ttl=ttl) as grant:
+                    faults.enter_context(world.cut_off(place))
+                    await asyncio.wait_for(asyncio.Event().wait(), PATIENCE_S)
+            if grant is not None:
+                break
+
         with pytest.raises(LockLost):
             _ = grant.token
 
@@ -251,4 +273,4 @@ class PlaceContract:
                     second = await asyncio.wait_for(terms.get(), PATIENCE_S)
 
                     assert not first.hold.is_certain
-                    assert second.token > first.hold.token
+                    assert second.hold.token > first.hold.token

@@ -1,18 +1,20 @@
-"""Each place for locks keeps the contract: this process, a real cluster, a real Redis server, a real ZooKeeper server."""
+"""The lock backends keep the contract: in memory, on a Quorate node in this process, and on a Redis server."""
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, contextmanager
+from pathlib import Path
 
 import pytest
 
 from quorate import Here
 from quorate.primitives.places.place import Place
 from tests.contracts.places import PlaceContract, name
+from tests.support.cluster.runtime.single_node import alone, running
 from tests.support.databases import Server
-from tests.support.lock_servers import redis_server, zookeeper_server
-from tests.support.primitives.backends import RedisWorld, entered
+from tests.support.lock_servers import redis_server
+from tests.support.primitives.backends import ClusterWorld, RedisWorld, entered
 
-__all__ = ["entered", "name", "redis_server", "zookeeper_server"]
+__all__ = ["entered", "name", "redis_server"]
 
 
 class HereWorld:
@@ -32,6 +34,13 @@ class TestHere(PlaceContract):
     @pytest.fixture
     def world(self) -> HereWorld:
         return HereWorld()
+
+
+class TestNode(PlaceContract):
+    @pytest.fixture
+    async def world(self, tmp_path: Path) -> AsyncIterator[ClusterWorld]:
+        async with running(config := alone(tmp_path)), AsyncExitStack() as clients:
+            yield ClusterWorld(clients, [config.client_address])
 
 
 class TestRedis(PlaceContract):

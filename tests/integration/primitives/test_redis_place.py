@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 from redis import Redis as BlockingRedis
@@ -16,7 +16,7 @@ from tests.support.databases import Server, running
 from tests.support.lock_servers import RedisServer, redis_server
 from tests.support.primitives.backends import RedisWorld, entered
 from tests.support.relay import Lost
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, doubling, until
 
 __all__ = ["entered", "name", "redis_server"]
 
@@ -50,7 +50,9 @@ async def test_a_request_to_join_that_arrives_after_the_one_to_leave_is_refused(
     assert [] == list(await place.contenders("lock", name))
 
 
-async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisWorld, name: str) -> None:
+async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.primitives.places.redis.LEAVE_S", PATIENCE_S)
+
     async def give_up() -> None:
         async with Redis(port=world.server.port) as redis:
             with pytest.raises(Busy):
@@ -95,20 +97,25 @@ async def test_after_a_sleep_of_the_machine_a_holder_is_not_certain_though_no_ti
 
 async def test_a_holder_learns_that_its_entry_was_removed(world: RedisWorld, name: str) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name, ttl=SHORT_S))
-    async with Redis(port=world.server.port) as operator:
-        await operator.delete(f"quorate:queue:lock/{name}")
-    await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
-
-    assert "removed" in hold.why
+    for ttl in doubling(SHORT_S, "a renewal finds the entry removed before the lease expires"):
+        with suppress(LockLost):
+            hold = await place.enter(lock(name, ttl=ttl))
+            async with Redis(port=world.server.port) as operator:
+                await operator.delete(f"quorate:queue:lock/{name}")
+            await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
+            if "removed" in hold.why:
+                break
 
 
 async def test_a_waiter_whose_entry_was_removed_does_not_acquire(world: RedisWorld, name: str) -> None:
     place = await world.place()
     hold = await place.enter(lock(name))
-    removed, last = await line_up(place, lock(name, ttl=SHORT_S)), await line_up(place, lock(name))
     async with Redis(port=world.server.port) as operator:
-        await operator.zremrangebyrank(f"quorate:queue:lock/{name}", 1, 1)
+        removed = await line_up(place, lock(name, ttl=SHORT_S))
+        entries = await operator.zrange(f"quorate:queue:lock/{name}", 1, 1)  # None if its lease has expired already.
+        last = await line_up(place, lock(name))
+        for entry in entries:
+            await operator.zrem(f"quorate:queue:lock/{name}", entry)
     await hold.release()
 
     with pytest.raises(LockLost):
@@ -118,14 +125,14 @@ async def test_a_waiter_whose_entry_was_removed_does_not_acquire(world: RedisWor
 
 async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: str) -> None:
     place = await world.place()
-    hold = await place.enter(lock(name, ttl=SHORT_S))
+    hold = await place.enter(lock(name))
     async with Redis(port=world.server.port, decode_responses=True) as operator:
         times = {key.split(":")[1]: await operator.pttl(key) for key in await operator.keys(f"*{name}")}
     await hold.release()
 
     assert -1 == times.pop("token")
     assert {"queue", "deadlines", "descriptions"} == times.keys()
-    assert all(0 < left_ms <= SHORT_S * 1000 + 1 for left_ms in times.values()), times
+    assert all(0 < left_ms <= LONG_S * 1000 + 1 for left_ms in times.values()), times
 
 
 async def test_a_client_that_decodes_answers_will_do(redis_server: Server, name: str) -> None:

@@ -6,10 +6,12 @@ from contextlib import AsyncExitStack, ExitStack, contextmanager
 import pytest
 from redis.asyncio import Redis
 
-from quorate import RedisPlace, ZooKeeperPlace
+from quorate import RedisPlace, ZooKeeperPlace, connect
+from quorate.primitives.places.keys import place_of
 from quorate.primitives.places.place import Place
 from tests.support.databases import Server
 from tests.support.relay import Relay, relay
+from tests.support.waiting import PATIENCE_S
 
 
 class RelayedWorld:
@@ -34,6 +36,19 @@ class RelayedWorld:
 async def entered() -> AsyncIterator[AsyncExitStack]:
     async with AsyncExitStack() as entered:
         yield entered
+
+
+class ClusterWorld(RelayedWorld):
+    def __init__(self, entered: AsyncExitStack, addresses: list[str]) -> None:
+        super().__init__(entered)
+        self.addresses = addresses
+
+    async def place(self) -> Place:
+        relays = await self.relay(*(int(address.rpartition(":")[2]) for address in self.addresses))
+        endpoints = [f"127.0.0.1:{each.port}" for each in relays]
+        place = place_of(await self.entered.enter_async_context(connect(endpoints, only_given=True, timeout=PATIENCE_S)))
+        self.relays[place] = relays
+        return place
 
 
 class RedisWorld(RelayedWorld):

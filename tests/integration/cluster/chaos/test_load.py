@@ -41,6 +41,8 @@ async def test_clients_ask_and_are_recorded_and_their_history_holds() -> None:
             await until(lambda: workers.meter.acknowledged >= 150, "operations are answered")
             watch.ahead_s = ROUND_S
             await until(lambda: workers.meter.acknowledged >= 300, "operations of the next round are answered")
+            expected = {f"{workers.prefix}{HOT}.1", f"{workers.prefix}c5.1"}
+            await until(lambda: expected <= {operation.key for operation in recorder.history().operations})
             await workers.stop()
             count = len(workers.meter)
             await asyncio.sleep(0)

@@ -4,17 +4,17 @@ import asyncio
 
 import pytest
 
-from quorate.cluster.chaos.naive import PATIENCE_S, NaiveClient
-from quorate.cluster.wire.errors import Uncertain
+from quorate.cluster.chaos.naive import NaiveClient
+from quorate.cluster.wire.errors import Unavailable, Uncertain
 from tests.support.cluster.client.fake import FakeCluster
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, doubling, until
 
 
 async def test_a_put_whose_answer_is_late_takes_effect_more_than_once() -> None:
-    async with FakeCluster("n1") as cluster, NaiveClient(cluster.endpoints, timeout=20) as client:
+    async with FakeCluster("n1") as cluster, NaiveClient(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.start()
         cluster["n1"].holds.add("propose")
-        put = asyncio.ensure_future(client.put("x", "1", timeout=20))
+        put = asyncio.ensure_future(client.put("x", "1", timeout=PATIENCE_S))
         await until(lambda: cluster["n1"].held_count >= 2, "the second command")
         cluster["n1"].release()
         await put
@@ -24,12 +24,14 @@ async def test_a_put_whose_answer_is_late_takes_effect_more_than_once() -> None:
 
 
 async def test_what_was_uncertain_once_stays_so() -> None:
-    async with FakeCluster("n1") as cluster, NaiveClient(cluster.endpoints, timeout=20) as client:
+    async with FakeCluster("n1") as cluster, NaiveClient(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.start()
-        cluster["n1"].holds.add("propose")
-        put = asyncio.ensure_future(client.put("x", "1", timeout=2 * PATIENCE_S))
-        await until(lambda: cluster["n1"].held_count > 0, "the command")
-        cluster.lead(None)
+        # The first attempt gets no answer, and the later ones find no leader, which alone would be a definite failure.
+        cluster["n1"].handlers["propose"] = lambda *_: (cluster.lead(None), cluster["n1"].handlers.clear())
+        for timeout_s in doubling(0.3, "the command is sent before the deadline"):
+            with pytest.raises((Uncertain, Unavailable)) as raised:
+                await client.put("x", "1", timeout=timeout_s)
+            if cluster.leader is None:
+                break
 
-        with pytest.raises(Uncertain):
-            await put
+        assert Uncertain is raised.type

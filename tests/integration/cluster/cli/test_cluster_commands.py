@@ -12,6 +12,7 @@ from quorate.cluster.wire.errors import ChangeRefused, Overloaded
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.engines import ENGINES
 from tests.support.cluster.cli.command import Command, Served
+from tests.support.waiting import PATIENCE_S
 
 
 def test_a_lease_is_granted_listed_renewed_and_revoked(typed: Command) -> None:
@@ -96,7 +97,9 @@ def test_a_node_that_still_has_its_disk_is_not_replaced(typed: Command, served: 
 
 
 @pytest.mark.parametrize("knows", [True, False])
-def test_a_replacement_that_failed_between_its_two_changes_says_what_to_run(typed: Command, served: Served, knows: bool) -> None:
+def test_a_replacement_that_failed_between_its_two_changes_says_what_to_run(
+    typed: Command, served: Served, knows: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The removal is made; then n2 is refused as a learner, and with `knows=False` nobody leads who could say how far it came."""
     cluster = served.cluster
 
@@ -114,7 +117,8 @@ def test_a_replacement_that_failed_between_its_two_changes_says_what_to_run(type
     served.do(lambda: cluster["n1"].handlers.update(reconfigure=reconfigure))
     served.do(lambda: cluster["n2"].handlers.update(identity=lambda connection, id: connection.reply(id, {"node": "n2", "storage": "new"})))
 
-    ran = typed("member", "replace", "n2", "--timeout", "0.5")
+    monkeypatch.setattr("quorate.cluster.cli.member_replacement.LOOK_S", PATIENCE_S if knows else 0.1)
+    ran = typed("member", "replace", "n2")
 
     add = f"`quorate member add n2 --client {before['client_address']}`"
     expected = (

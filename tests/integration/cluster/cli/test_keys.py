@@ -11,6 +11,7 @@ from quorate.cluster.wire.errors import Overloaded, TooLarge
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.sessions import IN_SESSION, plain
 from tests.support.cluster.cli.command import Command, Served
+from tests.support.waiting import doubling
 
 
 class _Input(io.TextIOWrapper):
@@ -176,7 +177,9 @@ def test_a_write_without_an_answer_is_uncertain(typed: Command, served: Served) 
 
     served.do(lambda: node.handlers.update(propose=propose))
 
-    ran = typed("put", "k", "v", "--timeout", "0.3")
+    for timeout_s in doubling(0.3, "the write is sent before the deadline"):
+        if (ran := typed("put", "k", "v", "--timeout", str(timeout_s))).code != 3:
+            break
 
     assert 4 == ran.code
     assert ran.err.startswith("uncertain: ")

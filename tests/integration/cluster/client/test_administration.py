@@ -11,7 +11,7 @@ from quorate.cluster.wire.errors import BadRequest, ChangeRefused, ProtocolError
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.core import PromoteByHand
 from tests.support.cluster.client.fake import FakeCluster, spin
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 
 async def test_the_status_is_the_leaders_unless_a_node_is_named(cluster: FakeCluster) -> None:
@@ -243,7 +243,7 @@ async def test_connecting_to_a_cluster_without_a_leader_waits_and_then_goes_on(c
 
 
 async def test_connect_can_be_awaited_or_entered(cluster: FakeCluster) -> None:
-    client = await connect(cluster.endpoints)
+    client = await connect(cluster.endpoints, timeout=PATIENCE_S)
     await client.put("x", "1")
     await client.close()
     async with connect(cluster.endpoints.split(",")) as client:

@@ -10,7 +10,7 @@ from quorate.cluster.client import Client
 from tests.support.cluster.client.fake import FakeCluster
 from tests.support.forks import in_child
 from tests.support.ports import reserved_address
-from tests.support.waiting import until
+from tests.support.waiting import doubling, until
 
 KEYS = 50
 
@@ -79,11 +79,13 @@ async def test_a_child_can_close_its_copy_in_a_loop_of_its_own_and_take_a_new_on
 
 
 async def test_a_client_that_has_not_begun_before_the_fork_begins_after_it(cluster: FakeCluster) -> None:
-    client = Client(reserved_address(), timeout=0.01)
+    client = Client(reserved_address())
 
-    name, text = in_child(lambda: asyncio.run(client.start()))  # type: ignore[misc]
-
-    assert ("Unavailable", True) == (name, "refuses the connection" in text)
+    for timeout_s in doubling(0.05, "the child's connection is refused"):
+        name, text = in_child(lambda timeout_s=timeout_s: asyncio.run(client.start(timeout=timeout_s)))  # type: ignore[misc]
+        assert "Unavailable" == name
+        if "refuses the connection" in text:
+            break
 
 
 async def test_a_lease_counts_as_lost_in_the_child_alone(cluster: FakeCluster) -> None:

@@ -11,11 +11,12 @@ import pytest
 from quorate.cluster.faults.control import Control
 from quorate.cluster.faults.fault import Fault, no_fault
 from quorate.cluster.faults.network import ProxyNetwork, Upstream
-from quorate.cluster.faults.timing import LoopTiming
+from quorate.cluster.faults.timing import LoopTiming, Timing
 from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.hello import PROTOCOL_VERSION
 from quorate.cluster.runtime.peers import GroupTransport, PeerNetwork
 from quorate.protocols.core import Configuration, Message, NodeId
+from tests.support.cluster.faults.lines import HandTiming
 from tests.support.ports import reserved_address
 from tests.support.waiting import until
 
@@ -43,14 +44,14 @@ class Node:
 class World:
     """Three nodes, and a proxy in between."""
 
-    async def begin(self) -> "World":
+    async def begin(self, timing: Timing | None = None) -> "World":
         self.nodes = {name: Node(name) for name in NAMES}
         for node in self.nodes.values():
             await node.network.listen(reserved_address())
         self.client_port = await asyncio.start_server(self._echo, "127.0.0.1", 0)
         client = f"127.0.0.1:{self.client_port.sockets[0].getsockname()[1]}"
         upstreams = {name: Upstream(f"127.0.0.1:{node.network.port}", client) for name, node in self.nodes.items()}
-        self.proxy = ProxyNetwork(upstreams, LoopTiming(), seed=1)
+        self.proxy = ProxyNetwork(upstreams, timing or LoopTiming(), seed=1)
         await self.proxy.start()
         for name, node in self.nodes.items():
             node.network.connect({peer: self.proxy.ports[name, peer].address for peer in NAMES if peer != name})
@@ -129,8 +130,14 @@ class Api:
 
 
 @pytest.fixture
-async def api() -> AsyncIterator[Api]:
-    world = await World().begin()
+def timing() -> HandTiming:
+    """A test that asks for this fixture controls the clock of the proxy; other tests get the real one."""
+    return HandTiming()
+
+
+@pytest.fixture
+async def api(request: pytest.FixtureRequest) -> AsyncIterator[Api]:
+    world = await World().begin(request.getfixturevalue("timing") if "timing" in request.fixturenames else None)
     made = await Api(world).begin()
     yield made
     await made.end()

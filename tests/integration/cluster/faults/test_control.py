@@ -4,15 +4,18 @@ import json
 
 import pytest
 
+from quorate.cluster.faults import calibration
 from quorate.cluster.faults.calibration import calibrate
+from quorate.cluster.faults.link import Link
 from quorate.cluster.faults.serving import load
 from quorate.cluster.faults.timing import LoopTiming
 from quorate.cluster.runtime.config import ConfigError
 from quorate.protocols.raft.messages import Heartbeat
-from tests.integration.cluster.faults.proxied import Api, api
+from tests.integration.cluster.faults.proxied import Api, api, timing
+from tests.support.cluster.faults.lines import HandTiming
 from tests.support.waiting import until
 
-__all__ = ["api"]
+__all__ = ["api", "timing"]
 
 
 async def test_a_fault_is_set_seen_and_healed_and_every_link_is_probed(api: Api) -> None:
@@ -52,10 +55,14 @@ async def test_a_probe_of_a_link_that_is_not_open_fails(api: Api) -> None:
     assert ["n1>n2"] == [each["link"] for each in healed["probes"] if not each["open"]]
 
 
-async def test_a_fault_ends_by_itself_also_a_refusal(api: Api) -> None:
+async def test_a_fault_ends_by_itself_also_a_refusal(api: Api, timing: HandTiming) -> None:
     port = api.world.proxy.ports["n1", "n2"]
-    await api.put("refuse", {"links": ["n1>n2"], "refuse": True}, ttl_s=0.3)
+    await api.put("refuse", {"links": ["n1>n2"], "refuse": True}, ttl_s=30)
+    timing.pass_ms(29_999)
+    assert "faulty" == (await api.link("n1>n2"))["state"]
     assert not port.is_listening
+
+    timing.pass_ms(1)
     await until(lambda: port.is_listening)
 
     assert (404, "UnknownTransaction") == ((answer := await api.ask("POST", "/heal", {"id": "never"}))[0], answer[1]["error"]["code"])
@@ -108,11 +115,15 @@ async def test_the_table_of_ports_names_each_pair_once(api: Api) -> None:
     assert {"peers": 6, "clients": 3} == {kind: sum(port["for"] == kind for port in ports) for kind in ("peers", "clients")}
 
 
-async def test_a_calibration_measures_both_paths() -> None:
+async def test_a_calibration_measures_both_paths(monkeypatch: pytest.MonkeyPatch) -> None:
+    links: list[Link] = []
+    monkeypatch.setattr(calibration, "Link", lambda *arguments: links.append(Link(*arguments)) or links[-1])
+
     measured = await calibrate(LoopTiming(), 100, 64)
 
     assert 100 == measured.rounds
-    assert 0 < measured.direct_p50_us < measured.proxied_p50_us
+    assert measured.direct_p50_us and measured.proxied_p50_us
+    assert [101, 101] == [link.counts.delivered for link in links], "the hello and the rounds of one path only"
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,7 @@
 """Toxiproxy's API: by the client for it from PyPI, and by plain HTTP as its documentation has it."""
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Callable
-from pathlib import Path
+from collections.abc import Callable
 from typing import TypeVar
 
 import pytest
@@ -11,23 +9,22 @@ import toxiproxy
 from toxiproxy.api import APIConsumer
 from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
 
-from quorate.cluster.local.ports import free_ports
 from quorate.protocols.raft.messages import Heartbeat
-from tests.integration.cluster.faults.proxied import Api, World
+from tests.integration.cluster.faults.proxied import Api, api, timing
+from tests.support.cluster.faults.lines import HandTiming
+from tests.support.ports import reserved_address, reserved_port
 from tests.support.waiting import until
+
+__all__ = ["api", "timing"]
 
 T = TypeVar("T")
 
 
-@pytest.fixture
-async def api() -> AsyncIterator[Api]:
-    world = await World().begin()
-    made = await Api(world).begin()
-    APIConsumer.host, port = made.control.address.split(":")
-    APIConsumer.port = int(port)
-    yield made
-    await made.end()
-    await world.end()
+@pytest.fixture(autouse=True)
+def _client_uses_the_proxy(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, port = api.control.address.split(":")
+    monkeypatch.setattr(APIConsumer, "host", host)
+    monkeypatch.setattr(APIConsumer, "port", int(port))
 
 
 async def aside(work: Callable[[], T]) -> T:
@@ -35,18 +32,17 @@ async def aside(work: Callable[[], T]) -> T:
     return await asyncio.to_thread(work)
 
 
-async def echo_of(address: str, data: bytes) -> tuple[bytes, float]:
-    """(what an echo behind that address gives back, after how many ms)"""
+async def echo_of(address: str, data: bytes) -> bytes:
+    """The first bytes that an echo server behind that address returns."""
     host, port = address.split(":")
-    began = time.monotonic()
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(data)
     answer = await reader.read(len(data))
     writer.close()
-    return answer, (time.monotonic() - began) * 1_000
+    return answer
 
 
-async def test_the_python_client_sees_the_links_and_sets_toxics_on_them(api: Api) -> None:
+async def test_the_python_client_sees_the_links_and_sets_toxics_on_them(api: Api, timing: HandTiming) -> None:
     server = toxiproxy.Toxiproxy()
     assert await aside(server.running)
     assert b"2.9.0" in await aside(server.version)
@@ -58,7 +54,7 @@ async def test_the_python_client_sees_the_links_and_sets_toxics_on_them(api: Api
     assert {"latency_upstream"} == set(toxics)
     assert {"latency": 20, "jitter": 5} == toxics["latency_upstream"].attributes
     api.world.send("n1", "n2", Heartbeat(3, 0, 1))
-    await until(lambda: api.world.got("n2"))
+    await until(lambda: api.world.got("n2") or timing.pass_ms(1))
     assert 15_000 <= (await api.link("n1>n2"))["intended_delay_us_mean"] * 2
     assert await aside(lambda: link.destroy_toxic("latency_upstream"))
     assert {} == await aside(link.toxics)
@@ -79,18 +75,20 @@ async def test_the_python_client_takes_a_link_down_and_up(api: Api) -> None:
     await until(api.world.all_up)
 
 
-async def test_the_python_client_creates_proxies_of_its_own(api: Api) -> None:
+async def test_the_python_client_creates_proxies_of_its_own(api: Api, timing: HandTiming) -> None:
     server = toxiproxy.Toxiproxy()
     upstream = api.world.proxy.nodes["n1"].client
     made = await aside(lambda: server.create(upstream=upstream, name="echo"))
-    assert b"GET / not msgpack" == (await echo_of(made.listen, b"GET / not msgpack"))[0]
+
+    assert b"GET / not msgpack" == await echo_of(made.listen, b"GET / not msgpack")
     with pytest.raises(ProxyExists):
         await aside(lambda: server.create(upstream=upstream, name="echo"))
     again = await aside(lambda: server.populate([{"name": "echo", "upstream": upstream, "listen": made.listen}]))
     assert [] == again
     await aside(lambda: made.add_toxic(type="latency", attributes={"latency": 60}))
-    answer, took_ms = await echo_of(made.listen, b"late")
-    assert b"late" == answer and took_ms >= 60
+    began_ns, echoing = timing.now_ns(), asyncio.create_task(echo_of(made.listen, b"late"))
+    await until(lambda: echoing.done() or timing.pass_ms(1))
+    assert b"late" == await echoing and timing.now_ns() - began_ns >= 60_000_000
     assert await aside(lambda: server.destroy(made))
     assert await aside(lambda: server.get_proxy("echo")) is None
 
@@ -107,22 +105,22 @@ async def test_the_documented_calls_by_plain_http(api: Api) -> None:
     assert (200, expected) == (status, toxic)
     assert expected == (await api.ask("GET", "/proxies/a/toxics/limit_data_downstream"))[1]
     assert [expected] == (await api.ask("GET", "/proxies/a/toxics"))[1] == (await api.ask("GET", "/proxies/a"))[1]["toxics"]
-    assert b"0123456789" == (await echo_of(listen, b"0123456789abcdef"))[0]
+    assert b"0123456789" == await echo_of(listen, b"0123456789abcdef")
     assert 409 == (await api.ask("POST", "/proxies/a/toxics", {"type": "limit_data"}))[0]
     assert 200 == (await api.ask("POST", "/proxies/a/toxics/limit_data_downstream", {"attributes": {"bytes": 3}}))[0]
-    assert b"012" == (await echo_of(listen, b"0123456789abcdef"))[0]
+    assert b"012" == await echo_of(listen, b"0123456789abcdef")
     assert 204 == (await api.ask("DELETE", "/proxies/a/toxics/limit_data_downstream"))[0]
-    assert b"0123" == (await echo_of(listen, b"0123"))[0]
+    assert b"0123" == await echo_of(listen, b"0123")
     assert (200, {"version": "2.9.0"}) == await api.ask("GET", "/version")
     assert 204 == (await api.ask("POST", "/reset"))[0]
     assert 204 == (await api.ask("DELETE", "/proxies/a"))[0]
     assert 400 == (await api.ask("DELETE", "/proxies/n1_to_n2"))[0]
 
 
-async def test_a_proxy_that_moves_keeps_its_toxics_and_one_that_cannot_stays_as_it_was(api: Api, tmp_path: Path) -> None:
+async def test_a_proxy_that_moves_keeps_its_toxics_and_one_that_cannot_stays_as_it_was(api: Api) -> None:
     there = api.world.proxy.nodes["n1"].client
     elsewhere = there.replace("127.0.0.1", "localhost")
-    await api.ask("POST", "/proxies", {"name": "a", "upstream": there})
+    await api.ask("POST", "/proxies", {"name": "a", "listen": reserved_address(), "upstream": there})
     _, toxic = await api.ask("POST", "/proxies/a/toxics", {"type": "limit_data", "stream": "DownStream", "attributes": {"bytes": 3}})
     assert ("limit_data_downstream", "downstream") == (toxic["name"], toxic["stream"])
 
@@ -131,14 +129,14 @@ async def test_a_proxy_that_moves_keeps_its_toxics_and_one_that_cannot_stays_as_
     for wrong in ({"listen": api.control.address}, {"upstream": "nowhere"}, {"listen": "nowhere", "upstream": there}):
         assert 400 == (await api.ask("POST", "/proxies/a", wrong))[0]
         assert (200, before) == await api.ask("GET", "/proxies/a")
-    assert b"012" == (await echo_of(before["listen"], b"012345"))[0]
+    assert b"012" == await echo_of(before["listen"], b"012345")
 
     _, moved = await api.ask("POST", "/proxies/a", {"listen": "localhost:0", "enabled": True})
     assert before == moved, "any port is where it listens"
-    port = free_ports(1, tmp_path)[0]
+    port = reserved_port()
     _, moved = await api.ask("POST", "/proxies/a", {"listen": f"127.0.0.1:{port}"})
     assert {**before, "listen": f"127.0.0.1:{port}"} == moved
-    assert b"012" == (await echo_of(moved["listen"], b"012345"))[0]
+    assert b"012" == await echo_of(moved["listen"], b"012345")
     with pytest.raises(ConnectionRefusedError):
         await echo_of(before["listen"], b"x")
 
@@ -146,7 +144,7 @@ async def test_a_proxy_that_moves_keeps_its_toxics_and_one_that_cannot_stays_as_
 async def test_populating_leaves_what_matches_untouched_and_replaces_the_rest(api: Api) -> None:
     there = api.world.proxy.nodes["n1"].client
     elsewhere = there.replace("127.0.0.1", "localhost")
-    await api.ask("POST", "/proxies", {"name": "a", "upstream": there})
+    await api.ask("POST", "/proxies", {"name": "a", "listen": reserved_address(), "upstream": there})
     await api.ask("POST", "/proxies/a/toxics", {"type": "latency"})
     _, before = await api.ask("POST", "/proxies/a", {"enabled": False})
 
@@ -160,17 +158,21 @@ async def test_populating_leaves_what_matches_untouched_and_replaces_the_rest(ap
     ("type", "attributes", "expected"),
     [
         ("timeout", {"timeout": 20}, b""),
-        ("slicer", {"average_size": 1, "size_variation": 0, "delay": 100}, b"0"),
+        ("slicer", {"average_size": 1, "size_variation": 0, "delay": 1_000_000}, b"0"),
         ("bandwidth", {"rate": 1000}, b"0123456789"),
         ("slow_close", {"delay": 10}, b"0123456789"),
     ],
 )
-async def test_each_toxic_does_what_its_documentation_says(api: Api, type: str, attributes: dict[str, int], expected: bytes) -> None:
+async def test_each_toxic_does_what_its_documentation_says(
+    api: Api, timing: HandTiming, type: str, attributes: dict[str, int], expected: bytes
+) -> None:
     await api.ask("POST", "/proxies", {"name": "a", "upstream": api.world.proxy.nodes["n1"].client})
     listen = (await api.ask("GET", "/proxies/a"))[1]["listen"]
     await api.ask("POST", "/proxies/a/toxics", {"type": type, "attributes": attributes})
+    echoing = asyncio.create_task(echo_of(listen, b"0123456789"))
+    await until(lambda: echoing.done() or timing.pass_ms(1))
     try:
-        answer, _ = await echo_of(listen, b"0123456789")
+        answer = await echoing
     except ConnectionResetError:
         answer = b""  # a timeout that was over before the question came
 
@@ -189,7 +191,7 @@ async def test_toxicity_chooses_among_connections(api: Api) -> None:
     await api.ask("POST", "/proxies", {"name": "a", "upstream": api.world.proxy.nodes["n1"].client})
     listen = (await api.ask("GET", "/proxies/a"))[1]["listen"]
     await api.ask("POST", "/proxies/a/toxics", {"type": "limit_data", "toxicity": 0.5, "attributes": {"bytes": 0}})
-    answers = [(await echo_of(listen, b"x"))[0] for _ in range(40)]
+    answers = [await echo_of(listen, b"x") for _ in range(40)]
 
     assert {b"", b"x"} == set(answers)
 

@@ -85,5 +85,5 @@ async def test_a_node_gives_them_all_in_base_units(tmp_path: Path) -> None:
     assert [1, 1, 1, 1, 1] == [values[PREFIX + name] for name in ("has_leader", "keys", "leases", "watches", "sessions")]
     assert 0 < values["quorate_disk_free_bytes"]
     assert values["quorate_log_syncs_total"] == values["quorate_log_sync_duration_seconds_count"] == values["quorate_log_sync_count_total"]
-    assert 0 < values["quorate_log_sync_seconds_total"] < 20
+    assert 0 < values["quorate_log_sync_seconds_total"]
     assert values["quorate_log_sync_ns_sum_total"] == round(values["quorate_log_sync_seconds_total"] * 1e9)

@@ -15,13 +15,14 @@ from pathlib import Path
 import pytest
 
 from quorate import ChangeRefused, Client, Unavailable, Uncertain, connect
+from quorate.cluster.client.network import OTHER_CLUSTER
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.service.commands import encode, put
 from quorate.cluster.storage.faulty import Faults
 from quorate.cluster.wire.tcp import split_address
 from tests.support.cluster.runtime.single_node import alone, running
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, doubling, until
 
 
 async def test_health_and_readiness_fail_with_the_log_and_say_why(tmp_path: Path) -> None:
@@ -173,24 +174,26 @@ async def test_a_group_that_writes_little_does_not_keep_the_log_of_a_busy_one(tm
 
 
 async def test_more_connections_than_open_files_are_refused_and_the_log_goes_on(tmp_path: Path) -> None:
-    before = len(os.listdir("/proc/self/fd"))
+    # A quarter of the limit is reserved. The rest has room for the node above any file that earlier tests have left open.
+    limit = (max(map(int, os.listdir("/proc/self/fd"))) + 120) * 4 // 3
     small = {"log": {"segment_mib": 1, "snapshot_mib": 1}}
-    # A quarter of the limit is reserved, however many files earlier tests have left open in this process.
-    async with open_files((before + 120) * 4 // 3), running(alone(tmp_path, **small)) as n1:
+    async with open_files(limit), running(alone(tmp_path, **small)) as n1:
         address = n1.node.config.client_address
-        async with connect(address) as client:
+        async with connect(address, timeout=PATIENCE_S) as client:
             await client.put("x", "1")
-            async with held_connections(address, 300):
+            async with held_connections(address, limit):
                 for number in range(4):
                     await client.put(f"large/{number}", bytes(600_000))
                 await until(lambda: takes_snapshot(client))
 
                 assert 200 == (await n1.get("/health"))[0]
-                with pytest.raises(Unavailable, match="n1 takes no more clients: this process may have"):
-                    async with connect(address, timeout=1) as late:
-                        await late.get("x")
-
-            async with connect(address) as later:
+                for timeout_s in doubling(0.25, "the late client is told why it is refused"):
+                    with pytest.raises(Unavailable) as refused:
+                        async with connect(address, timeout=timeout_s) as late:
+                            await late.get("x")
+                    if "n1 takes no more clients: this process may have" in refused.value.message:
+                        break
+            async with connect(address, timeout=PATIENCE_S) as later:
                 assert b"1" == (await later.get("x")).value
 
 
@@ -201,14 +204,21 @@ async def test_a_client_uses_one_of_two_clusters_with_one_name_until_it_is_gone(
     async with running(old):
         pass  # so that its term is the higher one
     async with running(old) as first, connect([old.client_address, new.client_address], spread_reads=True, exactly_once=False) as client:
+
+        async def is_refused() -> bool:
+            try:
+                await client.identity(new.client_address, timeout=0.2)
+            except Unavailable:
+                return OTHER_CLUSTER.format(second.node.cluster_id, first.node.cluster_id) in client._network.describe()
+            return False
+
+        async def has_moved() -> bool:
+            return await client.get("key", timeout=PATIENCE_S) is None
+
         await client.put("key", "old")
-        async with running(new):
-            with pytest.raises(Unavailable):
-                while True:
-                    await client.identity(new.client_address, timeout=1)
+        async with running(new) as second:
+            await until(is_refused, "the client knows that the new node is of another cluster")
             assert all([await client.get("key") for _ in range(4)])
             first.node.stop()
-            while await client.get("key"):
-                pass
-
+            await until(has_moved, "the client reads from the new cluster")
             assert 1 == (await client.put("key", "new")).revision

@@ -32,7 +32,7 @@ from quorate.protocols.core import Configuration
 from tests.integration.cluster.tls.manual_loop import ManualLoop
 from tests.support.cluster.runtime.single_node import alone, running
 from tests.support.secured import secure_settings, secured
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until, wait_until
 
 DAY = timedelta(days=1)
 
@@ -216,15 +216,29 @@ async def test_nothing_is_sent_to_a_node_whose_authority_was_removed_during_the_
     assert [] == made
 
 
-async def test_silent_callers_are_counted_block_nobody_and_are_closed(server):
+async def silent_callers(server):
+    """One has sent nothing; the others have begun a handshake."""
     silent = [await asyncio.open_connection(*server.address) for _ in range(HANDSHAKES_MAX + 1)]
     for _, writer in silent[1:]:
         writer.write(b"\x16")
+    server.writers += [writer for _, writer in silent]
+    return silent
+
+
+async def test_silent_callers_are_counted_and_block_nobody(server, monkeypatch):
+    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", 10 * PATIENCE_S)
+    silent = await silent_callers(server)
     await until(lambda: len(silent) == server.listener.pending_count)
 
-    assert await works(await server.connect())
+    assert await works(await asyncio.wait_for(server.connect(), PATIENCE_S))
     assert 0 == server.failed.count
+
+
+async def test_silent_callers_are_closed_and_count_as_failed(server, monkeypatch):
+    monkeypatch.setattr("quorate.cluster.tls.listening.SILENT_S_MAX", 0.05)
+    silent = await silent_callers(server)
     await until(lambda: (0, len(silent)) == (server.listener.pending_count, server.failed.count))
+
     assert not any([await works(line) for line in silent])
 
 
@@ -240,12 +254,10 @@ def test_of_a_crowd_only_a_few_shake_hands_at_once_and_the_next_begins_when_one_
 
     async def expect_begun(count):
         """A caller without TLS does not queue: once it has an answer, the listener has looked at all who came before it."""
-        deadline, is_last = time.monotonic() + PATIENCE_S, False
-        while not is_last:
-            is_last = len(begun) >= count or time.monotonic() > deadline
-            line = await asyncio.open_connection(*address)
-            with closing(line[1]):
-                assert await works(line)
+        await asyncio.to_thread(wait_until, lambda: len(begun) >= count)  # The timers of this event loop do not run.
+        line = await asyncio.open_connection(*address)
+        with closing(line[1]):
+            assert await works(line)
         assert count == len(begun)
 
     async def let_a_crowd_in():
@@ -289,10 +301,10 @@ def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_the
             await until(lambda: all_have_an_answer(crowd))
             for caller in crowd:
                 caller.do_handshake()
-            while (before := len(served)) < len(crowd):
-                await asyncio.sleep(0)
-                assert len(served) - before <= 2 * HANDSHAKES_MAX
-
+            async with asyncio.timeout(PATIENCE_S):
+                while (before := len(served)) < len(crowd):  # The bound holds for each single turn of the event loop.
+                    await asyncio.sleep(0)
+                    assert len(served) - before <= 2 * HANDSHAKES_MAX
             for caller, transport in zip(crowd, served):
                 stack.callback(transport.abort)
                 caller.send(b"?")

@@ -15,6 +15,7 @@ import pytest
 
 from quorate import Balancer, Breaker, BreakerOpen, Here, Instance, ManualClock, RateLimited, Registration, Service, Unavailable
 from tests.support.cluster.client.fake import spin
+from tests.support.waiting import PATIENCE_S, until
 
 PROGRAM = Path(__file__).with_name("web_instance.py")
 
@@ -41,17 +42,33 @@ async def test_callers_see_nothing_of_an_instance_that_is_killed_and_one_that_is
     here = Here()
     dead, slow, fast = servers
     billing = Service("billing", on=here, rng=Random(1))
+    may_answer, held = asyncio.Event(), []
+
+    class Network(httpx.AsyncHTTPTransport):
+        async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+            if not may_answer.is_set() and request.url.netloc.decode() == slow:
+                held.append(asyncio.current_task())
+                await may_answer.wait()
+            return await super().handle_async_request(request)
+
     async with AsyncExitStack() as entered:
         await register(entered, here, [*servers])
-        http = await entered.enter_async_context(httpx.AsyncClient(transport=billing.httpx()))
+        http = await entered.enter_async_context(httpx.AsyncClient(transport=billing.httpx(Network()), timeout=PATIENCE_S))
 
-        async def ask_in_turn(count: int) -> Counter[str]:
-            return Counter([(await http.get("http://billing/invoices/7")).text for _ in range(count)])
+        async def ask() -> str:
+            return (await http.get("http://billing/invoices/7")).text
 
-        before = await ask_in_turn(30)
-        await http.post(f"http://{slow}/pause", content="0.1")
+        may_answer.set()
+        before = Counter([await ask() for _ in range(30)])
+        may_answer.clear()
         servers[dead].kill()  # its registration stays until the lease ends
-        asked = sum(await asyncio.gather(*(ask_in_turn(15) for _ in range(6))), Counter())
+        await servers[dead].wait()
+        calls = []
+        for _ in range(90):
+            calls.append(asyncio.create_task(ask()))
+            await until(lambda: calls[-1].done() or calls[-1] in held)
+        may_answer.set()
+        asked = Counter(await asyncio.gather(*calls))
 
     def port(address: str) -> str:
         return f"{address.rpartition(':')[2]} billing"
@@ -66,7 +83,7 @@ async def test_callers_see_nothing_of_an_instance_that_is_killed_and_one_that_is
 async def test_aiohttp_reaches_the_living_instances_with_a_connection_for_each(servers: dict[str, Process]) -> None:
     here = Here()
     dead, *others = servers
-    billing = Service("billing", on=here)
+    billing = Service("billing", on=here, rng=Random(1))
     async with AsyncExitStack() as entered:
         await register(entered, here, [*servers])
         servers[dead].kill()
@@ -129,9 +146,7 @@ async def test_a_call_that_may_have_happened_is_repeated_only_if_it_is_idempoten
 async def patiently(billing: Service, call: Coroutine[object, object, object], error: type[Exception]) -> None:
     """Let the pauses between attempts pass."""
     calling = asyncio.ensure_future(call)
-    while not calling.done():
-        await spin()
-        billing._timing.advance(0.1)
+    await until(lambda: calling.done() or billing._timing.advance(0.1))
     with pytest.raises(error):
         calling.result()
 
@@ -199,7 +214,7 @@ async def test_an_answer_that_nobody_gets_gives_its_connection_back() -> None:
 
 
 async def test_a_limit_is_that_of_all_instances_together() -> None:
-    billing = Service("billing", on=["a:1", "b:1"], rate="2/s", timeout=0.001, attempts=1)
+    billing = Service("billing", on=["a:1", "b:1"], rate="2/s", timeout=0.001, attempts=1, clock=ManualClock())
 
     assert {"a:1", "b:1"} >= {await billing.call(fetch), await billing.call(fetch)}
     with pytest.raises(RateLimited, match="billing allows 2/s"):

@@ -1,23 +1,14 @@
-"""An instance of a service, as a process of its own: it prints its port, and answers with its port and the Host header that it was sent.
+"""An instance of a service, as a process of its own: it prints its port, and answers with its port and the Host header that it was sent."""
 
-`POST /pause` has it take so many seconds for each later answer.
-"""
-
-import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    pause_s = 0.0
+    disable_nagle_algorithm = True  # Otherwise each body waits for the delayed acknowledgement of its headers.
 
     def do_GET(self) -> None:
-        time.sleep(self.pause_s)
         self.answer(f"{self.server.server_address[1]} {self.headers['Host']}".encode())
-
-    def do_POST(self) -> None:
-        Handler.pause_s = float(self.rfile.read(int(self.headers["Content-Length"])))
-        self.answer(b"")
 
     def answer(self, body: bytes) -> None:
         self.send_response(200)

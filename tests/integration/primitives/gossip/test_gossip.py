@@ -16,7 +16,7 @@ from quorate import BadRequest, Changed, Died, Gossip, Joined, Left, ManualClock
 from quorate.primitives.gossip.metrics import export
 from quorate.primitives.gossip.sockets import Sockets
 from quorate.protocols.gossip import Event
-from tests.support.primitives.gossip.members import gossip
+from tests.support.primitives.gossip.members import FAST, gossip
 from tests.support.waiting import PATIENCE_S, until
 
 
@@ -56,9 +56,8 @@ async def test_members_learn_of_each_other_and_share_what_they_write() -> None:
         assert (one.address, {"zone": "a"}) == (three.members["web-1"].address, three.members["web-1"].tags)
 
 
-async def test_programs_are_told_who_comes_changes_leaves_and_dies() -> None:
-    cable = Cable()
-    async with gossip("watcher") as watcher, AsyncExitStack() as others:
+async def test_programs_are_told_who_comes_changes_and_leaves() -> None:
+    async with gossip("watcher") as watcher:
         events = watcher.events()
         async with gossip("short", watcher) as short:
             assert "short" == await until_told(events, Joined)
@@ -67,7 +66,11 @@ async def test_programs_are_told_who_comes_changes_leaves_and_dies() -> None:
             assert {"zone": "b"} == watcher.members["short"].tags
         assert "short" == await until_told(events, Left)
 
-        await others.enter_async_context(gossip("cut", watcher, network=cable))
+
+async def test_programs_are_told_who_dies_and_comes_back() -> None:
+    cable = Cable()
+    async with gossip("watcher", options=FAST) as watcher, gossip("cut", watcher, options=FAST, network=cable):
+        events = watcher.events()
         assert "cut" == await until_told(events, Joined)
         cable.is_out = True
         assert "cut" == await until_told(events, Died)
@@ -141,15 +144,14 @@ async def test_a_test_can_let_time_pass_at_once() -> None:
     async with Gossip("one", listen="127.0.0.1:0", clock=clock) as one, AsyncExitStack() as others:
 
         async def until_members(count: int) -> None:
-            while len(one.members) != count:
-                clock.advance(0.1)
-                await asyncio.sleep(0)
+            await until(lambda: len(one.members) == count or clock.advance(0.1))
 
         two = Gossip("two", listen="127.0.0.1:0", join=[one.address], clock=clock, network=cable)
         await others.enter_async_context(two)
         await until_members(2)
         cable.is_out = True
         await until_members(1)
+        cable.is_out = False  # Otherwise it waits for an answer when it leaves.
 
 
 def test_it_runs_on_another_event_loop() -> None:

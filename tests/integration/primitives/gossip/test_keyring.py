@@ -1,9 +1,10 @@
 """Encrypted gossip: who has no key neither reads nor is heard, and keys change while members run."""
 
-import os
 from base64 import b64encode
+from dataclasses import replace
 from itertools import pairwise, product
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -11,10 +12,12 @@ from quorate import BadRequest
 from quorate.primitives.gossip.keyring import AGE_MS_MAX, Keyring
 from quorate.primitives.gossip.observer import Observer
 from quorate.primitives.gossip.sockets import Sockets
-from tests.support.primitives.gossip.members import gossip, key_file
+from tests.support.primitives.gossip.members import FAST, gossip, key_file
 from tests.support.waiting import until
 
-OLD, NEW = (b64encode(os.urandom(32)).decode() for _ in range(2))
+OLD, NEW = (b64encode(Random(seed).randbytes(32)).decode() for seed in range(2))
+RETRYING = replace(FAST, suspicion_ms_min=3_600_000)
+"""A member that is alone tries to join again at each probe interval."""
 
 
 def test_a_packet_that_is_cut_or_changed_anywhere_is_refused(tmp_path: Path) -> None:
@@ -76,7 +79,11 @@ async def test_only_those_with_the_key_become_members_and_nothing_is_sent_readab
             super().send(to, data, is_stream=is_stream)
 
     ours, theirs = key_file(tmp_path / "ours", NEW), key_file(tmp_path / "theirs", OLD)
-    async with gossip("web-1", key_file=ours, network=Recording()) as one, gossip("web-2", one, key_file=theirs) as two, gossip("x", one):
+    async with (
+        gossip("web-1", key_file=ours, network=Recording()) as one,
+        gossip("web-2", one, key_file=theirs, options=RETRYING) as two,
+        gossip("x", one),
+    ):
         one.map("flags")["dark"] = "a secret"
         await until(lambda: one.refused_count >= 2)
         assert ["web-1"] == list(one.members)

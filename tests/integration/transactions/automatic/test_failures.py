@@ -11,7 +11,7 @@ from quorate.transactions import Outcome, RolledBack
 from tests.support.databases import Server
 from tests.support.relay import Lost, Relay, relay
 from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, doubling
 
 UPDATE = "UPDATE item SET n = n + 1"
 COMMIT = "changes) VALUES ('"
@@ -57,13 +57,17 @@ async def test_a_lost_commit_is_undone_or_never_happens(lossy: tuple[Shop, Relay
 
 async def test_a_session_after_the_deadline_changes_nothing(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
+    has_written = False
     async with shop.tx:
-        with pytest.raises(RolledBack):
-            async with shop.tx.begin(timeout=0.5):
-                async with shop.database.session() as session:
-                    await run(session, UPDATE)
-                async with shop.database.session() as session:
-                    await run(session, UPDATE)
-                    await asyncio.Event().wait()
-
+        for timeout_s in doubling(0.25, "both sessions write before the deadline"):
+            with pytest.raises(RolledBack):
+                async with shop.tx.begin(timeout=timeout_s):
+                    async with shop.database.session() as session:
+                        await run(session, UPDATE)
+                    async with shop.database.session() as session:
+                        await run(session, UPDATE)
+                        has_written = True
+                        await asyncio.Event().wait()
+            if has_written:
+                break
     assert START == await shop.rows(ALL)

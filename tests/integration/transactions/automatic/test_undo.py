@@ -129,7 +129,7 @@ async def test_a_row_that_others_have_changed_is_kept_and_parked_until_somebody_
             await change(shop, "UPDATE item SET n = 6 WHERE id = 2")
         assert shop.tx._cluster is not None
         await Administration(shop.tx._cluster).resolve(gid, "shop.1", "5 is right")
-        await change(shop, "UPDATE item SET n = 6 WHERE id = 2")
+        await change(shop, "UPDATE item SET n = 6 WHERE id = 2", lock_s=PATIENCE_S)
 
     assert [f"transaction {gid}: mixed"] == notes
     assert "item 2: n is 5, and this transaction wrote 19 over 20" in note

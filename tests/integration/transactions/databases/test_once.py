@@ -15,7 +15,8 @@ from quorate.transactions.resources import BranchId, Operation
 from tests.contracts.resource_manager import new_branch
 from tests.support.databases import DRIVERS
 from tests.support.transactions.databases.account import Account, add, new_account
-from tests.support.waiting import PATIENCE_S
+from tests.support.transactions.databases.lock_waits import has_lock_wait
+from tests.support.waiting import PATIENCE_S, until
 
 TRY, CONFIRM, CANCEL = Operation.TRY, Operation.CONFIRM, Operation.CANCEL
 AMOUNTS = {TRY: 1, CONFIRM: 10, CANCEL: 100}
@@ -107,10 +108,11 @@ async def test_a_cancel_waits_for_a_try_that_still_runs(account: Account) -> Non
     trying = asyncio.create_task(database.run(branch, TRY, slowly))
     await runs.wait()
     cancelling = asyncio.create_task(call(other, branch, CANCEL))
-    done, _ = await asyncio.wait([cancelling], timeout=0.2)
+    await until(lambda: cancelling.done() or has_lock_wait(other.engine))
+    assert not cancelling.done()
     may_end.set()
 
-    assert (set(), "done", True) == (done, await trying, await cancelling)
+    assert ("done", True) == (await trying, await cancelling)
     assert 101 == await account.read()
 
 
@@ -207,7 +209,8 @@ async def test_a_question_waits_for_a_commit_that_is_under_way(account: Account)
     await work.prepare()
 
     asked = asyncio.create_task(other.settle(branch))
-    done, _ = await asyncio.wait([asked], timeout=0.1)
+    await until(lambda: asked.done() or has_lock_wait(other.engine))
+    assert not asked.done()
     await work.commit()
 
-    assert (set(), True) == (done, await asked)
+    assert True is await asked

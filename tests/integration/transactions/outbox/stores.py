@@ -6,8 +6,8 @@ from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.message import OutboxMessage, encode
 from quorate.transactions.outbox.store import Claimed, Store
 
-LONG_S = 60.0
-"""A test with a `kind` also runs with one that lacks a rule: see test_ablations.py."""
+LONG_S = 3_600.0
+"""A lease or a delay that does not end during a test."""
 
 
 async def new_store(shop: Connections, kind: type[Store] = Store) -> Store:

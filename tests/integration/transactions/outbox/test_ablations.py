@@ -1,4 +1,4 @@
-"""What the safeguards are for: without each of them, the test that guards it fails."""
+"""What the safeguards are for: without each of them, the scenario that depends on it goes wrong."""
 
 import pytest
 from sqlalchemy import ColumnElement, false, true
@@ -7,10 +7,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.store import Store
-from tests.integration.transactions.outbox import test_relay, test_store
+from tests.integration.transactions.outbox import scenarios
 
-ROUNDS_MAX = 100
-"""Two claims have to meet."""
 on_sqlite = pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
 
 
@@ -36,24 +34,19 @@ class InTransactionOfItsOwn(Inbox):
 
 
 async def test_without_the_lock_two_relays_claim_a_message(server_shop: Connections) -> None:
-    with pytest.raises(AssertionError):
-        for _ in range(ROUNDS_MAX):
-            await test_store.test_of_simultaneous_claims_one_gets_the_message(server_shop, WithoutLock)
+    assert [[1], [1]] == await scenarios.overlapping_claims(server_shop, WithoutLock)
 
 
 @on_sqlite
 async def test_without_the_token_a_late_mark_ends_somebody_elses_lease(shop: Connections) -> None:
-    with pytest.raises(AssertionError):
-        await test_store.test_a_mark_without_the_lease_has_no_effect(shop, WithoutToken)
+    assert [[2], []] == await scenarios.claims_after_late_marks(shop, WithoutToken)
 
 
 @on_sqlite
 async def test_without_the_order_a_message_overtakes_one_that_is_being_published(shop: Connections) -> None:
-    with pytest.raises(AssertionError):
-        await test_store.test_a_message_holds_back_the_later_ones_of_its_topic_and_key_and_no_others(shop, WithoutOrder)
+    assert [[2, 3, 4, 5], []] == await scenarios.claims_behind_a_message(shop, WithoutOrder)
 
 
 @on_sqlite
 async def test_an_inbox_row_outside_the_transaction_loses_the_effect(shop: Connections) -> None:
-    with pytest.raises(AssertionError):
-        await test_relay.test_an_effect_that_is_rolled_back_leaves_the_message_new(shop, InTransactionOfItsOwn)
+    assert [True, False, False] == await scenarios.deliveries_after_a_rollback(shop, InTransactionOfItsOwn)

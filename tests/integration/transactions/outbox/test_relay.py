@@ -15,6 +15,7 @@ from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import IN_FLIGHT_MAX, PROBE_COUNT, RelaySettings
 from quorate.transactions.outbox.store import Store
+from tests.integration.transactions.outbox import scenarios
 from tests.support.transactions.outbox.backlog import backlog, send, until_empty
 from tests.support.waiting import PATIENCE_S, until
 
@@ -90,14 +91,8 @@ async def test_a_message_that_is_published_twice_takes_effect_once(shop: Connect
     assert 0 == await backlog(shop)
 
 
-async def test_an_effect_that_is_rolled_back_leaves_the_message_new(shop: Connections, kind: type[Inbox] = Inbox) -> None:
-    inbox, seen = kind(shop), []
-    for is_last in (False, True, True):
-        async with AsyncSession(shop.engine) as session:
-            seen.append(await inbox.first(session, "billing", "1"))
-            await (session.commit() if is_last else session.rollback())
-
-    assert [True, True, False] == seen
+async def test_an_effect_that_is_rolled_back_leaves_the_message_new(shop: Connections) -> None:
+    assert [True, True, False] == await scenarios.deliveries_after_a_rollback(shop, Inbox)
 
 
 async def test_a_refused_message_holds_back_its_key_until_it_is_given_up(shop: Connections) -> None:

@@ -1,7 +1,6 @@
 """The backlog in each database: who may claim a message, and whose mark counts."""
 
 import asyncio
-from secrets import token_hex
 
 import pytest
 from sqlalchemy import text
@@ -9,6 +8,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.store import Returned, Store
+from tests.integration.transactions.outbox import scenarios
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 
 
@@ -46,39 +46,24 @@ async def test_a_claimed_message_is_nobody_elses_until_the_lease_ends(shop: Conn
     assert (2, 2, True) == (again.message.body, again.attempts, again.is_abandoned)
 
 
-async def test_of_simultaneous_claims_one_gets_the_message(shop: Connections, kind: type[Store] = Store) -> None:
-    store, key = await new_store(shop, kind), token_hex(8)
-    await send(shop, store, *(message(number, key=key) for number in range(9)))
+async def test_of_simultaneous_claims_one_gets_the_message(shop: Connections) -> None:
+    store = await new_store(shop)
+    await send(shop, store, *(message(number, key="one") for number in range(9)))
     claims = await asyncio.gather(*(store.claim(1, LONG_S) for _ in range(8)))
 
     assert [[0]] == [bodies(claimed) for claimed in claims if claimed]
 
 
-async def test_a_mark_without_the_lease_has_no_effect(shop: Connections, kind: type[Store] = Store) -> None:
-    store = await new_store(shop, kind)
-    await send(shop, store, message(1, key="one"), message(2, key="one"))
-    [late] = await store.claim(1, 0)
-    [owned] = await store.claim(1, LONG_S)
-    await store.settle([late], [])
-    await store.settle([], [Returned(late, "refused")])
-    await store.settle([], [Returned(late, "refused", is_dead=True)])
-
-    assert [] == await store.claim(10, LONG_S)  # the second one still waits for the first
-    await store.settle([owned], [])
-    assert [2] == bodies(await store.claim(10, LONG_S))
+async def test_a_claim_waits_for_one_that_has_not_committed(server_shop: Connections) -> None:
+    assert [[1], []] == await scenarios.overlapping_claims(server_shop, Store)
 
 
-async def test_a_message_holds_back_the_later_ones_of_its_topic_and_key_and_no_others(shop: Connections, kind: type[Store] = Store) -> None:
-    store = await new_store(shop, kind)
-    later = [message(2, key="one"), message(3, key="two"), message(4, key="one", topic="bills"), message(5)]
-    await send(shop, store, message(1, key="one"), *later)
-    [first] = await store.claim(1, LONG_S)
+async def test_a_mark_without_the_lease_has_no_effect(shop: Connections) -> None:
+    assert [[], [2]] == await scenarios.claims_after_late_marks(shop, Store)
 
-    others = await store.claim(10, LONG_S)
-    await store.settle(others, [Returned(first, "refused", pause_s=LONG_S)])
 
-    assert [3, 4, 5] == bodies(others)
-    assert [] == await store.claim(10, LONG_S)
+async def test_a_message_holds_back_the_later_ones_of_its_topic_and_key_and_no_others(shop: Connections) -> None:
+    assert [[3, 4, 5], []] == await scenarios.claims_behind_a_message(shop, Store)
 
 
 async def test_what_is_returned_comes_again_with_its_attempts_and_a_dead_letter_does_not(shop: Connections) -> None:

@@ -1,5 +1,5 @@
 """Three whole replicas with the real engine, under one seed: messages are lost and late, disks slow, nodes cut off so long that
-only a snapshot brings them back, and snapshots are taken all the time. Everything but the disk work of snapshots is the test's.
+only a snapshot brings them back, and snapshots are taken all the time. The test decides the order of all events.
 """
 
 import asyncio
@@ -167,13 +167,24 @@ class Together:
             await self.step(number, healthy=True)
             if number % 10 == 0 and not self.tasks and self._is_settled():
                 return
-            await asyncio.sleep(0.0005 if self.tasks else 0)
+            await asyncio.sleep(0)
         raise AssertionError(f"seed {self.seed}: never at rest: {[seat.replica.core.status for seat in self.seats.values()]}")
 
     def _is_settled(self) -> bool:
         statuses = [seat.replica.core.status for seat in self.seats.values()]
         applied = {seat.replica.applier.index for seat in self.seats.values()}
         return len(applied | {status.last for status in statuses}) == 1
+
+
+@pytest.fixture(autouse=True)
+def no_threads_or_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def in_the_next_turn(work: Callable[..., object], *arguments: object) -> object:
+        await asyncio.sleep(0)
+        return work(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", in_the_next_turn)
+    monkeypatch.setattr("quorate.cluster.runtime.snapshotting.DURABLE_POLL_S", 0)
+    monkeypatch.setattr("quorate.cluster.runtime.applying.SLICE_S", float("inf"))
 
 
 @pytest.mark.parametrize("seed", range(1, 6))

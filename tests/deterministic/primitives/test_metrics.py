@@ -1,16 +1,18 @@
 """Locks, limits, breakers and balancers in an application's own metrics."""
 
+import asyncio
 from collections.abc import Iterator
 
 import pytest
 from prometheus_client import CollectorRegistry
 
-from quorate import Balancer, Breaker, BreakerOpen, Busy, Here, Limiter, Lock, LockLost
+from quorate import Balancer, Breaker, BreakerOpen, Busy, Here, Limiter, Lock, LockLost, ManualClock
 from quorate.primitives.balancing import balancer
 from quorate.primitives.guarding import breaker
 from quorate.primitives.limiting import limiter
 from quorate.primitives.metrics import export
 from quorate.primitives.places import waiter
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -38,11 +40,17 @@ async def test_waits_and_losses_are_counted_by_the_beginning_of_the_name(registr
 
 
 async def test_refusals_and_waits_of_limits_are_counted_by_name_and_not_by_key(registry: CollectorRegistry) -> None:
-    search = Limiter("search/web", rate="1000/s", burst=1)
+    search = Limiter("search/web", rate="1000/s", burst=1, clock=(clock := ManualClock()))
     for key in ("ada", "ada", "bob", "bob"):
         search.allow(key)
-    async with search, search:
-        pass
+
+    async def use_twice() -> None:
+        async with search, search:
+            pass
+
+    using = asyncio.create_task(use_twice())
+    await until(lambda: using.done() or clock.advance(0.001))
+    await using
 
     assert 3 == registry.get_sample_value("quorate_limit_refused_total", {"name": "search"})
     assert 1 == registry.get_sample_value("quorate_limit_wait_seconds_count", {"name": "search"})
