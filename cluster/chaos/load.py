@@ -42,8 +42,8 @@ ROUND_S = 20
 """Some thousands of operations on the hot key."""
 COUNTER_SHARE = 0.25
 """Of the writes that are blind puts: those to a client's own counter."""
-CONNECT_S = 1.0
-"""A client of a single node cannot reach another leader, and need not wait for one."""
+CONNECT_S = 30.0
+"""For each client's first connection, before any fault. A failure ends the run, so the short timeouts of operations do not apply."""
 READ_S = 1.0
 """A read is given up sooner than a write, because it has no effect."""
 
@@ -70,9 +70,8 @@ class Workers(ClientTasks):
             # The clients know all nodes by these addresses only: if a link of these is cut, they have no other way.
             self._clients += [kind(everywhere, only_given=True, timeout=self._load.timeout_s), own]
         self.compactor = Compactor(self._clients[0], lambda: f"{self.prefix}{HOT}.{round_at(self._clock)}")
-        patience = (None, CONNECT_S) * len(everywhere)
         try:
-            await asyncio.gather(*(client.start(timeout=each) for client, each in zip(self._clients, patience, strict=True)))
+            await asyncio.gather(*(client.start(timeout=CONNECT_S) for client in self._clients))
         except BaseException:
             await self._close()
             raise

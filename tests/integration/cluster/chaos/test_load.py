@@ -6,13 +6,14 @@ from collections import Counter
 import pytest
 
 from quorate import connect
-from quorate.cluster.chaos.load import HOT, ROUND_S, Workers
+from quorate.cluster.chaos.load import HOT, READ_S, ROUND_S, Workers
 from quorate.cluster.chaos.scenario import Load
 from quorate.cluster.runtime.clock import BootClock
 from quorate.cluster.verify.checks import check
 from quorate.cluster.verify.history import Outcome
 from quorate.cluster.verify.recorder import Recorder
 from quorate.cluster.verify.verdict import Answer
+from quorate.cluster.wire.errors import Unavailable
 from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import PATIENCE_S, until
 
@@ -102,6 +103,23 @@ async def test_a_client_that_was_never_answered_leaves_its_operation_unknown_and
         assert len(workers.meter) == len(recorder.history().operations)
 
         cluster["n1"].release()
+
+
+async def test_the_clients_wait_longer_for_their_first_connection_than_for_any_operation() -> None:
+    watch = Watch()
+    load = Load(clients=2, timeout_s=READ_S)
+    async with FakeCluster("n1", "n2") as cluster:
+        cluster["n2"].holds |= {"status", "status_of"}
+        addresses = {name: node.address for name, node in cluster.nodes.items()}
+        workers = Workers(load, addresses, Recorder(now_ns=watch.now_ns, model="kv"), watch, seed=1)
+        entering = asyncio.create_task(workers.__aenter__())
+        await until(lambda: cluster["n2"].held_count, "the clients have dialled n2")
+        with pytest.raises(Unavailable):
+            await connect(addresses["n2"], only_given=True, timeout=1.5 * READ_S)
+        cluster["n2"].release()
+
+        assert workers is await entering
+        await workers.__aexit__()
 
 
 async def test_a_worker_that_breaks_ends_the_run() -> None:
