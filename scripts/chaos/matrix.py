@@ -56,9 +56,9 @@ class Row:
     again: str = ""
 
 
-def play(engine: str, name: str, duration_s: float, place: Path) -> Row:
+def play(engine: str, name: str, seed: int, duration_s: float, place: Path) -> Row:
     """One run. A cluster that could not be had shows nothing either."""
-    scenario, seed = scenario_files.named(name), secrets.randbits(31)
+    scenario = scenario_files.named(name)
     directory = place / f"{engine}-{name}-{seed}"
     directory.mkdir(parents=True)
     order = RunOptions(scenario, engine, seed, duration_s or scenario.duration_s, directory, name, Budget(CHECK_S, STATES_MAX))
@@ -101,6 +101,7 @@ def main() -> int:
     parser.add_argument("--engines", nargs="+", choices=ENGINES, default=[name for name in ENGINES if name != "logship"], metavar="NAME")
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=SCENARIOS, metavar="NAME")
     parser.add_argument("--seeds", type=int, default=1, metavar="N", help="runs for each engine and scenario; default: 1")
+    parser.add_argument("--first-seed", type=int, metavar="SEED", help="use this seed and the following ones; default: new seeds")
     parser.add_argument("--duration", default="", metavar="TIME", help="of the faults, as 60s; default: the scenario's own")
     parser.add_argument("--out", type=Path, metavar="DIR", help="default: a new one")
     parser.add_argument("--json", action="store_true", help="every run, in place of the table")
@@ -112,12 +113,13 @@ def main() -> int:
     except QuorateError as error:
         parser.error(error.message)
     place = (options.out or Path(tempfile.mkdtemp(prefix="quorate-matrix-"))).absolute()
-    wanted = [(engine, name) for engine in options.engines for name in options.scenarios for _ in range(options.seeds)]
+    wanted = [(engine, name, index) for engine in options.engines for name in options.scenarios for index in range(options.seeds)]
     rows: list[Row] = []
-    for number, (engine, name) in enumerate(wanted, 1):
+    for number, (engine, name, index) in enumerate(wanted, 1):
+        seed = secrets.randbits(31) if options.first_seed is None else options.first_seed + index
         print(f"{number} of {len(wanted)}: {name} on {engine}:", end=" ", file=sys.stderr, flush=True)
         try:
-            rows.append(play(engine, name, duration_s, place))
+            rows.append(play(engine, name, seed, duration_s, place))
         except asyncio.CancelledError:
             break
         print(rows[-1].verdict, file=sys.stderr, flush=True)
