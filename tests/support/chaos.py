@@ -1,18 +1,17 @@
 """What tests of live faults do while one lasts: write, and wait until it has touched something, or until nothing lasts any more."""
 
-import asyncio
-
 from quorate import connect
 from quorate.cluster.chaos.faults import LinkFault
 from quorate.cluster.chaos.injection import Injection
 from quorate.cluster.chaos.injector import FaultInjector
 from quorate.cluster.chaos.vocabulary import parse
 from quorate.cluster.local import LocalCluster
+from tests.support.waiting import PATIENCE_S, until
 
 
 async def write(cluster: LocalCluster, count: int = 20, *, without: str = "") -> None:
     endpoints = ",".join(cluster.client_address(name) for name in cluster.names if name != without)
-    async with connect(endpoints, timeout=20) as client:
+    async with connect(endpoints, timeout=PATIENCE_S) as client:
         for number in range(count):
             await client.put(f"key-{number % 5}", str(number))
 
@@ -26,20 +25,21 @@ async def while_it_lasts(cluster: LocalCluster, injector: FaultInjector, text: s
 
 async def quiet(injector: FaultInjector) -> None:
     """Until no fault of links lives, and every disk and clock is sound."""
-    async with asyncio.timeout(30):
-        while True:
-            view = await injector.status()
-            if not view.transactions and all(node.devices is not None and node.devices.is_healthy for node in view.nodes.values()):
-                return
+
+    async def is_quiet() -> bool:
+        view = await injector.status()
+        return not view.transactions and all(node.devices is not None and node.devices.is_healthy for node in view.nodes.values())
+
+    await until(is_quiet, "all faults have ended")
 
 
 async def until_touched(cluster: LocalCluster, injector: FaultInjector, injection: Injection) -> None:
     assert isinstance(injection.fault, LinkFault)
     before = (await injector.status()).links
-    async with asyncio.timeout(30):
-        while True:
-            async with connect(cluster.endpoints, timeout=20) as client:
-                await client.put("k", "v")
-            now = (await injector.status()).links
-            if any(now[link].counts[name] > before[link].counts[name] for link in injection.links for name in injection.fault.counters):
-                return
+
+    async def write_and_look() -> bool:
+        await write(cluster, 1)
+        now = (await injector.status()).links
+        return any(now[link].counts[name] > before[link].counts[name] for link in injection.links for name in injection.fault.counters)
+
+    await until(write_and_look, f"`{injection.text}` touches a frame")

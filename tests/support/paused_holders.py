@@ -2,9 +2,9 @@
 
     python -m tests.support.paused_holders PLACE ADDRESS NAME TURN...
 
-Turns are counted from the request for the lock; 0 is the first one in its block. The lock of each is NAME/TURN. What happens is printed, a
-line each: TURN EVENT TOKEN. After an empty line all have stopped or ended; the next line of the standard input lets them go on. Whoever
-starts this kills its process group in the end.
+Turns are counted from the request for the lock; IN_BLOCK and IN_RELEASE name two turns whose numbers vary. The lock of each is NAME/TURN.
+What happens is printed, a line each: TURN EVENT TOKEN. After an empty line all have stopped or ended; the next line of the standard input
+lets them go on. Whoever starts this kills its process group in the end.
 """
 
 import asyncio
@@ -24,6 +24,8 @@ TTL_S = 2.0
 HOLD_S = 0.8
 """Long enough for a renewal, which comes after a third of the ttl."""
 TOO_LATE_S = 10.0
+IN_BLOCK, IN_RELEASE = 0, -1
+"""The first turn inside the block, and the first turn after it."""
 
 
 @asynccontextmanager
@@ -64,12 +66,12 @@ def tell(turn: int, event: str, token: int = 0) -> None:
 
 async def hold(on: Client | Place, name: str, turn: int, selector: StoppingSelector) -> None:
     """A program that writes something in the end of its block, come what may."""
-    selector.turns_left = turn
+    selector.turns_left = max(turn, 0)
     try:
         async with Lock(name, on=on, ttl=TTL_S, timeout=TTL_S) as grant:
             token = grant.token
             tell(turn, "entered", token)
-            if not turn:
+            if turn == IN_BLOCK:
                 selector.turns_left = 1
             try:
                 await asyncio.sleep(HOLD_S)
@@ -80,6 +82,8 @@ async def hold(on: Client | Place, name: str, turn: int, selector: StoppingSelec
                 raise
             finally:
                 tell(turn, "writes", token)
+            if turn == IN_RELEASE:
+                selector.turns_left = 1
         tell(turn, "released")
     except (LockLost, Busy) as error:
         tell(turn, type(error).__name__)

@@ -8,9 +8,9 @@ import pytest
 from quorate.cluster.cli.overview import NodeView, View
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 from quorate.cluster.dashboard.page import render
-from quorate.cluster.local import LocalCluster
 from quorate.cluster.runtime.services import Fact
 from tests.full.browser.chromium import Phone, missing, opened, phone
+from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import until
 
 reason = missing()
@@ -50,7 +50,7 @@ VIEWS = {
 }
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def tab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Phone]:
     with phone(tmp_path_factory.mktemp("phone")) as made:
         yield made
@@ -96,9 +96,7 @@ async def test_the_page_of_a_real_node_changes_by_itself_and_says_when_that_node
         )
         assert [] == tab.problems()
 
-    with LocalCluster.create(tmp_path / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path / "cluster") as cluster:
         tab.open(f"http://{cluster.http_address('n1')}/")
         await shows("1 more may fail", answers=True)
         cluster.kill("n2")

@@ -4,12 +4,14 @@ import json
 import signal
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.terminal import Terminal
+from tests.support.cluster.processes import wait_complete
+from tests.support.terminal import Terminal, succeeded
 from tests.support.waiting import doubling, until
 
 
@@ -31,12 +33,13 @@ class ChaosTerminal(Terminal):
         return LocalCluster.open(self.directory, attached=False)
 
 
-@pytest.fixture(scope="module")
-def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChaosTerminal]:
-    made = ChaosTerminal(tmp_path_factory.mktemp("chaos") / "cluster")
+@pytest.fixture
+def terminal(tmp_path: Path) -> Iterator[ChaosTerminal]:
+    made = ChaosTerminal(tmp_path / "cluster")
     up = made("up", "--proxy", "--faults", "--detach")
     try:
-        assert 0 == up.code, up
+        succeeded(up)
+        wait_complete(made.cluster)
         yield made
     finally:
         made("down", "--wipe", "--yes")

@@ -1,4 +1,4 @@
-"""Each kind of live fault on one cluster of real nodes behind a real proxy: what it does, whom it hits, and that it is taken back."""
+"""Each kind of live fault on real nodes behind a real proxy: what it does, whom it hits, and that it is taken back."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -13,17 +13,16 @@ from quorate.cluster.chaos.vocabulary import parse
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.wire.errors import BadRequest
 from tests.support.chaos import quiet, until_touched, while_it_lasts, write
+from tests.support.cluster.processes import FAULTY, running_cluster
 from tests.support.waiting import PATIENCE_S, doubling, until
 from tests.support.workload import Workload
 
-SETTINGS = {"faults": {"files": True, "admin": True}, "timing": {"election_timeout_ms": 500, "heartbeat_ms": 50, "lease_ms": 100}}
+SETTINGS = FAULTY | {"timing": {"election_timeout_ms": 2_000, "heartbeat_ms": 50, "lease_ms": 100}}
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path_factory.mktemp("chaos"), proxied=True, engine=engine, settings=SETTINGS) as made:
-        made.start()
-        made.wait_ready()
+@pytest.fixture
+def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path, proxied=True, engine=engine, settings=SETTINGS) as made:
         yield made
 
 
@@ -150,12 +149,12 @@ async def test_a_killed_node_is_started_at_the_end(cluster: LocalCluster, inject
 
 
 async def test_all_are_killed_and_healed_and_remember(cluster: LocalCluster, injector: FaultInjector) -> None:
-    async with connect(cluster.endpoints, timeout=20) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("kept", "yes")
     injection = await injector.begin(parse("kill all"))
     assert not any(map(cluster.is_running, cluster.names))
     healed = await injector.heal()
-    async with connect(cluster.endpoints, timeout=20) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         found = await client.get("kept")
 
     assert healed.healed, healed
@@ -331,7 +330,7 @@ async def test_a_member_leaves_or_only_learns_and_votes_again_at_the_end(cluster
     injection = await injector.begin(parse(text))
     [name] = injection.nodes
     others = ",".join(cluster.client_address(each) for each in cluster.names if each != name)
-    async with connect(others, timeout=20) as client:
+    async with connect(others, timeout=PATIENCE_S) as client:
         before = {member.name: member.voter for member in await client.members()}
         await injector.end(injection)
         healed = await injector.heal()
@@ -376,9 +375,7 @@ async def test_a_fault_that_cannot_be_changes_nothing(cluster: LocalCluster, inj
 
 
 async def test_a_cluster_without_proxy_or_switches_says_how_to_begin_with_them(tmp_path: Path) -> None:
-    with LocalCluster.create(tmp_path, nodes=1) as plain:
-        plain.start()
-        plain.wait_ready()
+    with running_cluster(tmp_path, nodes=1) as plain:
         async with FaultInjector(plain) as injector:
             with pytest.raises(BadRequest, match="quorate up --proxy"):
                 await injector.begin(parse("drop 1%"))

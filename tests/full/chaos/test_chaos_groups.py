@@ -10,6 +10,7 @@ from quorate import connect
 from quorate.cluster.chaos.injector import FaultInjector
 from quorate.cluster.chaos.vocabulary import parse
 from quorate.cluster.local import LocalCluster
+from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import until
 
 GROUPS = ("default", "orders")
@@ -17,9 +18,7 @@ GROUPS = ("default", "orders")
 
 @pytest.fixture(params=["raft"])
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path, engine=request.param, settings={"groups": {"orders": {}}}) as made:
-        made.start()
-        made.wait_ready()
+    with running_cluster(tmp_path, engine=request.param, settings={"groups": {"orders": {}}}) as made:
         yield made
 
 

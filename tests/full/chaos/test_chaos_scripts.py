@@ -11,21 +11,23 @@ from pathlib import Path
 
 import pytest
 
+from quorate.cluster.chaos import scenario_files
+from quorate.cluster.chaos.record import RunVerdict
+from quorate.cluster.chaos.schedule import schedule
 from quorate.cluster.local import LocalCluster
 from tests.full.chaos.scripts import FOLDER, play
-from tests.support.runs import contradicts_nothing
+from tests.support.cluster.processes import running_cluster
+from tests.support.runs import CONCLUSIVE_S, require_passed
 
 PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in ("copies", "laboratory", "matrix"))
 """`laboratory` is what they share; `copies` is half of `cap`; `matrix` does whole runs."""
 
 
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A cluster that all programs break one after the other; each must leave it whole."""
-    directory = tmp_path_factory.mktemp("chaos") / "cluster"
-    with LocalCluster.create(directory, proxied=True) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+@pytest.fixture
+def running(tmp_path: Path) -> Iterator[Path]:
+    """The directory of a cluster that the program must leave whole."""
+    directory = tmp_path / "cluster"
+    with running_cluster(directory, proxied=True) as cluster:
         yield directory
         cluster.wait_ready()
 
@@ -100,25 +102,17 @@ def test_two_primaries_lose_what_one_of_them_acknowledged_and_the_checker_sees_i
     assert "\nINVALID: " in done.stdout
 
 
-@pytest.mark.parametrize(
-    ("algorithm", "scenario", "duration", "faults"),
-    [("fastpaxos", "minority-partition", "5s", 1), ("zab", "leader-kill-loop", "8s", 2)],
-)
-def test_the_matrix_runs_what_is_asked_for_with_a_new_seed_and_ends_with_its_verdict(
-    algorithm: str, scenario: str, duration: str, faults: int, tmp_path: Path
-) -> None:
-    words = ["--engines", algorithm, "--scenarios", scenario, "--duration", duration, "--out", str(tmp_path / "matrix"), "--json"]
-    done = play("matrix", *words)
+@pytest.mark.parametrize(("algorithm", "scenario"), [("fastpaxos", "minority-partition"), ("zab", "leader-kill-loop")])
+def test_the_matrix_runs_what_is_asked_for_and_ends_with_its_verdict(algorithm: str, scenario: str, tmp_path: Path) -> None:
+    words = ["--engines", algorithm, "--scenarios", scenario, "--duration", f"{CONCLUSIVE_S}s", "--first-seed", "5"]
+    done = play("matrix", *words, "--out", str(tmp_path / "matrix"), "--json")
     [made] = json.loads(done.stdout)
-    left = {path.name for path in Path(made["directory"]).iterdir()}
 
-    assert contradicts_nothing(made["verdict"]), done.stdout + done.stderr
-    assert {"passed": 0, "inconclusive": 2}[made["verdict"]] == done.returncode
-    if made["verdict"] == "inconclusive":
-        assert made["reasons"] and left, "it says why, and keeps what there is to look at"
-        return
-    assert (True, True) == (1 <= made["faults"] <= faults, made["operations"] > 0)
-    assert {"run.json", "report.html"} == left
+    require_passed(RunVerdict(made["verdict"]), made["reasons"])
+    assert (0, algorithm, scenario, 5) == (done.returncode, made["engine"], made["scenario"], made["seed"])
+    assert 1 <= made["faults"] <= len(schedule(scenario_files.named(scenario), 5, CONCLUSIVE_S))
+    assert made["operations"] > 0
+    assert {"run.json", "report.html"} == {path.name for path in Path(made["directory"]).iterdir()}
 
 
 @pytest.mark.parametrize("name", PROGRAMS)

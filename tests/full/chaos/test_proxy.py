@@ -12,7 +12,8 @@ import pytest
 from quorate import connect
 from quorate.cluster.local import LocalCluster, LocalError, NotReady
 from quorate.cluster.wire.tcp import split_address
-from tests.support.waiting import until
+from tests.support.cluster.processes import running_cluster
+from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
 ESTABLISHED = "01"
@@ -20,18 +21,10 @@ ESTABLISHED = "01"
 KINDS = ("dropped", "duplicated", "inverted", "corrupted")
 
 
-@pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path_factory.mktemp("proxied"), engine=engine, proxied=True) as made:
-        yield made
-
-
 @pytest.fixture
-def cluster(shared: LocalCluster) -> LocalCluster:
-    """Every test heals what it breaks."""
-    shared.start()
-    shared.wait_ready()
-    return shared
+def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path, engine=engine, proxied=True, settings={"timing": {"election_timeout_ms": 2_000}}) as made:
+        yield made
 
 
 class Control:
@@ -85,7 +78,7 @@ def connections_to(ports: set[int]) -> dict[str, int]:
 async def write_without(cluster: LocalCluster, absent: str) -> None:
     """Writes and reads through the others alone. The load's own writes wait where they were sent, with the absent one."""
     others = ",".join(cluster.client_address(name) for name in cluster.names if name != absent)
-    async with connect(others, timeout=20) as client:
+    async with connect(others, timeout=PATIENCE_S) as client:
         for number in range(20):
             await client.put(f"without-{absent}", str(number))
         found = await client.get(f"without-{absent}")
@@ -152,13 +145,12 @@ async def test_a_cluster_lives_with_loss_reordering_doubling_and_damage_on_every
         bad = {"drop": 0.02, "duplicate": 0.05, "reorder": 0.1, "reorder_ms": 20, "corrupt": 0.005, "delay_ms": 1, "jitter_ms": 3}
         await control.put("bad-weather", {"links": ["*"], **bad})
         before = await control.counts()
-        seen: dict[str, int] = {}
-        for _ in range(50):
+
+        async def has_seen_each_kind() -> bool:
             await load.progress(100)
-            seen = {what: count - before[what] for what, count in (await control.counts()).items()}
-            if all(seen.values()):
-                break
-        assert all(seen.values()), seen
+            return all(count > before[kind] for kind, count in (await control.counts()).items())
+
+        await until(has_seen_each_kind, f"frames are {', '.join(KINDS)}")
         await control.heal()
         await asyncio.to_thread(cluster.wait_ready)
         await load.stop()

@@ -68,8 +68,6 @@ def test_a_file_is_for_its_owner_alone_and_never_replaced(cluster: LocalCluster,
 
 
 def test_the_disk_of_a_stopped_node_gives_the_same_state_and_stays_as_it_is(cluster: LocalCluster, tmp_path: Path) -> None:
-    cluster.start()
-    cluster.wait_ready()
     running = json.loads(shell(cluster, f"{QUORATE} backup {tmp_path}/running --json").stdout)
     in_use = shell(cluster, f"{QUORATE} backup {tmp_path}/x --data {cluster.data_path('n2')}")
     cluster.kill(*cluster.names)

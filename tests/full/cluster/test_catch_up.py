@@ -12,7 +12,7 @@ import pytest
 
 from quorate import connect
 from quorate.cluster.local import LocalCluster
-from tests.support.cluster.processes import follower
+from tests.support.cluster.processes import follower, running_cluster
 from tests.support.cluster.small_logs import SMALL_LOGS, cluster, put_many, settled, state, told
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
@@ -61,9 +61,7 @@ async def test_a_node_that_dies_while_it_receives_a_snapshot_catches_up_after_al
 
 
 async def test_a_node_whose_disk_failed_stops_at_once_and_leaves_no_mark_of_a_clean_end(tmp_path: Path, engine: str) -> None:
-    with LocalCluster.create(tmp_path, engine=engine, settings=SMALL_LOGS | {"faults": {"files": True, "admin": True}}) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path, engine=engine, settings=SMALL_LOGS | {"faults": {"files": True, "admin": True}}) as cluster:
         broken = await asyncio.to_thread(follower, cluster)
         cluster.call(broken, "fault_disk", {"fail_sync": errno.EIO}, 0, "", timeout_s=PATIENCE_S)
         await put_many(cluster, "k", 5)
@@ -95,11 +93,9 @@ async def test_a_node_that_waits_for_the_others_to_form_the_cluster_stops_at_onc
 
 
 async def test_a_node_that_was_taken_out_says_so(tmp_path: Path, engine: str) -> None:
-    with LocalCluster.create(tmp_path, engine=engine, settings=SMALL_LOGS) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path, engine=engine, settings=SMALL_LOGS) as cluster:
         out = await asyncio.to_thread(follower, cluster)
-        async with connect(cluster.endpoints, timeout=20) as client:
+        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
             await client.remove_member(out)
         await until(lambda: not cluster.status(out, timeout_s=PATIENCE_S).ready, f"{out} is not ready any more", blocking=True)
         detail = cluster.status(out, timeout_s=PATIENCE_S).ready_detail

@@ -3,30 +3,16 @@
 import json
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.process import identity_of
-from tests.support.terminal import RUN_S, Terminal
-
-WAIT_S = 30.0
-POLL_S = 0.05
-
-
-@pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[Terminal]:
-    """Three nodes that all tests which only use a cluster share; each leaves them all running."""
-    terminal = Terminal(tmp_path_factory.mktemp("shared") / "cluster", engine)
-    try:
-        up = terminal.up()
-        assert 0 == up.code, up
-        yield terminal
-    finally:
-        terminal.clean_up()
+from tests.support.cluster.processes import wait_complete
+from tests.support.terminal import RUN_S, Terminal, succeeded
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -39,11 +25,12 @@ def own(tmp_path: Path, engine: str) -> Iterator[Terminal]:
         terminal.clean_up()
 
 
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(POLL_S)
+@pytest.fixture
+def started(own: Terminal) -> Terminal:
+    """Three running nodes."""
+    succeeded(own.up("--set", "timing.election_timeout_ms=3000"))
+    wait_complete(LocalCluster.open(own.directory, attached=False))
+    return own
 
 
 def read_until(process: "subprocess.Popen[str]", words: str) -> str:
@@ -60,47 +47,47 @@ def pids(terminal: Terminal) -> list[int]:
     return [node.pid for node in LocalCluster.open(terminal.directory).record.nodes.values()]
 
 
-def test_up_shows_the_cluster_and_status_agrees(shared: Terminal) -> None:
-    status = shared("status")
+def test_up_shows_the_cluster_and_status_agrees(started: Terminal) -> None:
+    status = started("status")
 
     assert 0 == status.code
     assert ["n1", "n2", "n3"] == [line.split()[0] for line in status.out.splitlines()[1:4]]
     assert "3 of 3 voters answer; 1 more may fail." in status.out
-    up_again = shared("up", "--detach")
+    up_again = started("up", "--detach")
     assert (0, True) == (up_again.code, "All 3 nodes run already." in up_again.out)
 
 
-def test_keys_by_hand(shared: Terminal) -> None:
-    put = shared("put", "keys/a", "one")
+def test_keys_by_hand(started: Terminal) -> None:
+    put = started("put", "keys/a", "one")
 
     assert (0, True) == (put.code, put.out.startswith("revision "))
-    assert (0, "one\n", "") == shared("get", "keys/a")
-    assert (1, "", "no key 'keys/none'\n") == shared("get", "keys/none")
-    assert 0 == shared("put", "keys/b", typed=b"from a pipe").code
-    assert (0, "keys/a\tone\nkeys/b\tfrom a pipe\n", "") == shared("range", "keys/")
-    assert 0 == shared("cas", "keys/a", "one", "two").code
-    assert 1 == shared("cas", "keys/a", "one", "three").code
-    assert (0, "two\n", "") == shared("get", "keys/a", "--consistency", "leader")
-    assert (0, True) == ((ran := shared("del", "--prefix", "keys/")).code, ran.out.startswith("deleted 2, "))
-    assert 1 == shared("range", "keys/").code
+    assert (0, "one\n", "") == started("get", "keys/a")
+    assert (1, "", "no key 'keys/none'\n") == started("get", "keys/none")
+    assert 0 == started("put", "keys/b", typed=b"from a pipe").code
+    assert (0, "keys/a\tone\nkeys/b\tfrom a pipe\n", "") == started("range", "keys/")
+    assert 0 == started("cas", "keys/a", "one", "two").code
+    assert 1 == started("cas", "keys/a", "one", "three").code
+    assert (0, "two\n", "") == started("get", "keys/a", "--consistency", "leader")
+    assert (0, True) == ((ran := started("del", "--prefix", "keys/")).code, ran.out.startswith("deleted 2, "))
+    assert 1 == started("range", "keys/").code
 
 
-def test_a_transaction_from_standard_input(shared: Terminal) -> None:
+def test_a_transaction_from_standard_input(started: Terminal) -> None:
     text = b"if absent txn/lock\nthen\n  put txn/lock me\nelse\n  get txn/lock\n"
 
-    assert 0 == shared("txn", typed=text).code
-    second = shared("txn", typed=text)
+    assert 0 == started("txn", typed=text).code
+    second = started("txn", typed=text)
 
     assert (1, True) == (second.code, "get txn/lock: me" in second.out)
 
 
-def test_a_watch_sees_what_was_and_what_comes(shared: Terminal) -> None:
-    revision = int(shared("put", "watched/a", "1").out.split()[1])
-    watching = shared.begin("watch", "watched/", "--prefix", "--from-revision", str(revision), "--count", "3", "--json")
+def test_a_watch_sees_what_was_and_what_comes(started: Terminal) -> None:
+    revision = int(started("put", "watched/a", "1").out.split()[1])
+    watching = started.begin("watch", "watched/", "--prefix", "--from-revision", str(revision), "--count", "3", "--json")
     read_until(watching, '"watched/a"')
 
-    shared("put", "watched/b", "2")
-    shared("del", "watched/a")
+    started("put", "watched/b", "2")
+    started("del", "watched/a")
     out, err = watching.communicate(timeout=RUN_S)
 
     assert 0 == watching.returncode
@@ -110,8 +97,8 @@ def test_a_watch_sees_what_was_and_what_comes(shared: Terminal) -> None:
     ]
 
 
-def test_ctrl_c_ends_a_watch_without_an_error(shared: Terminal) -> None:
-    watching = shared.begin("watch")
+def test_ctrl_c_ends_a_watch_without_an_error(started: Terminal) -> None:
+    watching = started.begin("watch")
     assert watching.stderr is not None and watching.stderr.readline().startswith("watching every key from revision ")
 
     watching.send_signal(signal.SIGINT)
@@ -120,44 +107,44 @@ def test_ctrl_c_ends_a_watch_without_an_error(shared: Terminal) -> None:
     assert (0, "", "") == (watching.returncode, out, err)
 
 
-def test_a_lease_takes_its_keys_with_it(shared: Terminal) -> None:
-    lease = shared("lease", "grant", "60").out.strip()
-    shared("put", "leased", "x", "--lease", lease)
+def test_a_lease_takes_its_keys_with_it(started: Terminal) -> None:
+    lease = started("lease", "grant", "60").out.strip()
+    started("put", "leased", "x", "--lease", lease)
 
-    assert [lease, "60", "s", "leased"] == shared("lease", "list", "--keys").out.splitlines()[1].split()
-    assert 0 == shared("lease", "keep-alive", lease, "--once").code
-    assert 0 == shared("lease", "revoke", lease).code
-    assert 1 == shared("get", "leased").code
-    assert 1 == shared("lease", "revoke", lease).code
+    assert [lease, "60", "s", "leased"] == started("lease", "list", "--keys").out.splitlines()[1].split()
+    assert 0 == started("lease", "keep-alive", lease, "--once").code
+    assert 0 == started("lease", "revoke", lease).code
+    assert 1 == started("get", "leased").code
+    assert 1 == started("lease", "revoke", lease).code
 
 
-def test_members_the_leader_and_a_hand_over(shared: Terminal) -> None:
-    members = shared.json("member", "list")
+def test_members_the_leader_and_a_hand_over(started: Terminal) -> None:
+    members = started.json("member", "list")
     assert isinstance(members, list)
     assert ["n1", "n2", "n3"] == [member["name"] for member in members if member["voter"]]
-    before = shared.json("leader")
+    before = started.json("leader")
     assert isinstance(before, dict)
     other = next(member["name"] for member in members if member["name"] != before["leader"])
 
-    moved = shared("leader", "transfer", other)
+    moved = started("leader", "transfer", other)
 
     assert (0, True) == (moved.code, moved.out.startswith(f"{other} leads now"))
-    after = shared.json("leader")
+    after = started.json("leader")
     assert isinstance(after, dict)
     assert other == after["leader"] and after["term"] > before["term"]
 
 
-def test_a_snapshot_by_hand(shared: Terminal) -> None:
-    shared("put", "snapped", "x")
+def test_a_snapshot_by_hand(started: Terminal) -> None:
+    started("put", "snapped", "x")
 
-    taken = shared.json("snapshot", "n2")
+    taken = started.json("snapshot", "n2")
 
     assert isinstance(taken, dict)
     assert taken["index"] > 0 and taken["size"] > 0
 
 
-def test_a_small_bench(shared: Terminal) -> None:
-    figures = shared.json("bench", "mixed", "--ops", "200", "--in-flight", "8")
+def test_a_small_bench(started: Terminal) -> None:
+    figures = started.json("bench", "mixed", "--ops", "200", "--in-flight", "8")
 
     assert isinstance(figures, dict)
     assert 200 == figures["operations"] and not figures["errors"]
@@ -165,71 +152,71 @@ def test_a_small_bench(shared: Terminal) -> None:
 
 
 @pytest.mark.failover
-def test_a_killed_node_is_shown_as_down_and_the_others_serve(shared: Terminal) -> None:
-    shared("put", "survives", "yes")
+def test_a_killed_node_is_shown_as_down_and_the_others_serve(started: Terminal) -> None:
+    started("put", "survives", "yes")
 
-    assert 0 == shared("kill", "leader").code
+    assert 0 == started("kill", "leader").code
 
-    assert (0, "yes\n", "") == shared("get", "survives")
-    status = shared("status")
+    assert (0, "yes\n", "") == started("get", "survives")
+    status = started("status")
     assert 0 == status.code
     [down] = [line.split()[0] for line in status.out.splitlines() if line.split()[1:2] == ["down"]]
     assert f"2 of 3 voters answer; 0 more may fail. Start with `quorate start {down}`." in status.out
-    again = shared("start", down)
+    again = started("start", down)
     assert (0, f"Started {down}.\n") == (again.code, again.out)
 
 
-def test_without_a_majority_the_error_says_what_to_start(shared: Terminal) -> None:
-    shared("kill", "n1", "n2")
+def test_without_a_majority_the_error_says_what_to_start(started: Terminal) -> None:
+    started("kill", "n1", "n2")
     try:
-        ran = shared("put", "k", "v", "--timeout", "1")
-        status = shared("status")
+        ran = started("put", "k", "v", "--timeout", "1")
+        status = started("status")
     finally:
-        assert 0 == shared("start").code
+        assert 0 == started("start").code
 
     assert 3 == ran.code
     assert "start the others with `quorate start n1 n2`" in ran.err
     assert 3 == status.code
     assert "No leader: 1 of 3 nodes answers." in status.out
-    assert 0 == shared("put", "k", "v", "--timeout", "20").code
+    assert 0 == started("put", "k", "v", "--timeout", "20").code
 
 
-def test_a_paused_node_is_shown_as_such(shared: Terminal) -> None:
-    leader = shared.json("leader")
+def test_a_paused_node_is_shown_as_such(started: Terminal) -> None:
+    leader = started.json("leader")
     assert isinstance(leader, dict)
     other = next(name for name in ("n1", "n2", "n3") if name != leader["leader"])
 
-    shared("kill", other, "--signal", "STOP")
+    started("kill", other, "--signal", "STOP")
     try:
-        status = shared("status")
+        status = started("status")
     finally:
-        assert 0 == shared("kill", other, "--signal", "CONT").code
+        assert 0 == started("kill", other, "--signal", "CONT").code
 
     assert [other, "paused"] in [line.split()[:2] for line in status.out.splitlines()]
 
 
-def test_logs_are_readable_and_json_on_request(shared: Terminal) -> None:
-    text = shared("logs", "n1", "--lines", "1000")
+def test_logs_are_readable_and_json_on_request(started: Terminal) -> None:
+    text = started("logs", "n1", "--lines", "1000")
     assert (0, True) == (text.code, "listening" in text.out)
     assert [] == [line for line in text.out.splitlines() if line.split()[1] != "n1"]
-    assert "event" in json.loads(shared("logs", "n1", "--lines", "1", "--json").out)
+    assert "event" in json.loads(started("logs", "n1", "--lines", "1", "--json").out)
 
 
-def test_nodes_are_killed_and_started_for_machines_too(shared: Terminal) -> None:
-    assert {"signal": "KILL", "nodes": ["n3"]} == shared.json("kill", "n3")
-    refused = shared("kill", "n1", "n3")
-    back = shared.json("start", "n3")
+def test_nodes_are_killed_and_started_for_machines_too(started: Terminal) -> None:
+    assert {"signal": "KILL", "nodes": ["n3"]} == started.json("kill", "n3")
+    refused = started("kill", "n1", "n3")
+    back = started.json("start", "n3")
 
     assert (2, "") == (refused.code, refused.out)
     assert {"started": ["n3"], "added": None} == back
-    assert {"started": [], "added": None} == shared.json("start")
-    up = shared.json("up", "--detach")
+    assert {"started": [], "added": None} == started.json("start")
+    up = started.json("up", "--detach")
     assert isinstance(up, dict)
-    assert ([], 3, LocalCluster.open(shared.directory).endpoints) == (up["started"], up["answering"], up["endpoints"])
+    assert ([], 3, LocalCluster.open(started.directory).endpoints) == (up["started"], up["answering"], up["endpoints"])
 
 
-def test_status_goes_on_as_one_document_per_line(shared: Terminal) -> None:
-    watching = shared.begin("status", "--watch", "--json")
+def test_status_goes_on_as_one_document_per_line(started: Terminal) -> None:
+    watching = started.begin("status", "--watch", "--json")
     assert watching.stdout is not None
     lines = [watching.stdout.readline() for _ in range(2)]
 
@@ -241,11 +228,11 @@ def test_status_goes_on_as_one_document_per_line(shared: Terminal) -> None:
     assert out == "" or json.loads(out.splitlines()[-1])
 
 
-def test_endpoints_stand_above_the_local_cluster(shared: Terminal) -> None:
-    shared("put", "reached", "yes")
-    endpoints = LocalCluster.open(shared.directory).endpoints
+def test_endpoints_stand_above_the_local_cluster(started: Terminal) -> None:
+    started("put", "reached", "yes")
+    endpoints = LocalCluster.open(started.directory).endpoints
 
-    named = Terminal(shared.directory.with_name("nothing"))
+    named = Terminal(started.directory.with_name("nothing"))
 
     assert 3 == named("get", "reached").code
     assert (0, "yes\n", "") == named("get", "reached", "--endpoints", endpoints)
@@ -288,7 +275,7 @@ def test_a_fourth_node_joins_and_a_wiped_one_is_replaced(own: Terminal) -> None:
 
     added = own("start", "--new")
     assert (0, True) == (added.code, "n4 is a member" in added.out), added
-    wait_until(lambda: voters(own) == ["n1", "n2", "n3", "n4"], "n4 does not vote")
+    wait_until(lambda: voters(own) == ["n1", "n2", "n3", "n4"], "n4 votes")
     assert (0, "yes\n", "") == own(
         "get", "kept", "--consistency", "local", "--endpoints", LocalCluster.open(own.directory).client_address("n4")
     )
@@ -300,9 +287,9 @@ def test_a_fourth_node_joins_and_a_wiped_one_is_replaced(own: Terminal) -> None:
     assert "n2 came back with another disk: `quorate member replace n2`." in own("status").out
 
     assert 0 == own("member", "replace", "n2").code
-    wait_until(lambda: voters(own) == ["n1", "n2", "n3", "n4"], "n2 does not vote again")
+    wait_until(lambda: voters(own) == ["n1", "n2", "n3", "n4"], "n2 votes again")
     assert 0 == own("member", "remove", "n4").code
-    wait_until(lambda: voters(own) == ["n1", "n2", "n3"], "n4 still votes")
+    wait_until(lambda: voters(own) == ["n1", "n2", "n3"], "n4 no longer votes")
     assert "No member: n4" in own("status").out
     own("kill", "n4")
     assert "All 3 nodes run already.\n" == own("start").out
@@ -333,7 +320,7 @@ def test_nodes_of_a_foreground_up_do_not_outlive_its_kill_9(own: Terminal) -> No
     up.kill()
     up.communicate()
 
-    wait_until(lambda: identity_of(pid) is None, "the node runs on")
+    wait_until(lambda: identity_of(pid) is None, "the node ends")
 
 
 def test_one_directory_has_one_up_and_down_ends_it(own: Terminal) -> None:

@@ -9,6 +9,7 @@ from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
 from quorate.primitives.survey import survey
 from quorate.transactions import Coordinator
+from tests.support.cluster.processes import running_cluster
 from tests.support.http import fetch
 from tests.support.waiting import until
 
@@ -28,9 +29,7 @@ async def line_about(cluster: LocalCluster, subject: str, beginning: str) -> str
 
 
 async def test_the_page_tells_how_many_more_may_fail(tmp_path: Path) -> None:
-    with LocalCluster.create(tmp_path / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path / "cluster") as cluster:
 
         def page() -> str:
             return fetch(cluster, "n1")
@@ -45,9 +44,7 @@ async def test_the_page_tells_how_many_more_may_fail(tmp_path: Path) -> None:
 
 
 async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_transaction(tmp_path: Path) -> None:
-    with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path / "cluster", nodes=1) as cluster:
         async with connect(cluster.endpoints, timeout=60) as client, Coordinator(client) as tx:
 
             async def wait_for_the_lock() -> None:

@@ -1,16 +1,15 @@
 """Frames whose bits were changed and whose checksums are right, as only a node that lies sends them, on a cluster of real nodes."""
 
-import asyncio
 from contextlib import suppress
 from pathlib import Path
 
 from quorate import connect
 from quorate.cluster.chaos.injector import ClusterView, FaultInjector
 from quorate.cluster.chaos.vocabulary import parse
-from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.probe import has_stopped
 from quorate.cluster.wire.errors import QuorateError
-from tests.support.waiting import until
+from tests.support.cluster.processes import running_cluster
+from tests.support.waiting import PATIENCE_S, until
 
 FORGED = 50
 """Frames: enough for one of most types."""
@@ -24,16 +23,17 @@ def heard_enough(view: ClusterView) -> bool:
 
 async def test_forged_frames_end_no_process_and_every_node_answers(tmp_path: Path) -> None:
     """A replica that finds its invariants broken may stop, and says so."""
-    with LocalCluster.create(tmp_path, proxied=True) as lied_to:
-        lied_to.start()
-        lied_to.wait_ready()
+    with running_cluster(tmp_path, proxied=True) as lied_to:
         pids = [lied_to.pid(name) for name in lied_to.names]
-        async with FaultInjector(lied_to) as injector, connect(lied_to.endpoints, timeout=1) as client:
+        async with FaultInjector(lied_to) as injector, connect(lied_to.endpoints, timeout=PATIENCE_S) as client:
             injection = await injector.begin(parse("corrupt 20% --part forged"), ttl_s=60)
-            async with asyncio.timeout(60):
-                while not heard_enough(await injector.status()):
-                    with suppress(QuorateError):
-                        await client.put("k", "v" * 50)
+
+            async def write_and_look() -> bool:
+                with suppress(QuorateError):
+                    await client.put("k", "v" * 50, timeout=1)
+                return heard_enough(await injector.status())
+
+            await until(write_and_look, "enough frames are forged")
             await injector.end(injection)
         await until(lambda: all(lied_to.statuses().values()), "every node answers", blocking=True)
 

@@ -18,7 +18,8 @@ from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency
 from quorate.cluster.wire.errors import BadRequest, Unavailable
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.cluster.processes import running_cluster
+from tests.support.waiting import PATIENCE_S, until, wait_until
 
 FAVOURITES = {"orders": "n1", "users": "n2", "stock": "n3", "g1": "n1", "g2": "n1", "g3": "n1"}
 """Whom each group wants: rank 100. The others have rank 1, and stand back for about three election timeouts."""
@@ -28,7 +29,7 @@ IN_FLIGHT = 200
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path, settings={"target_priority": 100}) as made:
+    with LocalCluster.create(tmp_path, settings={"target_priority": 100, "timing": {"election_timeout_ms": 3_000}}) as made:
         for name in made.names:
             ranks = {group: {"priority": 100 if wanted == name else 1} for group, wanted in FAVOURITES.items()}
             made.configure(name, {"groups": ranks})
@@ -73,7 +74,7 @@ async def test_all_that_jraft_is_liked_for_works_together(cluster: LocalCluster)
     # Priority election: each group is led by whom it wants.
     assert FAVOURITES == {group: name for group, name in leaders(cluster).items() if group != "default"}
 
-    async with connect(cluster.endpoints, timeout=30) as client:
+    async with connect(cluster.endpoints, timeout=2 * PATIENCE_S) as client:
         # Pipelined writes in all groups at once, then reads: one barrier serves all that arrive together, and leases serve the rest.
         await write_everywhere(client, 1)
         await check_everywhere(client, 1, Consistency.LINEARIZABLE)
@@ -120,9 +121,7 @@ def learns_all(cluster: LocalCluster, name: str) -> bool:
 
 @pytest.fixture
 async def small(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    with LocalCluster.create(tmp_path, settings={"groups": {"orders": {}, "users": {}}}) as made:
-        made.start()
-        await asyncio.to_thread(made.wait_ready)
+    with running_cluster(tmp_path, settings={"groups": {"orders": {}, "users": {}}}) as made:
         yield made
 
 
@@ -184,9 +183,7 @@ def disks(cluster: LocalCluster, name: str) -> dict[str, tuple[str, bool]]:
 def test_members_are_replaced_removed_and_added_in_every_group_and_what_was_done_before_is_left_alone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with LocalCluster.create(tmp_path, settings={"groups": {"orders": {}, "users": {}}}) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path, settings={"groups": {"orders": {}, "users": {}}}) as cluster:
         groups = {"default", "orders", "users"}
 
         def quorate(*words: str) -> str:
@@ -199,13 +196,11 @@ def test_members_are_replaced_removed_and_added_in_every_group_and_what_was_done
         cluster.kill("n2")
         cluster.wipe("n2")
         cluster.start("n2")
-        asyncio.run(until(lambda: cluster.statuses(timeout_s=PATIENCE_S)["n2"] is not None, "n2 answers", blocking=True))
+        wait_until(lambda: cluster.statuses(timeout_s=PATIENCE_S)["n2"] is not None, "n2 answers")
         quorate("--group", "users", "member", "replace", "n2")  # as if an attempt had ended here
         quorate("member", "replace", "n2")
         cluster.wait_ready("n2")
-        asyncio.run(
-            until(lambda: {voter for _, voter in disks(cluster, "n2").values()} == {True}, "n2 votes in every group", blocking=True)
-        )
+        wait_until(lambda: {voter for _, voter in disks(cluster, "n2").values()} == {True}, "n2 votes in every group")
 
         assert groups == set(disks(cluster, "n2")) == set(lost)
         assert 1 == len({disk for disk, _ in disks(cluster, "n2").values()} - {disk for disk, _ in lost.values()})

@@ -16,6 +16,7 @@ from quorate.cluster.verify.recorded_client import RecordedClient
 from quorate.cluster.verify.recorder import Recorder
 from quorate.cluster.verify.verdict import Answer
 from quorate.cluster.wire.errors import QuorateError
+from tests.support.cluster.processes import running_cluster
 
 CLIENTS = 12
 OPERATIONS = 80
@@ -23,9 +24,7 @@ OPERATIONS = 80
 
 @pytest.fixture
 def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path / "cluster", engine=engine) as made:
-        made.start()
-        made.wait_ready()
+    with running_cluster(tmp_path / "cluster", engine=engine) as made:
         yield made
 
 

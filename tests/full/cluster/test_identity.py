@@ -13,23 +13,13 @@ from quorate import QuorateError, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.runtime.hello import PROTOCOL_VERSION as SPOKEN
 from quorate.cluster.storage.directory import FORMAT
+from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, until
 
 
 @pytest.fixture
 def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path, engine=engine) as made:
-        made.start()
-        made.wait_ready()
-        yield made
-
-
-@pytest.fixture(scope="module")
-def unharmed(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[LocalCluster]:
-    """For tests that only talk to it."""
-    with LocalCluster.create(tmp_path_factory.mktemp("unharmed"), engine=engine) as made:
-        made.start()
-        made.wait_ready()
+    with running_cluster(tmp_path, engine=engine) as made:
         yield made
 
 
@@ -50,7 +40,7 @@ async def peer_says(address: str, request: list[object]) -> object:
     host, port = address.rsplit(":", 1)
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(msgpack.packb(request))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         answer = await reader.read(65536)
     writer.close()
     if not answer:
@@ -67,7 +57,7 @@ async def test_a_wiped_node_does_not_vote_and_comes_back_by_replacement(cluster:
     2. With n1 gone, n3 and the wiped n2 elect nobody: n2's vote does not count.
     3. n1 is back; `member replace` takes n2 in as a learner, which is promoted; now n1 may go.
     """
-    async with connect(cluster.endpoints, timeout=20) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("x", "before")
         cluster.kill("n2")
         cluster.wipe("n2")
@@ -103,12 +93,12 @@ async def test_a_fourth_node_is_added_as_a_learner_promoted_and_removed(cluster:
     name = cluster.add_node()
     cluster.start(name)
     await until(lambda: f"quorate member add {name}" in detail(cluster, name), f"{name} says how to add it", blocking=True)
-    async with connect(cluster.endpoints, timeout=20) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("x", "1")
         await client.add_member(name, peer_address=cluster.record.nodes[name].peer, client_address=cluster.client_address(name))
         await asyncio.to_thread(cluster.wait_ready, name)
         await until(lambda: _is_voter(cluster, name), f"{name} is promoted by itself", blocking=True)
-        async with connect(cluster.client_address(name), timeout=20) as through_it:
+        async with connect(cluster.client_address(name), timeout=PATIENCE_S) as through_it:
             found = await through_it.get("x")
         await client.remove_member(name)
         members = {member.name for member in await client.members()}
@@ -170,16 +160,16 @@ async def test_a_directory_of_another_cluster_is_refused_and_says_whose_it_is(cl
     ids=["newer protocol", "other cluster", "wrong destination", "another disk", "another engine"],
 )
 async def test_a_strange_peer_is_refused_with_both_sides_named(
-    unharmed: LocalCluster, engine: str, hello: list[object], words: list[str]
+    cluster: LocalCluster, engine: str, hello: list[object], words: list[str]
 ) -> None:
     def filled(text: str) -> str:
-        return text.replace("{cluster}", unharmed.record.cluster).replace("{engine}", engine)
+        return text.replace("{cluster}", cluster.record.cluster).replace("{engine}", engine)
 
     fields = [filled(field) if isinstance(field, str) else field for field in hello]
-    answer = await peer_says(unharmed.record.nodes["n1"].peer, [0, 1, "hello", fields])
+    answer = await peer_says(cluster.record.nodes["n1"].peer, [0, 1, "hello", fields])
 
     assert all(filled(word) in str(answer) for word in words), answer
-    assert unharmed.status("n1", timeout_s=PATIENCE_S).ready
+    assert cluster.status("n1", timeout_s=PATIENCE_S).ready
 
 
 @pytest.mark.failover
@@ -188,7 +178,7 @@ async def test_after_a_member_was_added_and_its_node_replaced_all_restart_togeth
     name = cluster.add_node()
     cluster.start(name)
     await until(lambda: f"quorate member add {name}" in detail(cluster, name), f"{name} says how to add it", blocking=True)
-    async with connect(cluster.endpoints, timeout=20) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("x", "kept")
         await client.add_member(name, peer_address=cluster.record.nodes[name].peer, client_address=cluster.client_address(name))
         await until(lambda: _is_voter(cluster, name), f"{name} is promoted by itself", blocking=True)
@@ -201,7 +191,7 @@ async def test_after_a_member_was_added_and_its_node_replaced_all_restart_togeth
     cluster.stop()
     cluster.start()
     await asyncio.to_thread(cluster.wait_ready)
-    async with connect(cluster.endpoints, timeout=20) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         found = await client.get("x")
 
     assert found is not None

@@ -24,6 +24,7 @@ from quorate.cluster.verify.recorder import Recorder
 from quorate.cluster.verify.verdict import Answer
 from quorate.cluster.wire.errors import QuorateError
 from quorate.protocols.core import PromoteByHand
+from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
@@ -35,9 +36,7 @@ AFTER_THE_CUT = 60
 
 @pytest.fixture(params=["semisync", "async"])
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path, engine="logship", settings={"logship": {"mode": request.param}}) as made:
-        made.start()
-        made.wait_ready()
+    with running_cluster(tmp_path, engine="logship", settings={"logship": {"mode": request.param}}) as made:
         yield made
 
 
@@ -58,7 +57,7 @@ async def until_applied(cluster: LocalCluster, name: str, key: str) -> None:
 async def test_the_whole_service_works_while_nobody_is_promoted(cluster: LocalCluster) -> None:
     primary = await asyncio.to_thread(cluster.wait_leader)
     replica = next(name for name in cluster.names if name != primary)
-    async with connect(cluster.endpoints, timeout=20) as client, Workload(cluster.endpoints) as load:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client, Workload(cluster.endpoints) as load:
         async with client.watch(prefix="jobs/") as changes, client.lease(ttl=30) as lease:
             await client.put("jobs/1", "paint", lease=lease)
             assert b"jobs/1" == (await anext(changes)).key
@@ -142,9 +141,7 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
     what it acknowledged: it truncates, or must begin anew where its snapshot holds it.
     """
     settings = {"log": {"keep_mib": 0}}
-    with LocalCluster.create(tmp_path / "cluster", engine="logship", settings=settings, proxied=True) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path / "cluster", engine="logship", settings=settings, proxied=True) as cluster:
         primary = await asyncio.to_thread(cluster.wait_leader)
         heir = next(name for name in cluster.names if name != primary)
         acknowledged: list[str] = []
@@ -168,7 +165,7 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
                 over.set()
                 await asyncio.gather(*tasks)
             said = await asyncio.to_thread(promote_by_hand, cluster, heir)
-            async with connect(cluster.endpoints, timeout=20) as client:
+            async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
                 recorded = RecordedClient(client, recorder)
                 for number in range(KEYS):
                     await recorded.get(f"k{number}")
@@ -181,7 +178,7 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
 
         await heal(cluster)
         cluster.start()
-        async with connect(cluster.endpoints, timeout=20) as client:
+        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
             await client.put("after", "yes")
         await until_applied(cluster, primary, "after")
         assert "LOSES ACKNOWLEDGED WRITES" in cluster.log_path(heir).read_text()
@@ -190,9 +187,7 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
 
 
 async def test_nobody_but_log_shipping_promotes_by_hand(tmp_path: Path) -> None:
-    with LocalCluster.create(tmp_path, nodes=1) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path, nodes=1) as cluster:
         async with connect(cluster.endpoints) as client:
             with pytest.raises(QuorateError, match="n1 runs raft, which elects its leader itself"):
                 await client.reconfigure(PromoteByHand("n1"), timeout=10)

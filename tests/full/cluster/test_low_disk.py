@@ -10,7 +10,7 @@ from quorate.cluster.local import LocalCluster
 from tests.support.http import fetch
 from tests.support.shell import QUORATE, shell
 from tests.support.tmpfs import tmpfs
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 
 async def test_writes_are_refused_before_the_disks_are_full_and_go_on_once_there_is_room(tmp_path: Path) -> None:
@@ -21,7 +21,7 @@ async def test_writes_are_refused_before_the_disks_are_full_and_go_on_once_there
         cluster.wait_ready()
         for disk in disks:
             (disk / "ballast").write_bytes(bytes(32 << 20))
-        async with connect(cluster.endpoints, timeout=30) as client:
+        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
             with pytest.raises(Overloaded, match="low on disk: n1, n2"):
                 for number in range(5_000):
                     await client.put(f"k{number}", bytes(10_000), timeout=4)

@@ -11,6 +11,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.runtime.clock import BootClock
 from quorate.cluster.verify.recorder import Recorder
+from tests.support.cluster.processes import running_cluster
 from tests.support.terminal import Terminal
 from tests.support.waiting import PATIENCE_S, until
 
@@ -30,7 +31,7 @@ async def use(cluster: LocalCluster, recorder: Recorder, keys: list[str], phase:
             await client.put(key, f"{phase} {number}")
             process.ok()
 
-    async with connect(cluster.endpoints, timeout=30) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await asyncio.gather(*map(work, keys))
 
 
@@ -90,12 +91,10 @@ async def test_merged_survivors_have_every_write_that_one_of_them_had(tmp_path: 
 
     async def write(key: str) -> None:
         for group in furthest:
-            async with connect(cluster.endpoints, group=group, timeout=30) as client:
+            async with connect(cluster.endpoints, group=group, timeout=PATIENCE_S) as client:
                 await client.put(key, group)
 
-    with LocalCluster.create(quorate.directory, engine=engine, settings={"groups": list(furthest)}) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(quorate.directory, engine=engine, settings={"groups": list(furthest)}) as cluster:
         await write("early")
         for group, name in furthest.items():
             cluster.configure(name, {"groups": [group]})
@@ -119,7 +118,7 @@ async def test_merged_survivors_have_every_write_that_one_of_them_had(tmp_path: 
         cluster.wait_ready()
 
         for group in furthest:
-            async with connect(cluster.endpoints, group=group, timeout=30) as client:
+            async with connect(cluster.endpoints, group=group, timeout=PATIENCE_S) as client:
                 assert [(b"early", group), (b"late", group)] == [(item.key, item.text) for item in (await client.range()).items]
 
 
@@ -132,9 +131,7 @@ async def test_a_member_comes_back_at_another_address(tmp_path: Path, running: s
         member = quorate.json("member", "list")[2]
         return (True, peer, client) == (member["voter"], member["peer_address"], member["client_address"])
 
-    with LocalCluster.create(tmp_path, engine=running) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path, engine=running) as cluster:
         cluster.stop("n3")
         peer, client = (f"127.0.0.1:{port}" for port in free_ports(2, tmp_path))
         with cluster.directory.changing() as record:

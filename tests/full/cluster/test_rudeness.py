@@ -12,17 +12,17 @@ import pytest
 from quorate import connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.service import commands
+from tests.support.cluster.processes import running_cluster
+from tests.support.waiting import PATIENCE_S
 
 IDLE_CONNECTIONS = 2_000
 RESIDENT_MIB_MAX = 700
 """A node that buffered without bound would hold gigabytes: the greedy client below asks for 4 GiB."""
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path_factory.mktemp("rude"), engine=engine) as made:
-        made.start()
-        made.wait_ready()
+@pytest.fixture
+def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path, engine=engine) as made:
         yield made
 
 
@@ -38,7 +38,7 @@ async def send(address: str, data: bytes, *, wait_for_end: bool) -> bytes:
     with contextlib.suppress(ConnectionError):
         writer.write(data)
         await writer.drain()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         try:
             said = await (reader.read() if wait_for_end else reader.read(65536))
         except ConnectionError:
@@ -49,10 +49,10 @@ async def send(address: str, data: bytes, *, wait_for_end: bool) -> bytes:
 
 async def serves(cluster: LocalCluster) -> None:
     """The proof after each rudeness: a write and a read on every node."""
-    async with connect(cluster.endpoints, timeout=20) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("alive", "yes")
     for name in cluster.names:
-        async with connect(cluster.client_address(name), timeout=20) as client:
+        async with connect(cluster.client_address(name), timeout=PATIENCE_S) as client:
             found = await client.get("alive")
             assert found is not None and b"yes" == found.value
 
@@ -110,7 +110,7 @@ async def test_half_a_frame_waits_without_harm(cluster: LocalCluster) -> None:
     await writer.drain()
     await serves(cluster)
     writer.write(whole[3:])
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         answer = await reader.read(100)
     writer.close()
 
@@ -127,7 +127,7 @@ async def test_thousands_of_idle_connections_do_no_harm(cluster: LocalCluster) -
 
 async def test_a_client_that_asks_and_never_reads_does_not_grow_the_node(cluster: LocalCluster) -> None:
     """It asks for 4 GiB of replies and takes none of them; a watcher that reads nothing does the same with events."""
-    async with connect(cluster.endpoints, timeout=20) as client:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("large", b"x" * 1_000_000)
         host, port = cluster.client_address("n1").rsplit(":", 1)
         _, greedy = await asyncio.open_connection(host, int(port), limit=1024)

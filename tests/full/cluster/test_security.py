@@ -19,9 +19,10 @@ from quorate.cluster.tls import authority
 from quorate.cluster.wire.rpc import TLS_RECORD
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.places.place import PREFIX
+from tests.support.cluster.processes import running_cluster
 from tests.support.cluster.secured_cluster import PASSWORD, add_shop, cluster, done, strangers, terminal, tool
 from tests.support.terminal import Terminal
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, wait_until
 
 __all__ = ["cluster", "strangers", "terminal"]
 
@@ -49,7 +50,7 @@ async def load(cluster, credentials):
         await progress.wait()
 
     async with (
-        connect(cluster.endpoints, credentials=credentials, timeout=30, spread_reads=True) as client,
+        connect(cluster.endpoints, credentials=credentials, timeout=PATIENCE_S, spread_reads=True) as client,
         client.lease(ttl=60) as lease,
         asyncio.TaskGroup() as tasks,
     ):
@@ -134,7 +135,7 @@ def test_rights_hold_without_a_quorum_and_a_node_that_missed_a_removal_is_named_
     assert [0, 5] == [reads(stays, "n1"), reads(goes, "n1")]
     cluster.kill("n1")
     cluster.start("n3")
-    asyncio.run(until(lambda: (status := cluster.statuses()["n3"]) and "_access" in status.groups, "n3 hosts its groups", blocking=True))
+    wait_until(lambda: (status := cluster.statuses()["n3"]) and "_access" in status.groups, "n3 hosts its groups")
     assert 3 == reads(goes, "n3")
 
 
@@ -162,7 +163,7 @@ async def test_certificates_are_renewed_again_and_again_and_a_crowd_comes_withou
                 tmp_path, nodes={name: ["127.0.0.1"] for name in cluster.names}, life=timedelta(days), signed_by=directory
             ):
                 file.replace(directory / file.name)
-                async with connect(endpoints, credentials=credentials, timeout=30) as client:
+                async with connect(endpoints, credentials=credentials, timeout=PATIENCE_S) as client:
                     await client.get("x")
         leader = cluster.client_address(cluster.wait_leader())
         assert {TLS_RECORD[:1]} == await asyncio.to_thread(begin_handshakes, leader, 400)
@@ -183,9 +184,7 @@ async def test_security_is_turned_on_under_load_and_no_request_fails(tmp_path):
             await more()
 
     terminal = Terminal(tmp_path / "cluster")
-    with LocalCluster.create(terminal.directory) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(terminal.directory) as cluster:
         cluster.secure()
         async with load(cluster, Credentials()) as more:
             await restart_each("both", "observe", more)

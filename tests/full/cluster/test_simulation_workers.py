@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.waiting import until as wait_until
+from tests.support.waiting import wait_until
 
 ENDS_S = 60.0
 """Far more than an end takes."""
@@ -30,16 +30,16 @@ def start_many() -> "subprocess.Popen[str]":
     return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-async def workers_of(command: "subprocess.Popen[str]") -> list[int]:
+def workers_of(command: "subprocess.Popen[str]") -> list[int]:
     """Its processes, once it has some: workers, and one that multiprocessing keeps for itself."""
-    await wait_until(lambda: len(children(command.pid)) > 1, "workers run")
+    wait_until(lambda: len(children(command.pid)) > 1, "workers run")
     return children(command.pid)
 
 
-async def test_ctrl_c_ends_with_what_was_found_so_far_and_leaves_no_process() -> None:
+def test_ctrl_c_ends_with_what_was_found_so_far_and_leaves_no_process() -> None:
     """At any moment: also while workers are still being started."""
     with start_many() as command:
-        workers = await workers_of(command)
+        workers = workers_of(command)
         # As a terminal does it: to every process.
         for pid in (*workers, command.pid):
             os.kill(pid, signal.SIGINT)
@@ -47,12 +47,12 @@ async def test_ctrl_c_ends_with_what_was_found_so_far_and_leaves_no_process() ->
 
     assert (130, "") == (command.returncode, err)
     assert re.search(r"^raft: [\d,]+ seeds? from 0, then interrupted: all held; ", out, re.MULTILINE), out
-    await wait_until(lambda: not any(map(alive, workers)), "no process is left")
+    wait_until(lambda: not any(map(alive, workers)), "no process is left")
 
 
-async def test_workers_end_when_whoever_started_them_is_killed() -> None:
+def test_workers_end_when_whoever_started_them_is_killed() -> None:
     with start_many() as command:
-        workers = await workers_of(command)
+        workers = workers_of(command)
         command.kill()
 
-    await wait_until(lambda: not any(map(alive, workers)), "no process is left")
+    wait_until(lambda: not any(map(alive, workers)), "no process is left")

@@ -51,7 +51,7 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
     with LocalCluster.create(tmp_path, engine=engine, settings={"log": {"segment_mib": 1}}) as cluster:
         cluster.start(environment=older)
         await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), "the older release serves", patience_s=90, blocking=True)
-        async with connect(cluster.endpoints, timeout=30) as client, Workload(cluster.endpoints, writers=2, readers=1) as load:
+        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client, Workload(cluster.endpoints, writers=2, readers=1) as load:
             assert 5 == (await asyncio.to_thread(quorate, "upgrade", "finish")).code
             await restart("n1")
             assert ["may go back", "older release", "older release"] == await asyncio.to_thread(states, quorate)

@@ -4,18 +4,17 @@ import json
 import os
 import shutil
 import subprocess
-import time
+from collections.abc import Callable
 from pathlib import Path
 from uuid import uuid4
 
 from quorate.cluster.local.ports import free_ports
 from tests.support.paths import ROOT
+from tests.support.waiting import TimedOut, wait_until
 
 NODES = ("n1", "n2", "n3")
 HEALTHY_S = 90.0
 """Two cores shared with a whole test run; a quiet machine needs five seconds."""
-POLL_S = 1.0
-"""Each look starts two programs for each container."""
 TEST_S = 900
 """For a test that may have to build the image first."""
 
@@ -95,11 +94,16 @@ class Compose:
 
     def wait_healthy(self, *names: str) -> None:
         """Until all of them (all services, where none is named) are healthy; fails with their logs."""
-        deadline = time.monotonic() + HEALTHY_S
-        waiting = set(names or self.services)
-        while waiting := {name for name in waiting if self.health(name) != "healthy"}:
-            assert time.monotonic() < deadline, f"not healthy: {sorted(waiting)}\n{self.run('logs', '--tail', '40')}"
-            time.sleep(POLL_S)
+        for name in names or self.services:
+            self.wait_until(lambda name=name: self.health(name) == "healthy", f"{name} is healthy")
+
+    def wait_until(self, condition: Callable[[], object], what: str) -> None:
+        """`waiting.wait_until`, with the logs of the containers in its error."""
+        try:
+            wait_until(condition, what, patience_s=HEALTHY_S)
+        except TimedOut as error:
+            error.add_note(self.run("logs", "--tail", "40"))
+            raise
 
     def up(self) -> None:
         self.run("up", "--detach", "--no-build")

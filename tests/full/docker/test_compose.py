@@ -14,10 +14,10 @@ import pytest
 from quorate.cluster.client import Client, connect
 from quorate.cluster.wire.errors import QuorateError
 from tests.full.docker.compose import NODES, TEST_S, Compose, exit_code, missing
+from tests.support.waiting import until
 
 WRITES = 50
 """Acknowledged writes that each phase waits for: enough for many batches, few enough for a busy machine."""
-PHASE_S = 60.0
 
 pytestmark = [pytest.mark.timeout(TEST_S), pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}")]
 
@@ -39,7 +39,6 @@ class Writer:
     def __init__(self, client: Client) -> None:
         self._client = client
         self.acknowledged: dict[str, str] = {}
-        self._more = asyncio.Condition()
 
     async def run(self) -> None:
         for number in count():
@@ -47,13 +46,10 @@ class Writer:
             with contextlib.suppress(QuorateError):
                 await self._client.put(key, value)
                 self.acknowledged[key] = value
-            async with self._more:
-                self._more.notify_all()
 
     async def wait_for_more(self) -> None:
         wanted = len(self.acknowledged) + WRITES
-        async with asyncio.timeout(PHASE_S), self._more:
-            await self._more.wait_for(lambda: len(self.acknowledged) >= wanted)
+        await until(lambda: len(self.acknowledged) >= wanted, f"{WRITES} more acknowledged writes")
 
 
 @contextlib.asynccontextmanager

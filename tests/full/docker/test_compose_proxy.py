@@ -11,6 +11,7 @@ import pytest
 
 from quorate.cluster.client import connect
 from tests.full.docker.compose import NODES, TEST_S, Compose, missing
+from tests.support.waiting import PATIENCE_S
 from tests.support.workload import Workload
 
 pytestmark = [pytest.mark.timeout(TEST_S), pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}")]
@@ -67,12 +68,12 @@ async def test_nodes_share_no_network_and_a_leader_that_is_cut_off_is_followed_b
     assert reaches(compose, PROXY, peers["n1"], 7101), "the proxy does"
     assert [] == [pair for pair in permutations(NODES, 2) if reaches(compose, pair[0], peers[pair[1]], 7101)]
 
-    async with connect(compose.endpoints, timeout=30) as client, Workload(",".join(compose.endpoints)) as load:
+    async with connect(compose.endpoints, timeout=PATIENCE_S) as client, Workload(",".join(compose.endpoints)) as load:
         await load.progress(50)
         leader = (await client.status()).node
         await put_faults(compose, {"shape": {"kind": "isolate", "node": "leader"}})
         others = [address for name, address in zip(NODES, compose.endpoints, strict=True) if name != leader]
-        async with connect(others, timeout=30) as beside:
+        async with connect(others, timeout=PATIENCE_S) as beside:
             await beside.put("written", "without it")
             successor = (await beside.status()).node
         await heal(compose)

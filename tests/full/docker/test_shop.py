@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import time
 import urllib.request
 from collections.abc import Iterator
 
@@ -11,8 +10,6 @@ import pytest
 from tests.full.docker.compose import TEST_S, Compose, missing
 
 PARTS = ("shop", "warehouse", "bank", "postgresql", "mariadb", "rabbitmq", "n1")
-PATIENCE_S = 90.0
-"""Until there are further orders of every way, after a death on a busy machine."""
 
 pytestmark = [
     pytest.mark.timeout(TEST_S),
@@ -41,18 +38,18 @@ def docker(*arguments: str) -> str:
 def wait_for_orders(compose: Compose) -> None:
     """Until there are more of each way than at the call."""
     before: dict[str, int] = {}
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
+
+    def has_more() -> bool:
+        nonlocal before
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{compose.control}/orders", timeout=10) as answer:
                 orders = {way: len(of_way) for way, of_way in json.load(answer).items()}
         except OSError:
             orders = {}
         before = before or orders
-        if orders and all(count > before[way] for way, count in orders.items()):
-            return
-        assert time.monotonic() < deadline, f"no further orders: {before}, {orders}\n{compose.run('logs', '--tail', '40')}"
-        time.sleep(0.2)
+        return bool(orders) and all(count > before[way] for way, count in orders.items())
+
+    compose.wait_until(has_more, "further orders of every way")
 
 
 def test_each_order_happens_everywhere_or_nowhere_whichever_part_is_killed(compose: Compose) -> None:

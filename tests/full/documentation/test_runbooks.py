@@ -11,7 +11,7 @@ from quorate import connect
 from quorate.cluster.local import LocalCluster
 from tests.support.documentation.pages import blocks, page
 from tests.support.documentation.tours import Tour
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = [pytest.mark.timeout(600)]
 
@@ -123,7 +123,7 @@ async def nodes_fail(operator: Operator) -> None:
 async def two_disks_are_lost(operator: Operator) -> None:
     """n3 survives, without the last write."""
     cluster = operator.cluster
-    async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=30) as client:
+    async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=PATIENCE_S) as client:
         kept = await client.put("x", "kept")
         await until(lambda: cluster.status("n3", timeout_s=30).groups["default"].revision >= kept.revision, "n3 has it", blocking=True)
         cluster.stop("n3")
@@ -136,7 +136,7 @@ async def two_disks_are_lost(operator: Operator) -> None:
     assert "survivor-n3.backup" in operator.follow("A majority is lost", 1)
     restore_all(operator)
 
-    async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=30) as client:
+    async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=PATIENCE_S) as client:
         read = (await client.get("x")).text
         assert lost.revision < (await client.put("x", "new")).revision
     for tail, verdict in (("info", "VALID"), ("ok", "INVALID")):

@@ -1,4 +1,4 @@
-"""The Python examples of the pages run as one session for each page, on one cluster for all of them.
+"""The Python examples of the pages run as one session for each page, each on its own cluster.
 
 `print(...)  # text` must print that text, unless the block is marked as one that varies.
 """
@@ -15,6 +15,7 @@ from quorate.cluster.chaos import record
 from quorate.cluster.cli.exits import Exit
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.chaos.made_records import passed
+from tests.support.cluster.processes import running_cluster
 from tests.support.documentation.examples import COMMANDS, ELSEWHERE, PRINTED, SESSIONS, run
 from tests.support.documentation.pages import blocks, page
 from tests.support.documentation.tours import Tour, shape, steps
@@ -25,13 +26,11 @@ FIXED_CONTROL = "localhost:8474"
 """What they write for that of its fault proxy; also the default of Toxiproxy's clients."""
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    folder = tmp_path_factory.mktemp("pages") / "cluster"
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    folder = tmp_path / "cluster"
     settings = {"groups": {"orders": {}}, "faults": {"files": True, "admin": True}}
-    with LocalCluster.create(folder, proxied=True, settings=settings) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(folder, proxied=True, settings=settings) as cluster:
         yield cluster
 
 

@@ -16,12 +16,13 @@ from sqlalchemy import text
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
 from quorate.transactions import Coordinator
+from tests.support.cluster.processes import running_cluster
 from tests.support.databases import PostgreSQL, Server, mariadb, postgresql, running
 from tests.support.documentation.examples import ON_A_CLUSTER, SERVICES
 from tests.support.documentation.pages import page, rows
 from tests.support.documentation.programs import play
 from tests.support.documentation.tours import Tour, steps
-from tests.support.waiting import until
+from tests.support.waiting import wait_until
 
 __all__ = ["mariadb", "postgresql"]
 
@@ -31,11 +32,9 @@ FIXED_PORT = "8080"
 ACCOUNT = "CREATE TABLE account (id INT PRIMARY KEY, balance INT NOT NULL CHECK (balance >= 0))", "INSERT INTO account VALUES (1, 1000)"
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path_factory.mktemp("transactions") / "cluster", settings={"groups": {"orders": {}}}) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path / "cluster", settings={"groups": {"orders": {}}}) as cluster:
         yield cluster
 
 
@@ -71,7 +70,7 @@ def test_a_service_takes_part_as_the_page_shows(tour: Tour) -> None:
 
     with subprocess.Popen([sys.executable, "-c", program], cwd=tour.folder, env=tour.environment, stdout=subprocess.DEVNULL) as service:
         try:
-            asyncio.run(until(listens, "the service answers", blocking=True))
+            wait_until(listens, "the service answers")
             play(tour, text)
         finally:
             service.terminate()

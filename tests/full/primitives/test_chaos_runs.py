@@ -10,13 +10,13 @@ from quorate.cluster.chaos import scenario_files
 from quorate.cluster.chaos.cluster_under_test import ClusterUnderTest
 from quorate.cluster.chaos.run import ChaosRun, RunOptions
 from quorate.cluster.chaos.scenario import Load
-from quorate.cluster.local import LocalCluster
 from quorate.cluster.runtime.clock import BootClock
 from quorate.cluster.verify.checks import check
 from quorate.cluster.verify.recorder import Recorder
 from quorate.cluster.verify.verdict import Answer
-from tests.support.primitives.workloads import BUDGET, POLL_S, USES, WORKLOADS
-from tests.support.runs import contradicts_nothing
+from tests.support.cluster.processes import running_cluster
+from tests.support.primitives.workloads import BUDGET, USES, WORKLOADS
+from tests.support.runs import CONCLUSIVE_S, require_passed, until_acknowledged
 
 LOAD = Load(clients=12, rate=300, keys=4)
 
@@ -24,9 +24,7 @@ LOAD = Load(clients=12, rate=300, keys=4)
 @pytest.mark.parametrize("engine", ["raft", "zab", "kraft", "multipaxos", "fastpaxos"])
 async def test_they_are_right_when_the_leader_is_killed(tmp_path: Path, engine: str) -> None:
     clock = BootClock()
-    with LocalCluster.create(tmp_path / "cluster", engine=engine) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path / "cluster", engine=engine) as cluster:
         addresses = {name: cluster.client_address(name) for name in cluster.names}
         recorders = [Recorder(now_ns=clock.now_ns, facts=kind.facts()) for kind in WORKLOADS]
         workloads = [kind(LOAD, addresses, recorder, clock, 1) for kind, recorder in zip(WORKLOADS, recorders, strict=True)]
@@ -34,10 +32,8 @@ async def test_they_are_right_when_the_leader_is_killed(tmp_path: Path, engine: 
         async def go_on() -> None:
             """Until all have done something more."""
             goals = [workload.meter.acknowledged + USES for workload in workloads]
-            while any(workload.meter.acknowledged < goal for workload, goal in zip(workloads, goals, strict=True)):
-                for workload in workloads:
-                    workload.check()
-                await asyncio.sleep(POLL_S)
+            for workload, goal in zip(workloads, goals, strict=True):
+                await until_acknowledged(workload, goal)
 
         async with AsyncExitStack() as entered:
             for workload in workloads:
@@ -59,9 +55,9 @@ async def test_they_are_right_when_the_leader_is_killed(tmp_path: Path, engine: 
 @pytest.mark.parametrize(("engine", "workload"), [("raft", "semaphores"), ("zab", "queues")])
 async def test_a_chaos_run_judges_them(tmp_path: Path, engine: str, workload: str) -> None:
     found = scenario_files.find("leader-kill-loop")
-    options = RunOptions(found, engine, 5, 6.0, tmp_path, "leader-kill-loop", BUDGET, workload)
+    options = RunOptions(found, engine, 5, CONCLUSIVE_S, tmp_path, "leader-kill-loop", BUDGET, workload)
     made = await ChaosRun(options, ClusterUnderTest.of(found, engine, tmp_path / "cluster"), print).run()
 
-    assert contradicts_nothing(made.verdict.value), made.reasons
+    require_passed(made.verdict, made.reasons)
     assert [(workload.removesuffix("s"), Answer.VALID)] == [(check.model, check.answer) for check in made.checks]
     assert made.faults

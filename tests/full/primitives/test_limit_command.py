@@ -11,8 +11,11 @@ from typing import NamedTuple, TextIO
 import pytest
 
 from quorate.cluster.local import LocalCluster
+from tests.support.primitives.lock_command import shell
 from tests.support.terminal import Terminal
 from tests.support.waiting import until
+
+__all__ = ["shell"]
 
 RATE = 60
 """In a second: less than three processes ask for, also where each write is slow."""
@@ -44,17 +47,6 @@ class Use(NamedTuple):
     asked_s: float
     answered_s: float
     most: float
-
-
-@pytest.fixture(scope="module")
-def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
-    terminal = Terminal(tmp_path_factory.mktemp("limits") / "cluster")
-    try:
-        up = terminal.up()
-        assert 0 == up.code, up
-        yield terminal
-    finally:
-        terminal.clean_up()
 
 
 def test_commands_run_as_often_as_the_limit_allows_and_no_more(shell: Terminal) -> None:

@@ -7,6 +7,7 @@ import pytest
 from quorate import Credentials, Forbidden, SharedLimiter, connect
 from quorate.cluster.local import LocalCluster
 from tests.support.documentation.tours import Tour
+from tests.support.waiting import PATIENCE_S
 
 
 async def test_a_user_without_rights_gets_no_part_of_the_rate(tmp_path: Path) -> None:
@@ -16,7 +17,7 @@ async def test_a_user_without_rights_gets_no_part_of_the_rate(tmp_path: Path) ->
         cluster.wait_ready()
         Tour(tmp_path).run("umask 077; quorate user add shop && quorate user token shop >token", codes=[0])
         shop = Credentials(authority=cluster.credentials.authority, token_file=tmp_path / "token")
-        async with connect(cluster.endpoints, credentials=shop, timeout=30) as client:
+        async with connect(cluster.endpoints, credentials=shop, timeout=PATIENCE_S) as client:
             for mode in ("local", "owner", "quota", "strict"):
                 with pytest.raises(Forbidden):
                     await SharedLimiter("api", rate="10/s", on=client, mode=mode, timeout=20).take()

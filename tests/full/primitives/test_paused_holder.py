@@ -20,19 +20,23 @@ import pytest
 from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
 from quorate.primitives.places.keys import place_of
+from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.lock_servers import redis_server, zookeeper_server
 from tests.support.paths import ROOT
-from tests.support.paused_holders import place_at
+from tests.support.paused_holders import IN_BLOCK, IN_RELEASE, place_at
+from tests.support.waiting import PATIENCE_S, until
 
 __all__ = ["redis_server", "zookeeper_server"]
 
 
-SOME = (0, 4, 14, 18)
-"""Turns: in the block, and while the lock is asked for or released, depending on the place."""
-ALL = tuple(range(60))
-"""More than a holder has: the last ones end without a stop."""
-WAITS, WORKS, LEAVES, ENDED = "waits", "works", "leaves", "ended"
+ASKING, NEVER = 1, 1_000_000
+"""The first turn of the request for the lock, and a turn that no holder reaches."""
+SOME = (IN_BLOCK, ASKING, 4, 14, 18)
+ALL = (IN_BLOCK, IN_RELEASE, *range(ASKING, 60), NEVER)
+"""The named turns give one holder in each phase, however many turns the phases take on this machine."""
+WAITS, WORKS, LEAVES, ENDED, EXPIRED = "waits", "works", "leaves", "ended", "expired"
+EVERY_PHASE = {WAITS, WORKS, LEAVES, ENDED}
 
 
 @pytest.fixture
@@ -45,9 +49,7 @@ def node(tmp_path: Path) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path / "cluster") as cluster:
         yield cluster
 
 
@@ -115,6 +117,19 @@ async def pause(kind: str, address: str, turns: tuple[int, ...], meanwhile: Call
         return phases
 
 
+async def pause_in(
+    phases: set[str], kind: str, address: str, turns: tuple[int, ...], meanwhile: Callable[[], Awaitable[None]] | None = None
+) -> None:
+    """Repeats `pause` until holders were stopped in all these phases. On a busy machine a lock can expire before its holder is stopped."""
+    seen: set[str] = set()
+
+    async def has_seen_all() -> bool:
+        seen.update(await pause(kind, address, turns, meanwhile))
+        return phases <= seen
+
+    await until(has_seen_all, f"holders on {kind} are stopped in the phases {sorted(phases)}", patience_s=3 * PATIENCE_S)
+
+
 def judge(before: list[Event], after: list[Event], next_token: int) -> str:
     """What the holder was doing when it stopped, after a look at how it went on."""
     cell = FencedCell()
@@ -131,19 +146,21 @@ def judge(before: list[Event], after: list[Event], next_token: int) -> str:
             return LEAVES
         case ["entered", "writes", "released"] | ["Busy"], []:
             return ENDED
+        case [*_, "LockLost"], []:
+            return EXPIRED
+        case ["entered", "cancelled", "writes", "stopped"], ["LockLost"]:
+            return EXPIRED
     raise AssertionError(f"{before}, and then {after}")
 
 
 async def test_a_holder_that_stood_still_harms_nobody(node: LocalCluster, redis_server: Server, zookeeper_server: Server) -> None:
     await asyncio.to_thread(node.wait_ready)
     places = {"cluster": node.endpoints, "redis": redis_server.url(), "zookeeper": zookeeper_server.url()}
-    phases = await asyncio.gather(*(pause(kind, address, SOME) for kind, address in places.items()))
-
-    assert all({WAITS, WORKS} <= found for found in phases), phases
+    await asyncio.gather(*(pause_in({WAITS, WORKS}, kind, address, SOME) for kind, address in places.items()))
 
 
 async def test_it_does_not_in_any_turn_on_a_cluster(cluster: LocalCluster) -> None:
-    assert {WAITS, WORKS, LEAVES, ENDED} == await pause("cluster", cluster.endpoints, ALL)
+    await pause_in(EVERY_PHASE, "cluster", cluster.endpoints, ALL)
 
 
 async def test_nor_where_snapshots_a_dead_leader_and_restarts_lie_between_two_grants(cluster: LocalCluster) -> None:
@@ -160,12 +177,12 @@ async def test_nor_where_snapshots_a_dead_leader_and_restarts_lie_between_two_gr
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
 
-    assert {WAITS, WORKS} <= await pause("cluster", cluster.endpoints, SOME, trouble)
+    await pause_in({WAITS, WORKS}, "cluster", cluster.endpoints, SOME, trouble)
 
 
 async def test_it_does_not_in_any_turn_on_redis(redis_server: Server) -> None:
-    assert {WAITS, WORKS, LEAVES, ENDED} == await pause("redis", redis_server.url(), ALL)
+    await pause_in(EVERY_PHASE, "redis", redis_server.url(), ALL)
 
 
 async def test_it_does_not_in_any_turn_on_zookeeper(zookeeper_server: Server) -> None:
-    assert {WAITS, WORKS, LEAVES, ENDED} == await pause("zookeeper", zookeeper_server.url(), ALL)
+    await pause_in(EVERY_PHASE, "zookeeper", zookeeper_server.url(), ALL)

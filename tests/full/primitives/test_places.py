@@ -7,6 +7,7 @@ import pytest
 
 from quorate.cluster.local import LocalCluster
 from tests.contracts.places import PlaceContract, name
+from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.lock_servers import redis_server, zookeeper_server
 from tests.support.primitives.backends import ClusterWorld, ZooKeeperWorld, entered
@@ -16,9 +17,7 @@ __all__ = ["entered", "name", "redis_server", "zookeeper_server"]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path_factory.mktemp("locks") / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path_factory.mktemp("locks") / "cluster") as cluster:
         yield cluster
 
 

@@ -1,4 +1,4 @@
-"""One real cluster for all tests of transactions that need one, and its HTTP ports as curl uses them."""
+"""A real cluster for each test of transactions that needs one, and its HTTP ports as curl uses them."""
 
 from tests.full.transactions.live_cluster import nodes, stock, world
 from tests.support.cluster.cli.command import quorate

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
 from typing import NamedTuple
 
 import aiohttp
@@ -11,9 +12,8 @@ from quorate import connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
 from tests.full.transactions.web_service import WebService
-
-SOON_S = 20.0
-POLL_S = 0.02
+from tests.support.cluster.processes import STEADY, running_cluster
+from tests.support.waiting import until
 
 
 class World(NamedTuple):
@@ -24,14 +24,11 @@ class World(NamedTuple):
     """HTTP addresses; the first one leads the coordinator."""
 
 
-@pytest.fixture(scope="session")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    folder = tmp_path_factory.mktemp("http")
-    [port] = free_ports(1, folder)
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[World]:
+    [port] = free_ports(1, tmp_path)
     settings = {"services": {"transactions": {"services": {"stock": f"http://127.0.0.1:{port}"}, "hosts": ["cluster.example"]}}}
-    with LocalCluster.create(folder / "cluster", settings=settings) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with running_cluster(tmp_path / "cluster", settings=settings | STEADY) as cluster:
         yield World(cluster, port, asyncio.run(http_addresses(cluster.endpoints)))
 
 
@@ -75,12 +72,12 @@ class Node:
 
     async def until(self, path: str, is_it: Callable[[dict[str, object]], object]) -> dict[str, object]:
         """What the node answers, once that is as wanted."""
-        async with asyncio.timeout(SOON_S):
-            while True:
-                _, told = await self.get(path)
-                if is_it(told):
-                    return told
-                await asyncio.sleep(POLL_S)
+
+        async def wanted_answer() -> dict[str, object] | None:
+            _, told = await self.get(path)
+            return told if is_it(told) else None
+
+        return await until(wanted_answer, f"the wanted answer to GET {path}")
 
     async def told(self, gid: str, is_it: Callable[[dict[str, object]], object]) -> dict[str, object]:
         return await self.until(f"/transactions/{gid}", is_it)

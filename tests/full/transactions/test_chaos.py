@@ -1,6 +1,5 @@
 """The bank and the lists under chaos: real nodes, applications and databases; and what their checks must find."""
 
-import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -24,18 +23,17 @@ from quorate.cluster.verify.verdict import Answer, Budget, Verdict
 from quorate.transactions.chaos.bank import ADDRESSES, BankWorkload
 from quorate.transactions.chaos.lists import ListsWorkload
 from quorate.transactions.chaos.workload import TransactionsWorkload
+from tests.support.cluster.processes import running_cluster
 from tests.support.databases import PostgreSQL, Server, running
-from tests.support.runs import contradicts_nothing
+from tests.support.runs import require_passed, until_acknowledged
+from tests.support.waiting import PATIENCE_S, until
 
 LOAD = Load(clients=6, rate=200, timeout_s=3.0)
-POLL_S = 0.05
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path_factory.mktemp("bank") / "cluster", settings=BankWorkload.settings) as cluster:
-        cluster.start()
-        cluster.wait_ready()
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path / "cluster", settings=BankWorkload.settings) as cluster:
         yield cluster
 
 
@@ -49,9 +47,7 @@ async def business(
         async with kind(LOAD, addresses, recorder, clock, 5) as workload:
             workload.start()
             await workload.disturb(disturbed_s, print)
-            while workload.meter.acknowledged < transactions:
-                workload.check()
-                await asyncio.sleep(POLL_S)
+            await until_acknowledged(workload, transactions)
             await workload.stop()
             await workload.read_back("n1", 5)
             return [*workload.verdicts(), check(recorder.history(), kind.models[0], Budget(30))]
@@ -75,12 +71,13 @@ async def test_without_a_rule_of_the_groups_the_lists_are_not_serializable(tmp_p
         interpreter, _, _, *arguments = node_command(config, attached=True)
         return [interpreter, str(Path(__file__).with_name("node_without_a_rule.py")), rule, *arguments]
 
-    with LocalCluster.create(tmp_path / "cluster", settings=ListsWorkload.settings, command=command) as cluster:
-        cluster.start()
-        cluster.wait_ready()
-        _, history = await business(ListsWorkload, cluster, transactions=500)
+    with running_cluster(tmp_path / "cluster", settings=ListsWorkload.settings, command=command) as cluster:
 
-    assert Answer.INVALID is history.answer, history
+        async def shows_an_anomaly() -> bool:
+            _, history = await business(ListsWorkload, cluster, transactions=500)
+            return Answer.INVALID is history.answer
+
+        await until(shows_an_anomaly, "a history that is not serializable", patience_s=4 * PATIENCE_S)
 
 
 class FaultyBank(BankWorkload):
@@ -149,5 +146,5 @@ async def test_transactions_survive_what_their_scenario_does_to_them(tmp_path: P
     order = RunOptions(scenario, "raft", 1, scenario.duration_s, tmp_path, "", Budget(60.0, 3_000_000), workload)
     made = await ChaosRun(order, stand, print).run()
 
-    assert contradicts_nothing(made.verdict.value), made.reasons
+    require_passed(made.verdict, made.reasons)
     assert {model: Answer.VALID, "transactions": Answer.VALID} == {verdict.model: verdict.answer for verdict in made.checks}

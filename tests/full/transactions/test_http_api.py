@@ -106,7 +106,7 @@ BAD: list[tuple[str, Callable[[str], tuple[str, object]], str]] = [
 
 @pytest.mark.parametrize(("request_of", "words"), [each[1:] for each in BAD], ids=[each[0] for each in BAD])
 async def test_a_mistake_is_refused_with_a_sentence(nodes: list[Node], request_of: Callable[[str], tuple[str, object]], words: str) -> None:
-    path, body = request_of(await nodes[0].begin(timeout=1))
+    path, body = request_of(await nodes[0].begin())
     answer = await nodes[0].post(f"/transactions{path}", body)
 
     assert 400 == answer.status

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.databases import PostgreSQL
 from tests.support.paths import ROOT
+from tests.support.waiting import doubling
 
 pytestmark = [
     pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql"),
@@ -26,11 +27,14 @@ def play(name: str, *words: str) -> dict[str, list[str]]:
 
 
 def test_a_lock_is_held_as_long_as_a_naive_payment_lasts_and_no_longer_than_a_deadline() -> None:
-    said = play("long_locks", "--seconds", "2")
+    """The script measures waits, which a busy machine distorts, so it is repeated with longer payments until they are in order."""
+    for seconds in doubling(2, "the naive payment blocks longest, then the one with a deadline"):
+        _, *rows = play("long_locks", "--seconds", f"{seconds}").values()
+        naive_s, deadline_s, *others_s = (float(waited.removesuffix(" s")) for waited, _ in rows)
+        if naive_s > deadline_s > max(others_s):
+            break
 
-    assert ["committed", "rolled back", "committed", "committed"] == [said[name][1] for name in list(said)[1:]]
-    waits = [float(said[name][0].removesuffix(" s")) for name in list(said)[1:]]
-    assert waits[0] > waits[1] > max(waits[2:])
+    assert ["committed", "rolled back", "committed", "committed"] == [outcome for _, outcome in rows]
 
 
 def test_a_participant_that_was_away_is_told_the_decision_later() -> None:

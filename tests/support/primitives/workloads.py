@@ -6,4 +6,3 @@ from quorate.primitives.chaos import LocksWorkload, QueuesWorkload, SemaphoresWo
 WORKLOADS = [LocksWorkload, SemaphoresWorkload, QueuesWorkload]
 USES = 200
 BUDGET = Budget(seconds=30)
-POLL_S = 0.01

@@ -7,19 +7,18 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from quorate.cluster.local import LocalCluster
+from tests.support.cluster.processes import running_cluster
 
 QUORATE = [sys.executable, "-m", "quorate.cluster.cli.main"]
 
 
-@pytest.fixture(scope="module")
-def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    with LocalCluster.create(tmp_path_factory.mktemp("services") / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+@pytest.fixture
+def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
+    with running_cluster(tmp_path / "cluster") as cluster:
         yield os.environ | {"QUORATE_ENDPOINTS": ",".join(map(cluster.client_address, cluster.names))}
 
 

@@ -13,6 +13,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.databases import KINDS, running
+from tests.support.waiting import PATIENCE_S, until
 
 PROGRAM = Path(__file__).with_name("faulty_program.py")
 TABLES = "CREATE TABLE orders (seller INT, number INT)", "CREATE TABLE bill (place {}, seller INT, number INT)"
@@ -20,8 +21,6 @@ PLACE = {"postgresql": "SERIAL PRIMARY KEY", "mariadb": "INT AUTO_INCREMENT PRIM
 KILLS = 8
 SOLD = 5
 """By each shop between two kills."""
-SOON_S = 60.0
-POLL_S = 0.2
 
 
 async def start(url: str, what: str) -> Process:
@@ -42,12 +41,11 @@ async def rows(url: str, question: str) -> list[tuple[int, ...]]:
 
 
 async def until_count(url: str, question: str, is_it: Callable[[int], bool]) -> None:
-    async with asyncio.timeout(SOON_S):
-        while True:
-            [(count,)] = await rows(url, question)
-            if is_it(count):
-                return
-            await asyncio.sleep(POLL_S)
+    async def is_reached() -> bool:
+        [(count,)] = await rows(url, question)
+        return is_it(count)
+
+    await until(is_reached, f"the wanted result of {question}", patience_s=2 * PATIENCE_S)
 
 
 async def until_sold(url: str, shops: list[Process]) -> None:

@@ -16,18 +16,17 @@ from quorate.transactions.resources import TOPICS, BranchId, Finished
 from quorate.transactions.topics.administration import TopicsAdministration
 from quorate.transactions.topics.branch import TopicsResource
 from quorate.transactions.topics.service import GROUP
+from tests.support.cluster.processes import running_cluster
 from tests.support.transactions.topics.shop import Shop
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, until
 
 ORDERS = 150
 LASTS_S = 60
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path_factory.mktemp("topics") / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path / "cluster") as cluster:
         yield cluster
 
 
@@ -69,7 +68,7 @@ async def test_messages_of_a_dead_process_are_delivered_if_its_database_has_comm
     if has_worker:
         worker = Coordinator(cluster.endpoints)
         worker.finish_branches_in("shop", living.database.engine.url.render_as_string())
-        async with worker, asyncio.timeout(PATIENCE_S):
+        async with worker:
             await no_more_held(worker)
     async with living.tx, asyncio.timeout(PATIENCE_S):
         found = await anext(living.tx.messages(topic, group="billing"))
@@ -84,8 +83,11 @@ async def no_more_held(tx: Coordinator) -> None:
     """Once no message waits for its transaction."""
     assert tx._cluster is not None
     topics = TopicsAdministration(tx._cluster, "", token_hex)
-    while (await topics.survey()).held_count:  # noqa: ASYNC110  (they are decided by themselves)
-        await asyncio.sleep(0.02)
+
+    async def none_is_held() -> bool:
+        return not (await topics.survey()).held_count
+
+    await until(none_is_held, "no message is held")
 
 
 async def why_held(tx: Coordinator) -> str:
@@ -111,12 +113,13 @@ async def test_the_nodes_deliver_what_the_coordinator_has_committed_though_no_pr
         held.add("seats", "13A", key="", id="")
         await held.prepare()  # and the coordinator has never heard of it
 
-    async with connect(cluster.endpoints) as client, asyncio.timeout(PATIENCE_S):
+    async with connect(cluster.endpoints) as client:
         topics = TopicsAdministration(client, "", token_hex)
-        while (await topics.survey()).held_count:  # noqa: ASYNC110  (they are decided by themselves)
-            await asyncio.sleep(0.02)
-        while (await Administration(client).survey(limit=1)).total:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+
+        async def is_finished() -> bool:
+            return not (await topics.survey()).held_count and not (await Administration(client).survey(limit=1)).total
+
+        await until(is_finished, "no message is held and no transaction is open")
 
         assert [1] == [topic.message_count for topic in (await topics.survey()).topics if topic.name == "seats"]
 
@@ -144,9 +147,8 @@ async def test_every_order_is_billed_though_the_leader_is_killed(cluster: LocalC
                 await asyncio.to_thread(cluster.kill, (await client.status()).node)
             await order(number)
         ordered = set(await shop.orders())
-        async with asyncio.timeout(PATIENCE_S):
-            while billed != ordered:  # noqa: ASYNC110  (they come by themselves)
-                await asyncio.sleep(0.02)
+        await until(lambda: ordered <= billed, "every order is billed")
         billing.cancel()
 
+    assert ordered == billed
     assert len(ordered) > ORDERS // 2
