@@ -63,8 +63,12 @@ class Acceptor:
         state, log, ballot = self.state, self.state.log, message.ballot
         values = unpack_received(message.values, marked=True)
         first = values[0].index if values else 1
-        if not 0 < first <= log.last + 1 + state.options.gap_max:
-            raise InvalidMessage(f"a value for slot {first}; the highest known is {log.last}")
+        if first < 1:
+            raise InvalidMessage(f"a value for slot {first}; slots begin at 1")
+        if first > log.last + 1 + state.options.gap_max:
+            # A leader's first accept to a peer begins above its own commit index, however far behind the peer is. A vote there would leave
+            # a gap that no promise can report, so the accept counts as lost, and the next heartbeat reply shows the leader where to begin.
+            return
         for slot, entry in enumerate(values, first):
             if entry.index != slot or entry.term != ballot or entry.kind & FAST:
                 raise InvalidMessage(f"slot {entry.index} of ballot {entry.term}, where {slot} of ballot {ballot} should stand")
