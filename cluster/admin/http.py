@@ -14,6 +14,8 @@ from http import HTTPStatus
 from importlib import import_module
 from typing import TYPE_CHECKING, cast
 
+import structlog
+
 from quorate.cluster.admin.guard import METRICS, PROBES, HttpGuard
 from quorate.cluster.admin.samples import Sample
 from quorate.cluster.tls.listening import Port
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from aiohttp.web import AppRunner, RouteDef
 
 PATHS = (*PROBES, METRICS)
+NOT_LOADED = "the HTTP routes cannot be loaded"
 IDLE_S_MAX = 75.0
 """Of a connection, which anybody can open. Load balancers commonly keep theirs for 60 s, and should be the first to close them."""
 PLAIN_PROBE = re.compile(rb"GET (?P<path>/health|/ready) HTTP/1\.[01]\r\n(?:[^\r\n]+\r\n)*(?P<end>\r\n)?")
@@ -104,13 +107,17 @@ class AdminServer:
             self._loading = asyncio.create_task(self._load())
 
     async def _load(self) -> None:
-        """Starts the application for the waiting connections. If that fails they get the reason, and the next request tries again."""
+        """Starts the application for the waiting connections. If that fails they get status 503, and the next request tries again."""
         try:
             await asyncio.to_thread(self._import_modules)
             await self.start_application()
         except Exception as error:
+            problem = f"{type(error).__name__}: {error}"
+            structlog.get_logger().error(NOT_LOADED, problem=problem)
+            # The guard has not checked these callers, so the rule for the probes' reasons applies.
+            shown = "see the node's log" if self._guard.requires_users else problem
             for connection in self._waiting():
-                connection.refuse(f"the HTTP routes cannot be loaded: {type(error).__name__}: {error}")
+                connection.refuse(f"{NOT_LOADED}: {shown}")
         else:
             for connection in self._waiting():
                 self._serve_with_application(connection)

@@ -11,7 +11,9 @@ import aiohttp
 import pytest
 from aiohttp import web
 from prometheus_client.parser import text_string_to_metric_families
+from structlog.testing import capture_logs
 
+from quorate.cluster.admin.guard import HttpGuard
 from quorate.cluster.admin.http import AdminServer
 from quorate.cluster.admin.samples import Distribution, Sample
 from quorate.cluster.wire.errors import BadRequest, QuorateError, Unavailable
@@ -234,3 +236,16 @@ async def test_a_failure_to_load_the_routes_is_reported_and_the_next_request_tri
 
     asked.server._routes = routes
     assert (200, "") == await asked.get("/metrics")
+
+
+async def test_where_users_are_required_only_the_log_says_why_the_routes_cannot_be_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(HttpGuard, "requires_users", True)
+    server = AdminServer(lambda: (True, ""), lambda: (True, ""), list, modules=["a_missing_module"])
+    await server.listen("127.0.0.1:0")
+    with capture_logs() as lines:
+        answer = await exchange(server, b"GET /metrics HTTP/1.0\r\n\r\n")
+    await server.close()
+
+    assert b"503" == answer.split()[1]
+    assert b"a_missing_module" not in answer
+    assert ["ModuleNotFoundError: No module named 'a_missing_module'"] == [line["problem"] for line in lines]
