@@ -10,7 +10,7 @@ import pytest
 from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, doubling, until
 
 COORDINATOR = "c0ffee0000000001"
 _numbers = count(os.getpid() << 32)  # the workers of a run share servers, whose names of branches are not by database
@@ -155,11 +155,17 @@ class ResourceManagerContract:
 
     async def test_a_lock_is_not_waited_for_longer_than_the_branch_allows(self, world: World) -> None:
         manager = await world.manager()
-        first, second = await manager.begin(new_branch(), timeout=PATIENCE_S), await manager.begin(new_branch(), timeout=1)
+        first = await manager.begin(new_branch(), timeout=10 * PATIENCE_S)
         await world.add(first, 1)
-        with pytest.raises(Exception, match=r"(?i)lock"):
-            await asyncio.wait_for(world.add(second, 1), PATIENCE_S)
-        await second.abandon()
+
+        for timeout_s in doubling(1, "the second branch reaches the lock before its own time is over"):
+            second = await manager.begin(new_branch(), timeout=timeout_s)
+            adding = asyncio.create_task(world.add(second, 1))
+            await until(adding.done, "the second branch gives up")
+            assert adding.exception() is not None
+            await second.abandon()
+            if "lock" in str(adding.exception()).lower():
+                break
         await first.abandon()
 
     async def test_branches_of_one_transaction_are_told_apart(self, world: World) -> None:

@@ -129,7 +129,8 @@ async def is_let_in(call, request):
     return True
 
 
-async def test_each_method_lets_in_those_who_have_its_rights_and_nobody_else(tmp_path):
+async def test_each_method_lets_in_those_who_have_its_rights_and_nobody_else(tmp_path, monkeypatch):
+    monkeypatch.setattr("quorate.cluster.access.control.LOGIN_S_MAX", 3_600)  # Connections without a user stay open.
     async with secured(tmp_path, faults={"admin": True}, groups=["orders"]) as n1:
         callers = {name: await n1.add(name, grants) for name, grants in ROLES.items()}
         callers |= {"nobody": n1.nobody, "stranger": n1.credentials("eve"), "ada": n1.credentials("ada")}
@@ -139,7 +140,6 @@ async def test_each_method_lets_in_those_who_have_its_rights_and_nobody_else(tmp
 
         assert set(unknown.value.message.partition("known: ")[2].split(", ")) == {request[0] for _, request in TABLE}
         for allowed, request in TABLE:
-            lines |= {name: await n1.line(callers[name]) for name in ("nobody", "stranger")}  # the node closes these after a while
             assert allowed | {"ada"} == {name for name, call in lines.items() if await is_let_in(call, request)}, request
 
 

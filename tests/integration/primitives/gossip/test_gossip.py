@@ -94,7 +94,8 @@ async def test_a_value_that_fits_no_datagram_arrives_too() -> None:
         assert bytes(60_000) == two.map("files")["large"]
 
 
-async def test_what_a_node_writes_before_it_leaves_stays() -> None:
+async def test_what_a_node_writes_before_it_leaves_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.primitives.gossip.gossip.LEAVE_S_MAX", PATIENCE_S)
     async with gossip("one") as one:
         async with gossip("two", one) as two:
             await until(lambda: "one" in two.members, "it knows a member to hand its writes to")
@@ -119,7 +120,8 @@ async def test_malformed_packets_are_counted_and_dropped() -> None:
             await until(lambda: len(one.members) == 2)
 
 
-async def test_a_process_that_is_started_again_takes_its_name_over() -> None:
+async def test_a_process_that_is_started_again_takes_its_name_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.primitives.gossip.gossip.LEAVE_S_MAX", 0.01)  # Nobody answers the former process.
     cable = Cable()
     async with gossip("one") as one, AsyncExitStack() as crashed:
         former = await crashed.enter_async_context(gossip("two", one, network=cable))

@@ -97,7 +97,8 @@ async def test_what_a_process_has_prepared_before_it_stands_still_is_finished_by
     assert (Finished.COMMITTED, 5) == (finished, await account.read())
 
 
-async def test_only_the_connection_that_prepared_is_closed(mariadb: Server) -> None:
+async def test_only_the_connection_that_prepared_is_closed(mariadb: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.transactions.databases.branch.HELD_S", 10 * PATIENCE_S)
     account = Account(mariadb.url(await mariadb.new_database(), "asyncmy"))
     await account.create()
     first, second, branch = await account.manager(), await account.manager(), new_branch()
@@ -155,6 +156,13 @@ async def test_a_decision_is_carried_out_though_a_connection_is_lost(lossy: tupl
     assert (5 if commit else 0, []) == (await account.read(), await waiting(manager, branch))
 
 
+@pytest.fixture
+def gives_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shortens the wait for a server that will never answer."""
+    monkeypatch.setattr("quorate.transactions.databases.transaction.ANSWER_S", 0.1)
+
+
+@pytest.mark.usefixtures("gives_up_soon")
 async def test_a_branch_is_given_up_though_its_server_has_gone_without_a_word(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager = await account.manager()
@@ -169,6 +177,7 @@ async def test_a_branch_is_given_up_though_its_server_has_gone_without_a_word(lo
     await other.abandon()
 
 
+@pytest.mark.usefixtures("gives_up_soon")
 async def test_a_vote_that_gets_no_answer_is_asked_for_at_the_server_that_has_taken_over(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager, branch = await account.manager(), new_branch()
