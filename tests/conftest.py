@@ -1,6 +1,7 @@
 """Set-up for every test: options, default signal handlers, the Hypothesis profile, and the ban on skips in CI."""
 
 import faulthandler
+import gc
 import os
 import signal
 import sys
@@ -41,6 +42,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if not config.getoption(option):
             config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(marker)])
             items[:] = [item for item in items if not item.get_closest_marker(marker)]
+
+
+def pytest_collection_finish() -> None:
+    """The collected tests live until the run ends. Freezing them spares the garbage collector from scanning them again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)
