@@ -1,118 +1,17 @@
 """Each rule of backups, restoring, addresses, low disks, discovery, upgrades and the keys of gossip has a seed that fails without it, and
 holds with it."""
 
-import asyncio
-
 import pytest
 
-from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_OWN_GROUPS
-from quorate.cluster.runtime import forming, group_machine, restored
-from quorate.cluster.runtime.group_machine import GroupMachine
-from quorate.cluster.runtime.handshake import PeerIdentity
-from quorate.cluster.runtime.member_discovery import MemberDiscovery
-from quorate.cluster.runtime.peers import PeerNetwork
-from quorate.cluster.runtime.upgrade import Upgrade
-from quorate.cluster.service import keyvalue, snapshot
-from quorate.cluster.service.leases import Deadlines
-from quorate.cluster.service.store import pack
 from quorate.cluster.simulation.settings import CONSENSUS
-from quorate.cluster.storage import directory
-from quorate.cluster.storage.directory import OF_BACKUP
-from tests.deterministic.cluster.safeguards import backup_ablations, disk_ablations, gossip_ablations
-from tests.deterministic.cluster.safeguards.address_campaign import only_members_come_back
-from tests.deterministic.cluster.safeguards.discovery_campaign import all_members_form
+from tests.deterministic.cluster.safeguards.operation_ablations import ABLATIONS
 from tests.deterministic.cluster.safeguards.restore_campaigns import (
-    TTL_MS,
-    leases_begin_anew,
-    nodes_begin_at_one_index,
-    numbers_are_new,
     numbers_are_new_after_every_restore,
-    old_clients_are_told,
-    old_nodes_stay_out,
     only_one_backup_forms,
-    used_directories_stay,
 )
-from tests.deterministic.cluster.safeguards.upgrade_campaign import NEW_GROUP, nothing_new_before_finish
-from tests.support.cluster.safeguards.campaign import Ablation, rows_of, seeds_of
+from tests.deterministic.cluster.safeguards.upgrade_campaign import nothing_new_before_finish
+from tests.support.cluster.safeguards.campaign import rows_of, seeds_of
 
-_find, _observe = MemberDiscovery.find, Deadlines._observe
-
-
-async def find_any_number(discovery):
-    discovery._config = discovery._config.model_copy(update={"expect": None})
-    return await _find(discovery)
-
-
-def next_step(backup_index, **times):
-    return (backup_index // restored.STEP + 1) * restored.STEP
-
-
-def own_first_start(members):
-    return directory.first_start_unix_ms(members.get(asyncio.get_running_loop().current.name).storage)
-
-
-def renumbered_without_compacting(chunks, revision):
-    _, *slices = snapshot.renumbered(chunks, revision)
-    return pack((snapshot.VERSION, revision, 0)), *slices
-
-
-def no_time_in_a_new_term(deadlines, now_ms, term):
-    _observe(deadlines, now_ms - TTL_MS * (term != deadlines._term), term)
-
-
-class Everything:
-    def __contains__(self, name):
-        return True
-
-
-ABLATIONS = {
-    **backup_ablations.ABLATIONS,
-    old_nodes_stay_out: {
-        "NoClusterId": Ablation([PeerIdentity], "_check_cluster_id", lambda *_: None, 0, "old node let in"),
-    },
-    numbers_are_new: {
-        "IndexGoesOn": Ablation([restored], "start_index", lambda backup_index, **times: backup_index, 0, "lease id given twice"),
-        "RevisionGoesOn": Ablation([keyvalue], "renumbered", lambda chunks, revision: chunks, 0, "revision went back"),
-    },
-    numbers_are_new_after_every_restore: {
-        "IgnoresClocks": Ablation([restored], "start_index", next_step, 0, "revision went back"),
-        "TrustsLatestClock": Ablation([restored], "median_high", max, 0, "revision went back"),
-    },
-    nodes_begin_at_one_index: {
-        "TrustsOwnClock": Ablation([restored], "formed_unix_ms", own_first_start, 0, "nodes begin at different indexes"),
-    },
-    only_one_backup_forms: {
-        "FormsWithEmptyNodes": Ablation([forming], "_backup_of", lambda storage: "", 0, "formed with no backup"),
-        "FormsWithAnyBackup": Ablation(
-            [forming], "_backup_of", lambda storage: "any" if OF_BACKUP in storage else "", 1, "formed with another backup"
-        ),
-    },
-    old_clients_are_told: {
-        "KeepsSessions": Ablation([GroupMachine], "forget_sessions", lambda _: None, 0, "old session goes on"),
-        "NothingIsCompacted": Ablation([keyvalue], "renumbered", renumbered_without_compacting, 0, "old watch goes on"),
-    },
-    leases_begin_anew: {
-        "LeasesEndAtOnce": Ablation([Deadlines], "_observe", no_time_in_a_new_term, 0, "lease ended early"),
-    },
-    used_directories_stay: {
-        "RestoresOverData": Ablation([directory], "UNUSED", Everything(), 0, "directory in use changed"),
-    },
-    only_members_come_back: {
-        "AnyDiskComesBack": Ablation([PeerIdentity], "check_storage", lambda *_: None, 2, "other disk heard"),
-        "TellsNoAddresses": Ablation([PeerNetwork], "announced", lambda _: {}, 2, "no progress"),
-    },
-    **disk_ablations.ABLATIONS,
-    all_members_form: {
-        "FormsWithThoseFound": Ablation([MemberDiscovery], "find", find_any_number, 0, "smaller cluster"),
-    },
-    nothing_new_before_finish: {
-        "MarksAtOnce": Ablation([GroupMachine], "_allowed_version", COMMANDS_VERSION, 0, "new version"),
-        "TakesNewCommands": Ablation([GroupMachine], "_refuse", lambda *_: None, 0, "new command"),
-        "FoundsNewGroups": Ablation([group_machine], "OLDER_OWN_GROUPS", (*OLDER_OWN_GROUPS, NEW_GROUP), 0, "new group"),
-        "FinishesWithoutAll": Ablation([Upgrade], "_check_members", lambda *_: None, 0, "finished without a member"),
-    },
-    **gossip_ablations.ABLATIONS,
-}
 ROWS = rows_of(ABLATIONS)
 
 

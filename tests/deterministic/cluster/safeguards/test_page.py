@@ -2,15 +2,15 @@
 
 import re
 
-from tests.deterministic.cluster.safeguards import test_access, test_callers, test_operation
-from tests.integration.cluster.safeguards import test_certificates
+from tests.deterministic.cluster.safeguards import access_ablations, caller_ablations, operation_ablations
+from tests.integration.cluster.safeguards import certificate_ablations
+from tests.support.cluster.safeguards.campaign import rows_of
 from tests.support.documentation.pages import page
 
 
 def test_the_page_names_each_ablation_with_its_seed_and_violation():
-    tested = test_access.ABLATIONS | {
-        name: ablation for tests in (test_callers, test_certificates, test_operation) for name, (_, ablation) in tests.ROWS.items()
-    }
+    by_campaign = (caller_ablations, certificate_ablations, operation_ablations)
+    tested = access_ablations.ABLATIONS | {name: row for each in by_campaign for name, (_, row) in rows_of(each.ABLATIONS).items()}
     rows = re.findall(r"^\| (\w+) \|.*\| (\d+) \| (.*) \|$", page("docs/ablations-cluster.md"), re.MULTILINE)
 
     assert {(name, each.seed, each.caught_by.partition(":")[0]) for name, each in tested.items()} == {

@@ -1,0 +1,140 @@
+"""The ablations of certificates, of connection pacing and of a safe start, by campaign."""
+
+import asyncio
+import os
+import ssl
+from contextlib import nullcontext, suppress
+from types import SimpleNamespace
+
+from quorate.cluster.runtime import security
+from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.tls import contexts, listening, node
+from quorate.cluster.tls.connecting import Connector
+from quorate.cluster.tls.contexts import Reloading
+from quorate.cluster.tls.listening import TlsListener
+from quorate.cluster.tls.names import Certificate
+from quorate.cluster.tls.node import NodeTls
+from quorate.cluster.wire.errors import BadRequest
+from tests.integration.cluster.safeguards.certificate_campaign import certificates_decide
+from tests.integration.cluster.safeguards.crowd_campaign import a_crowd_is_paced
+from tests.integration.cluster.safeguards.other_side import trust_all
+from tests.integration.cluster.safeguards.start_campaign import only_safe_settings_start
+from tests.support.cluster.safeguards.campaign import Ablation
+
+NO_CHECK_TIME = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which `ssl` does not name."""
+FALSE_PEER, SERVERS = "sent to a false peer: ", ("for_peers", "for_clients")
+
+_load, _listen, _shake_hands, _reload = NodeTls._load, NodeTls.listen, node._shake_hands, Reloading.reload
+_names_node, _connection, _pace, _exposure = Certificate.names_node, node._Connection, TlsListener._pace, security.exposure
+
+
+def loading_with(change, *names):
+    def load(tls, files):
+        loaded = _load(tls, files)
+        for name in names:
+            change(getattr(loaded, name))
+        return loaded
+
+    return load
+
+
+def ignore_dates(context):
+    context.verify_flags |= NO_CHECK_TIME
+
+
+def make_certificate_optional(context):
+    context.verify_mode = ssl.CERT_OPTIONAL
+
+
+def listen_to_plain(tls, port, sockets):
+    return _listen(tls, port._replace(answer_to_plain=None), sockets)
+
+
+def always_accepting_plain(*fields, accepts_plain, **more):
+    return Connector(*fields, accepts_plain=True, **more)
+
+
+def ignoring_users(shown, *node_and_hosts):
+    return _names_node(shown._replace(users=()), *node_and_hosts)
+
+
+def by_uri_or_host(shown, *node_and_hosts):
+    return _names_node(shown, *node_and_hosts) or _names_node(shown._replace(nodes=()), *node_and_hosts)
+
+
+def without_an_end(transport, ends_unix_s, issuer):
+    return _connection(transport, float("inf"), issuer)
+
+
+def origin_of_now(tls, transport):
+    return tls._in_use.own, tls._in_use.authorities
+
+
+def reload_into_live_contexts(reloading):
+    for context in (reloading._loaded.for_peers, reloading._loaded.for_clients):
+        with suppress(BadRequest):
+            reloading._files.load_into(context)
+    _reload(reloading)
+
+
+def reload_silently(reloading):
+    _reload(reloading)
+    reloading.problem = ""
+
+
+def named_n1(*both_contexts):
+    return _shake_hands(*both_contexts)._replace(nodes=("n1",))
+
+
+async def keep_the_place(listener, shaking, place):
+    await asyncio.Event().wait()
+
+
+async def pace_without_turns(listener, shaking, place):
+    listener._turns = nullcontext()
+    await _pace(listener, shaking, place)
+
+
+def exposure_without(section):
+    return lambda config: _exposure(config.model_copy(update={section: config.peer.model_copy(update={"listen": "127.0.0.1:1"})}))
+
+
+def observing_protects(config):
+    return "" if config.access.mode == "observe" else _exposure(config)
+
+
+ABLATIONS = {
+    certificates_decide: {
+        "CallersOfAnyAuthority": Ablation([NodeTls], "_load", loading_with(trust_all, *SERVERS), 5, "served: foreign"),
+        "ExpiredCallers": Ablation([NodeTls], "_load", loading_with(ignore_dates, *SERVERS), 8, "served: expired"),
+        "PeersWithoutCertificate": Ablation([NodeTls], "_load", loading_with(make_certificate_optional, *SERVERS), 8, "served: no cert"),
+        "ServesPlainCallers": Ablation([NodeTls], "listen", listen_to_plain, 8, "served: no TLS"),
+        "DialsAnyAuthority": Ablation([NodeTls], "_load", loading_with(trust_all, "dialling"), 0, FALSE_PEER + "foreign"),
+        "DialsAnyName": Ablation([Connector], "_check", lambda *_: None, 0, FALSE_PEER + "another name"),
+        "DialsWithoutTls": Ablation([node], "Connector", always_accepting_plain, 0, FALSE_PEER + "no TLS"),
+        "UserAsNode": Ablation([Certificate], "names_node", ignoring_users, 8, "taken for a node: .*user='ada'"),
+        "HostDespiteUri": Ablation([Certificate], "names_node", by_uri_or_host, 0, FALSE_PEER + "another name.*node='n3'"),
+        "OutlivesCertificate": Ablation([node], "_Connection", without_an_end, 5, "still open: .*certificate.* ended"),
+        "OutlivesAuthority": Ablation([node], "_has_lost_trust", lambda *_: False, 8, "still open: authority dropped"),
+        "HandshakeOutlivesAuthority": Ablation([NodeTls], "_origin_of", origin_of_now, 5, "served: authority dropped"),
+        "FilesReadOnce": Ablation([Reloading], "_versions", lambda _: [], 5, "old certificate shown"),
+        "LoadsIntoLiveContext": Ablation([Reloading], "reload", reload_into_live_contexts, 5, "not served"),
+        "TakesAnotherNodesFiles": Ablation([node], "_shake_hands", named_n1, 8, "unusable files in use"),
+        "TakesReadableKey": Ablation([contexts], "stat", SimpleNamespace(S_IROTH=0), 8, "unusable files in use"),
+        "NoAlarm": Ablation([Reloading], "reload", reload_silently, 0, "no alarm"),
+    },
+    a_crowd_is_paced: {
+        "AllShakeHandsAtOnce": Ablation([listening], "HANDSHAKES_MAX", 1_000, 0, "too many handshakes"),
+        "SlowCallersKeepPlaces": Ablation([TlsListener], "_pace", keep_the_place, 0, "waits behind slow callers"),
+        "SlowCallersWithoutTurns": Ablation([TlsListener], "_pace", pace_without_turns, 0, "too many finish together"),
+        "SilentCallersStay": Ablation([listening], "SILENT_S_MAX", 3_600, 0, "silent caller stays"),
+    },
+    only_safe_settings_start: {
+        "ClientPortUnchecked": Ablation([security], "exposure", exposure_without("client"), 0, "started, not refused"),
+        "PeerPortUnchecked": Ablation([security], "exposure", exposure_without("peer"), 0, "started, not refused"),
+        "ObserveProtects": Ablation([security], "exposure", observing_protects, 0, "started, not refused: .*observe"),
+        "EmptyDirectoryIsData": Ablation([DataDirectory], "was_started", os.path.exists, 0, "warned, not refused: .*empty"),
+        "RefusesNodeWithData": Ablation([DataDirectory], "was_started", lambda path: False, 0, "refused, not warned"),
+    },
+}
