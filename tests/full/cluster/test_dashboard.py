@@ -9,8 +9,8 @@ from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
 from quorate.primitives.survey import survey
 from quorate.transactions import Coordinator
+from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import running_cluster
-from tests.support.http import fetch
 from tests.support.waiting import until
 
 

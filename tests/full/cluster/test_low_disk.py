@@ -7,7 +7,7 @@ import pytest
 
 from quorate import Overloaded, connect
 from quorate.cluster.local import LocalCluster
-from tests.support.http import fetch
+from tests.support.cluster.pages import fetch
 from tests.support.shell import QUORATE, shell
 from tests.support.tmpfs import tmpfs
 from tests.support.waiting import PATIENCE_S, until
