@@ -10,10 +10,13 @@ from tests.support.lock_servers import redis_server, zookeeper_server
 __all__ = ["redis_server", "zookeeper_server"]
 
 
-@pytest.mark.parametrize("place", ["RedisPlace", "ZooKeeperPlace"])
-async def test_the_example_prints_what_the_page_says(place: str, redis_server: Server, zookeeper_server: Server) -> None:
+@pytest.mark.parametrize(
+    ("place", "fixture"), [("RedisPlace", "redis_server"), pytest.param("ZooKeeperPlace", "zookeeper_server", marks=pytest.mark.full)]
+)
+async def test_the_example_prints_what_the_page_says(place: str, fixture: str, request: pytest.FixtureRequest) -> None:
+    server: Server = request.getfixturevalue(fixture)
     [code] = [block.body for block in blocks(page("docs/locks.md"), "python") if f"{place}(" in block.body]
     assert ELSEWHERE.search(code)
-    addressed = code.replace("port=6379", f"port={redis_server.port}").replace(":2181", f":{zookeeper_server.port}")
+    addressed = code.replace("port=6379", f"port={server.port}").replace(":2181", f":{server.port}")
 
     assert PRINTED.findall(code) == (await run(addressed, {"__name__": "__main__"})).splitlines()

@@ -26,6 +26,7 @@ def test_the_same_seed_holds_with_all_rules(run, seed):
     run(seed)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", [engine for engine in CONSENSUS if engine != "raft"])
 def test_numbers_are_new_after_every_restore_on_the_other_engines(engine):
     numbers_are_new_after_every_restore(0, engine)
