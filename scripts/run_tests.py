@@ -3,6 +3,7 @@
 import argparse
 import csv
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -83,6 +84,11 @@ def run_pytest(arguments: Sequence[str], results: Path) -> tuple[int, dict[str, 
         return code, {row["test"]: row["outcome"] for row in csv.DictReader(file)}
 
 
+def stops_early(options: Sequence[str]) -> bool:
+    """Whether pytest stops at a failure. The remaining tests have then not run, so a successful rerun must not pass the stage."""
+    return any(re.match(r"-[qsv]*x|--exitfirst|--maxfail", option) for option in options)
+
+
 def run_stage(stage: Stage, targets: Sequence[str], options: Sequence[str]) -> Report:
     """Runs one stage. If its only failures are a few timeouts, these tests run once more, one at a time."""
     print(f"\n=== Stage: {stage.name}", flush=True)
@@ -92,7 +98,8 @@ def run_stage(stage: Stage, targets: Sequence[str], options: Sequence[str]) -> R
     code, outcomes = run_pytest([*workers, "--durations=5", "--durations-min=2", *options, *targets], RESULTS / f"{stage.name}.csv")
     timed_out = [test for test, outcome in outcomes.items() if outcome == "timed out"]
     rerun = []
-    if stage.reruns_timeouts and code == 1 and "failed" not in outcomes.values() and 0 < len(timed_out) <= RERUN_COUNT_MAX:
+    may_rerun = stage.reruns_timeouts and not stops_early(options) and code == 1 and "failed" not in outcomes.values()
+    if may_rerun and 0 < len(timed_out) <= RERUN_COUNT_MAX:
         print(f"\n=== Stage: {stage.name}; running the tests that timed out again, one at a time", flush=True)
         rerun = timed_out
         code, again = run_pytest([*options, "--numprocesses=0", *rerun], RESULTS / f"{stage.name}-rerun.csv")
@@ -129,6 +136,18 @@ def print_summary(reports: Sequence[Report]) -> None:
     print(f"{counts['passed']} passed, {counts['failed'] + counts['timed out']} failed, {counts['skipped']} skipped")
 
 
+def split_paths(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Returns the paths of tests, relative to the checkout, and the other arguments."""
+    paths, options = [], []
+    for previous, word in zip(["", *arguments], arguments):
+        path = word.removeprefix(f"{ROOT}/").removeprefix("./")
+        if path.startswith("tests/") and previous not in ("--ignore", "--deselect"):
+            paths.append(path)
+        else:
+            options.append(word)
+    return paths, options
+
+
 def targets_of(stage: Stage, paths: Sequence[str], areas: Sequence[str], *, with_full: bool) -> list[str]:
     """Returns what pytest collects in this stage. A path inside tests/full is run even without --all."""
     targets = [path for path in paths if Path(path.partition("::")[0]).is_relative_to(stage.folder)]
@@ -152,8 +171,8 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--exhaustive", action="store_true", help="with --all: run every seed of the campaigns, and every engine")
     parser.add_argument("--area", action="append", default=[], help="run only this folder of each stage; may be repeated")
     chosen, others = parser.parse_known_args(arguments)
-    paths = [word for word in others if word.startswith("tests/")]
-    options = [word for word in others if word not in paths] + ["--all"] * chosen.all + ["--exhaustive"] * chosen.exhaustive
+    paths, options = split_paths(others)
+    options += ["--all"] * chosen.all + ["--exhaustive"] * chosen.exhaustive
 
     for path in paths:
         if not any(targets_of(stage, [path], [], with_full=True) for stage in STAGES):
@@ -172,7 +191,7 @@ def main(arguments: Sequence[str]) -> int:
     for stage in STAGES:
         if targets := targets_of(stage, paths, chosen.area, with_full=chosen.all):
             reports.append(run_stage(stage, targets, options))
-            if not reports[-1].has_passed and {"-x", "--exitfirst"} & set(options):
+            if not reports[-1].has_passed and stops_early(options):
                 break
     if chosen.all and not others and not chosen.area:
         reports += [run_check(name, command) for name, command in CHECKS.items()]

@@ -69,6 +69,15 @@ def test_the_full_suite_of_an_area_includes_marked_tests_and_no_other_area(run):
     assert summary.endswith("2 passed, 0 failed, 0 skipped\n")
 
 
+def test_a_path_selects_its_stage_unless_it_is_ignored(run, tmp_path):
+    files = {"full/test_a.py": PASSES, "full/test_b.py": PASSES}
+
+    code, summary = run(files, str(tmp_path / "tests/full"), "--ignore", "tests/full/test_b.py")
+
+    assert (0, ["full"]) == (code, stages_in(summary))
+    assert summary.endswith("1 passed, 0 failed, 0 skipped\n")
+
+
 def test_a_selection_without_tests_does_not_pass(run):
     files = {"smoke/locks/test_a.py": PASSES}
 
@@ -91,9 +100,13 @@ def test_a_second_timeout_fails(run):
     assert summary.endswith("0 passed, 1 failed, 0 skipped\n")
 
 
-@pytest.mark.parametrize(("stage", "error"), [("smoke", "AssertionError"), ("deterministic", "TimeoutError")])
-def test_a_failed_assertion_or_a_deterministic_test_is_never_rerun(run, stage, error):
-    code, summary = run({f"{stage}/test_a.py": FAILS_ONCE.format(error=error)}, f"tests/{stage}")
+@pytest.mark.parametrize(
+    ("stage", "error", "option"),
+    [("smoke", "AssertionError", "-q"), ("deterministic", "TimeoutError", "-q"), ("smoke", "TimeoutError", "-x")],
+    ids=["a failed assertion", "a deterministic test", "a run that stopped early"],
+)
+def test_there_is_no_rerun_of(run, stage, error, option):
+    code, summary = run({f"{stage}/test_a.py": FAILS_ONCE.format(error=error)}, f"tests/{stage}", option)
 
     assert 1 == code
     assert "run alone" not in summary
