@@ -9,7 +9,6 @@ import fcntl
 import socket
 import ssl
 import termios
-import time
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,7 +20,7 @@ from quorate.cluster.tls.contexts import TlsFiles
 from quorate.cluster.tls.listening import Port, TlsListener
 from tests.integration.cluster.tls.manual_loop import ManualLoop
 from tests.support.cluster.safeguards.campaign import Violation
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, wait_until
 
 AT_ONCE, PLACE_MS, SILENT_MS = 4, 50, 2_000
 """The promises, stated apart from the product's constants."""
@@ -70,9 +69,7 @@ class _Caller:
         return {"silent": self.arrived_ms, "stalled": self.begun_ms}.get(self.kind)
 
     def wait_until_delivered(self) -> None:
-        deadline = time.monotonic() + PATIENCE_S
-        while not any(fcntl.ioctl(self.descriptor, termios.FIONREAD, bytes(4))):
-            assert time.monotonic() < deadline, self
+        wait_until(lambda: any(fcntl.ioctl(self.descriptor, termios.FIONREAD, bytes(4))), f"the bytes of {self}")
 
 
 class _Crowd:
