@@ -169,6 +169,7 @@ def test_a_killed_node_is_shown_as_down_and_the_others_serve(started: Terminal) 
 def test_without_a_majority_the_error_says_what_to_start(started: Terminal) -> None:
     started("kill", "n1", "n2")
     try:
+        wait_until(lambda: started("status").code, "n3 steps down, if it was the leader")
         ran = started("put", "k", "v", "--timeout", "1")
         status = started("status")
     finally:
