@@ -113,7 +113,8 @@ class Shipping(Pushing, Followers[Primary]):
 
     def on_heartbeat_reply(self, me: Primary, sender: NodeId, message: HeartbeatReply) -> None:
         peer = me.peers.get(sender)
-        if peer is None:
+        # A restarted primary keeps its generation and counts rounds from 0, so a higher round answers a heartbeat from before the restart.
+        if peer is None or message.round > me.round:
             return
         self._heard(me, peer, message.round)
         if peer.has_lost_log(message.round, message.last):

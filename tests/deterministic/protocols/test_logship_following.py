@@ -3,7 +3,7 @@
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Member, PromoteByHand, Reason, Snapshot, origin
 from quorate.protocols.log import pack
 from quorate.protocols.logship import Logship, LogshipOptions, logship
-from quorate.protocols.logship.messages import Mismatch, Ship, Shipped
+from quorate.protocols.logship.messages import HeartbeatReply, Mismatch, Ship, Shipped
 from tests.contracts.bench import Bench
 
 MEMBERS = Configuration(tuple(Member(f"n{number}", number) for number in (1, 2, 3)))
@@ -60,6 +60,20 @@ def test_who_said_that_it_held_nothing_before_it_acknowledged_has_not_begun_anew
         bench.propose(primary, b"%d" % number)
     primary.running.receive("n3", Shipped(1001, 3, 1))
     primary.running.receive("n3", Mismatch(1001, 3, 0, 1, 1))
+
+    assert primary.running.take() is None
+
+
+def test_the_reply_to_a_heartbeat_from_before_the_primarys_restart_is_ignored() -> None:
+    """Seed 1798277609472: its old log position and high round made the replica look as if it had lost its log."""
+    bench = Bench(logship, LogshipOptions(heartbeat_ticks=2, silence_ticks=20), 3)
+    primary = bench.elect()
+    for number in range(3):
+        bench.propose(primary, b"%d" % number)
+    primary.running.tick()
+    primary.running.tick()
+    primary.running.take()
+    primary.running.receive("n3", HeartbeatReply(1001, 223, 1))
 
     assert primary.running.take() is None
 
