@@ -180,16 +180,16 @@ class Zab(LeaderBasedCore[Leader]):
                 self.state.send(sender, Closed(message.link))
             return
         self.leading.heard(peer, message.received)
-        if isinstance(message, Pong):
-            self.leading.on_pong(me, peer, message)
-            return
         channel = peer.channel
-        for frame in channel.accept(message.sequence, message):
-            self._act(me, sender, peer, frame)
-            if self.discovery.failed:
-                self._become_looking("discovery_failed", why=self.discovery.failed)
-                return
-        if channel.broken:
+        if not isinstance(message, Pong):
+            for frame in channel.accept(message.sequence, message):
+                self._act(me, sender, peer, frame)
+                if self.discovery.failed:
+                    self._become_looking("discovery_failed", why=self.discovery.failed)
+                    return
+        elif not channel.broken:
+            self.leading.on_pong(me, peer, message)
+        if channel.broken:  # Also after a pong: otherwise pings would keep the follower on a link that delivers nothing.
             self.state.note("link_broken", peer=sender, why=channel.broken)
             self.state.send(sender, Closed(channel.link))
             peer.channel = None

@@ -1,7 +1,7 @@
 """ZAB, phase 1: an epoch later than any that a quorum has accepted (DSN 2011, V.A, steps l.1 and f.1)."""
 
 from quorate.protocols.zab import Epochs
-from quorate.protocols.zab.messages import AckEpoch, Closed, FollowerInfo, LeaderInfo
+from quorate.protocols.zab.messages import AckEpoch, Closed, FollowerInfo, LeaderInfo, Pong
 from quorate.protocols.zab.roles import DISCOVERY, SYNC, Follower, Leader, Looking
 from tests.deterministic.protocols.zab_lone import FIVE, OPTIONS, Lone, history
 
@@ -194,3 +194,17 @@ def test_a_restarted_voter_accepts_no_epoch_while_it_may_owe_a_promise() -> None
 
     assert (0, 1) == (bound, node.count(AckEpoch))
     assert isinstance(node.core.state.role, Follower)
+
+
+def test_a_link_is_closed_when_a_pong_confirms_frames_that_were_never_sent() -> None:
+    """Seed 1798277378087: a late copy of FollowerInfo reopened the link of a member that had been removed and added again."""
+    node = Lone("n3")
+    node.elect()
+    node.joined("n1")
+    channel = leader(node).peers["n1"].channel
+    assert channel is not None
+
+    node.hear("n1", Pong(channel.link, channel.sent + 7, 0, 0))
+
+    assert 1 == node.count(Closed)
+    assert leader(node).peers["n1"].channel is None
