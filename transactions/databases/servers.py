@@ -45,6 +45,8 @@ class Server(ABC):
     binary: str
     drivers: tuple[str, ...]
     killed_by = signal.SIGKILL
+    system_user = USER
+    """The operating system's user that runs the server; empty for the current user."""
 
     def __init__(self, folder: Path, port: int, *, is_synced: bool = False) -> None:
         """`is_synced`: it survives the death of the whole machine, as in production. Without it a killed process loses nothing either."""
@@ -74,7 +76,7 @@ class Server(ABC):
     def url(self, database: str, driver: str, user: str | None = None) -> str: ...
 
     def create(self) -> None:
-        user, group, others = (USER, "nogroup", ()) if USER else (None, None, None)
+        user, group, others = (self.system_user, "nogroup", ()) if self.system_user else (None, None, None)
         done = subprocess.run(
             self._create(),
             cwd=self.folder,
@@ -92,7 +94,7 @@ class Server(ABC):
         """Returns once it answers."""
         lock = str(self.folder / "users")
         keeper = subprocess.Popen(
-            [sys.executable, "-S", str(KEEPER), lock, str(self.folder), USER, *self._command()],
+            [sys.executable, "-S", str(KEEPER), lock, str(self.folder), self.system_user, *self._command()],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             start_new_session=True,
@@ -247,8 +249,8 @@ def running(kind: type[Server], name: str = "", *, inside: Path | None = None, i
     folder = (inside or Path(tempfile.gettempdir())) / f"quorate-{kind.kind}-{name or uuid.uuid4().hex}"
     while True:
         folder.mkdir(mode=0o755, exist_ok=True)
-        if USER:
-            shutil.chown(folder, USER)
+        if kind.system_user:
+            shutil.chown(folder, kind.system_user)
         users = (folder / "users").open("a")
         fcntl.flock(users, fcntl.LOCK_SH)  # waits while the server is being stopped
         if (folder / "users").exists() and os.path.samestat(os.fstat(users.fileno()), (folder / "users").stat()):
