@@ -16,6 +16,7 @@ from typing import Generic, ParamSpec, TypeVar
 from msgpack import packb, unpackb
 
 from quorate.cluster.wire.errors import BadRequest, Refused, Unavailable
+from quorate.transactions.functions import Function
 from quorate.transactions.participants import Finisher
 from quorate.transactions.participation import Participation
 from quorate.transactions.records import BranchState
@@ -23,7 +24,8 @@ from quorate.transactions.resources import BranchId
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Handler = Callable[..., Awaitable[object]]
+Handler = Callable[..., object]
+H = TypeVar("H", bound=Handler)
 
 ATTEMPTS = 5
 """At a function whose outcome is unknown, before its transaction is rolled back."""
@@ -63,10 +65,13 @@ def unpacked(arguments: bytes) -> tuple[list[object], dict[str, object]]:
 class Action(ABC, Generic[P, T]):
     """A declared function. Calling it inside `begin` makes a branch."""
 
-    def __init__(self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], Participation]) -> None:
+    _takes_session = True
+    """Whether the action and its handlers receive an AsyncSession as their first argument."""
+
+    def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], Participation]) -> None:
         self.name = name
         """Under which the log knows it: "book", or "shop.reserve" for one of the database shop."""
-        self._function = function
+        self._function: Function[T] = Function(function, role=f"action {name}", takes_session=self._takes_session)
         self._current = current
 
     def __repr__(self) -> str:
@@ -74,6 +79,9 @@ class Action(ABC, Generic[P, T]):
 
     @abstractmethod
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+    def _handler(self, kind: str, handler: Handler) -> Function[object]:
+        return Function(handler, role=f"the {kind} handler of {self.name}", takes_session=self._takes_session)
 
     def described(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> str:
         """A call as people write it."""
@@ -84,34 +92,33 @@ class Action(ABC, Generic[P, T]):
 class UndoableAction(Action[P, T], Finisher):
     """Takes effect at once. The log keeps its arguments for what comes after it."""
 
-    def __init__(self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], Participation]) -> None:
+    def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], Participation]) -> None:
         super().__init__(name, function, current)
-        self._confirm: Handler | None = None
-        self._cancel: Handler | None = None
+        self._confirm: Function[object] | None = None
+        self._cancel: Function[object] | None = None
 
-    def confirm(self, handler: Handler) -> Handler:
+    def confirm(self, handler: H) -> H:
         """Declare what uses a reservation, once all of the transaction is committed."""
-        self._confirm = handler
+        self._confirm = self._handler("confirm", handler)
         return handler
 
-    def cancel(self, handler: Handler) -> Handler:
+    def cancel(self, handler: H) -> H:
         """Declare what takes the action back."""
-        self._cancel = handler
+        self._cancel = self._handler("cancel", handler)
         return handler
 
     async def finish(self, branch: BranchId, arguments: bytes, *, commit: bool) -> BranchState:
         args, kwargs = unpacked(arguments)
         try:
-            async with asyncio.timeout(FINISH_S) as timer:
-                return await self._finish(branch, args, kwargs, commit=commit)
-        except TimeoutError:
-            if not timer.expired():
+            return await self._finish(branch, args, kwargs, commit=commit)
+        except TimeoutError as error:
+            if not isinstance(error.__cause__, asyncio.CancelledError):
                 raise
-            raise Unavailable(f"the {'confirm' if commit else 'cancel'} of {self.name} was interrupted after {FINISH_S:g} s") from None
+            raise Unavailable(f"the {'confirm' if commit else 'cancel'} of {self.name} timed out (its limit is {FINISH_S:g} s)") from error
 
     @abstractmethod
     async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:
-        """Confirm, or take back."""
+        """Runs the confirm or the cancel handler, and interrupts it after FINISH_S."""
 
     async def _register(
         self, transaction: Participation, args: tuple[object, ...], kwargs: Mapping[str, object], *, resource: str = ""
@@ -138,6 +145,8 @@ class UndoableAction(Action[P, T], Finisher):
 class Step(UndoableAction[P, T]):
     """Of a saga: no database."""
 
+    _takes_session = False
+
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         transaction = self._current()
         if self._cancel is None and transaction.phases == 3:
@@ -148,8 +157,12 @@ class Step(UndoableAction[P, T]):
             transaction.fail(refusal)
             raise refusal
         branch = await self._register(transaction, args, kwargs)
-        async with transaction.at_work():
-            result = await self._call(transaction, branch, args, kwargs)
+        transaction.participants.running_steps[branch] = transaction.interrupt
+        try:
+            async with transaction.at_work():
+                result = await self._call(transaction, branch, args, kwargs)
+        finally:
+            del transaction.participants.running_steps[branch]
         if self._cancel is None:
             transaction.is_last(self.described(args, kwargs))
         return result
@@ -176,7 +189,7 @@ class Step(UndoableAction[P, T]):
         handler = self._confirm if commit else self._cancel
         if handler is not None:
             with _key_of(branch):
-                await handler(*args, **kwargs)
+                await handler.call(args, kwargs, timeout_s=FINISH_S)
         elif not commit:
             return BranchState.HEURISTIC
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK

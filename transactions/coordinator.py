@@ -6,13 +6,14 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from secrets import token_hex
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Literal, ParamSpec, TypeVar, overload
 
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions.actions import Step
 from quorate.transactions.errors import Outcome
+from quorate.transactions.functions import name_of
 from quorate.transactions.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.joining import Invitation, Joined
 from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
@@ -96,10 +97,19 @@ class Coordinator:
         assert self._cluster is not None, "resources are opened once there is a client"
         return self._cluster.group(name)
 
-    def action(self, function: Callable[P, Awaitable[T]]) -> Step[P, T]:
-        """Declare a function whose effect is outside of any database, as a decorator. Declare with its `cancel` what takes it back."""
-        self._check_declaring(f"action {function.__name__!r}")
-        step: Step[P, T] = Step(check_name(function.__name__, "action", 40), function, self._current)
+    @overload
+    def action(self, function: Callable[P, Awaitable[T]]) -> Step[P, T]: ...
+
+    @overload
+    def action(self, function: Callable[P, T]) -> Step[P, T]: ...
+
+    def action(self, function: Callable[P, Awaitable[T]] | Callable[P, T]) -> Step[P, T]:
+        """Declares a saga step: a function whose effect is outside any database. Use it as a decorator, and declare the compensation with
+        the result's `cancel`. A synchronous function runs in a worker thread; the step is awaited in either case.
+
+        Raises BadRequest for a generator function, or if the name is already declared."""
+        self._check_declaring(f"action {name_of(function)!r}")
+        step: Step[P, T] = Step(check_name(name_of(function), "action", 40), function, self._current)
         self._participants.add_action(step)
         return step
 

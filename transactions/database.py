@@ -9,6 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.database_actions import PreparedAction, Reservation
 from quorate.transactions.databases.database import SqlDatabase
+from quorate.transactions.functions import name_of
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.publisher import Publish, Publisher
@@ -85,7 +86,7 @@ class Database:
 
     def action(self, function: Callable[..., Awaitable[T]]) -> "PreparedAction[Any, T] | Reservation[Any, T]":
         """Declare a function that works in this database, as a decorator. It gets a session first, then the arguments of the call."""
-        name = f"{self.name}.{check_name(function.__name__, 'action', 40)}"
+        name = f"{self.name}.{check_name(name_of(function), 'action', 40)}"
         self._check_declaring(f"action {name!r}")
         if self.mode != "local":
             return PreparedAction(name, function, self._current, self)

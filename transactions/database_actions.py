@@ -1,13 +1,15 @@
 """Actions that work in a database: TCC, where each of try, confirm and cancel commits at once, and actions of databases that prepare."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.actions import Action, Handler, UndoableAction
+from quorate.transactions.actions import FINISH_S, Action, H, UndoableAction
 from quorate.transactions.errors import RolledBack
+from quorate.transactions.functions import Function
 from quorate.transactions.participation import Participation
 from quorate.transactions.records import BranchState
 from quorate.transactions.resources import BranchId, LocalResource, Operation
@@ -31,7 +33,7 @@ class Reservation(UndoableAction[P, T]):
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         transaction = self._current()
         if self._cancel is None:
-            missing = BadRequest(f"{self.name} commits at once: declare with `@{self._function.__name__}.cancel` what takes it back")
+            missing = BadRequest(f"{self.name} commits at once: declare with `@{self._function.name}.cancel` what takes it back")
             transaction.fail(missing)
             raise missing
         branch = await self._register(transaction, args, kwargs, resource=self.name.partition(".")[0])
@@ -54,7 +56,8 @@ class Reservation(UndoableAction[P, T]):
             if handler is not None:
                 await handler(session, *args, **kwargs)
 
-        await self._resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
+        async with asyncio.timeout(FINISH_S):
+            await self._resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
 
 
@@ -67,11 +70,11 @@ class PreparedAction(Action[P, T]):
     ) -> None:
         super().__init__(name, function, current)
         self._database = database
-        self._check: Callable[..., Awaitable[object]] | None = None
+        self._check: Function[object] | None = None
 
-    def check(self, handler: Handler) -> Handler:
+    def check(self, handler: H) -> H:
         """Declare what answers, before anything is locked, whether the action can be done: true or false."""
-        self._check = handler
+        self._check = self._handler("check", handler)
         return handler
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -91,4 +94,4 @@ class PreparedAction(Action[P, T]):
             return
         async with self._database.reading_session() as session:
             if not await self._check(session, *args, **kwargs):
-                raise RolledBack(f"{self.described(args, kwargs)} cannot be done: {self._check.__name__} says no")
+                raise RolledBack(f"{self.described(args, kwargs)} cannot be done: {self._check.name} says no")

@@ -198,14 +198,19 @@ class Driver:
             attempts = self._attempts.setdefault(transaction.gid, {}).setdefault(branch.id, Attempts())
             if attempts.next_ms > now_ms:
                 continue
-            worker = self._worker_for(branch, attempts.count)
+            worker = self._worker_for(branch, attempts)
             if worker is not None:
                 attempts.next_ms = now_ms + min(RETRY_MS << min(attempts.count, 16), RETRY_MS_MAX)
                 attempts.count += 1
                 due.orders.append((worker, Order(transaction, branch)))
 
-    def _worker_for(self, branch: Branch, attempt: int) -> Worker | None:
-        """The one that worked on the branch, if it lives; then the others in turn."""
+    def _worker_for(self, branch: Branch, attempts: Attempts) -> Worker | None:
+        """Returns the process that worked on the branch, if it is alive, and for later attempts the others in turn.
+
+        A saga step has no barrier in a database, so it stays with its own process until that reports a failure: only that process knows
+        whether the step, or its compensation, is still running."""
         able = self.able(branch)
         able.sort(key=lambda worker: worker.id != branch.worker)
-        return able[attempt % len(able)] if able else None
+        if able and able[0].id == branch.worker and branch.mode == Mode.ACTION and not branch.resource and not attempts.error:
+            return able[0]
+        return able[attempts.count % len(able)] if able else None

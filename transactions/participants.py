@@ -6,7 +6,7 @@ The rule: everything here may be called again, here or in another process, and t
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack
 
 from msgpack import unpackb
@@ -55,6 +55,8 @@ class Participants:
         self.services: list[Service] = []
         self.finishing: set[BranchId] = set()
         """Branches whose decision is being carried out here."""
+        self.running_steps: dict[BranchId, Callable[[], None]] = {}
+        """The saga steps that are running in this process, each with the function that interrupts it."""
 
     def add_resource(self, resource: ResourceManager) -> None:
         if self.resources.setdefault(resource.name, resource) is not resource:

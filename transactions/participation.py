@@ -231,13 +231,21 @@ class Participation(ABC):
                 finally:
                     del self._at_work[interruption]
         except BaseException as error:
-            if interruption.expired():
-                raise Closed(f"transaction {self.gid} was rolled back while this ran") from error
             if isinstance(error, asyncio.CancelledError):
                 self.fail(error)  # nobody knows how far it came
+            elif interruption.expired():
+                closed = Closed(f"transaction {self.gid} was rolled back while this ran")
+                self.fail(closed)
+                raise closed from error
             raise
         finally:
             ended.set()
+
+    def interrupt(self) -> None:
+        """Cancels everything that runs inside `at_work`, because the transaction is being rolled back."""
+        for interruption in self._at_work:
+            if not interruption.expired():
+                interruption.reschedule(asyncio.get_running_loop().time())
 
     def next_branch(self, resource: str) -> BranchId:
         """Names another local transaction in a database whose transactions commit at once."""
@@ -346,10 +354,8 @@ class Participation(ABC):
         if self._registering_early is not None:
             self._registering_early.cancel()
             await asyncio.gather(self._registering_early, return_exceptions=True)
-        at_work = dict(self._at_work)
-        for interruption in at_work:
-            interruption.reschedule(asyncio.get_running_loop().time())
-        for ended in at_work.values():
+        self.interrupt()
+        for ended in list(self._at_work.values()):
             await ended.wait()
         open_parts = [part for part in self.parts.values() if not part.is_preparing]
         await asyncio.gather(*(part.work.abandon() for part in open_parts))

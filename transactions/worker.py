@@ -75,7 +75,10 @@ class Worker:
         """An order that is being carried out already, here or by the transaction's own block, is not begun again."""
         branch = Branch(*unpackb(packed))
         key = gid, branch.id
-        if key not in self._running and BranchId(self._log.id, gid, branch.id) not in self._participants.finishing:
+        id = BranchId(self._log.id, gid, branch.id)
+        if (interrupt := self._participants.running_steps.get(id)) is not None:
+            interrupt()  # The compensation must not overtake its step. The leader repeats the order.
+        elif key not in self._running and id not in self._participants.finishing:
             task = self._running[key] = asyncio.create_task(self._carry_out(gid, branch, commit=commit))
             task.add_done_callback(lambda _: self._running.pop(key, None))
 

@@ -96,3 +96,13 @@ def test_of_very_many_each_look_goes_through_some_and_those_just_decided_come_fi
 
     assert [others[-1]] == [order.transaction.gid for _, order in due.orders]
     assert EXPIRED_MAX == len(due.expired)
+
+
+def test_a_step_is_compensated_by_its_own_process_until_that_reports_a_failure() -> None:
+    """Another process would not know that the step is still running in a thread."""
+    world = World(("book.1", Mode.ACTION, "", "book", b"", b"", "caller", ""), workers=("caller", "other"))
+    world.write(0, Command.DECIDE, GID, False, [], [], "")
+
+    assert ["caller"] * 3 == [worker for at_ms in range(0, 6 * RETRY_MS, 10) for worker, _, _ in world.orders(at_ms)]
+    world.driver.on_failed(GID, "book.1", "ConnectionError")
+    assert [("other", "book.1", False)] == world.orders(10 * RETRY_MS)
