@@ -14,6 +14,7 @@ from msgpack import packb, unpackb
 
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.client.scheduling import wait_until_ended
+from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.protocols.sessions import Status
 from quorate.transactions.records import Answer, State
@@ -21,6 +22,7 @@ from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.delivery import GONE
 from quorate.transactions.topics.machine import BODY_BYTES_MAX
 from quorate.transactions.topics.records import Operation, Query
+from quorate.transactions.topics.topic import FAILURES_MAX
 
 CALL_S = 5.0
 PAUSE_S = 0.2
@@ -42,6 +44,17 @@ LEAVE_S = 1.0
 DELAY_S_MAX = 365 * 24 * 3600.0
 
 
+class UndecodableBody(ValueError):
+    """A stored body that cannot be turned back into Python values."""
+
+
+def decode_body(body: bytes) -> object:
+    try:
+        return unpackb(body, strict_map_key=False)
+    except Exception as error:  # msgpack documents no closed set of errors; a list as a key, for example, is a TypeError.
+        raise UndecodableBody(f"{type(error).__name__}: {error}") from None
+
+
 class Message:
     """One delivery. Answer it with `done`, or with `again`."""
 
@@ -49,7 +62,7 @@ class Message:
         self.sequence: int
         self.sequence, self._published_ms, self.id, self.key, body = row
         """`sequence` is its place in the topic; `id` stays the same when it comes again; those with the same `key` come one by one."""
-        self.body: Any = unpackb(body, strict_map_key=False)
+        self.body: Any = decode_body(body)
         self.attempt = failure_count + 1
         """1 when it comes for the first time."""
         self._failure_count = failure_count
@@ -110,6 +123,12 @@ class Consuming:
         if known is message and timer is not None:
             timer.cancel()
             del self.unanswered[message.sequence]
+
+    async def set_aside(self, sequence: int, failure_count: int, reason: str) -> None:
+        """Makes a message a dead letter at once, by reporting all its remaining failures together."""
+        program_logger().warning("a message is set aside", topic=self.topic, group=self.group, number=sequence, reason=reason)
+        for before in range(failure_count, max(FAILURES_MAX, failure_count + 1)):
+            await self.topics.answer(self, Operation.FAIL, (sequence, before, -1, reason))
 
     def go_on_with(self, generation: int) -> None:
         """Answers about what came in another one do not count."""
@@ -220,6 +239,10 @@ class Topics:
             raise BadRequest(f"a message has texts, numbers, bytes, lists and dictionaries of these: {error}") from None
         if len(packed) > BODY_BYTES_MAX:
             raise BadRequest(f"a message of {len(packed)} bytes; at most {BODY_BYTES_MAX}. Store the data, and send its key")
+        try:
+            decode_body(packed)
+        except UndecodableBody as error:
+            raise BadRequest(f"consumers could not decode this body ({error}); use strings or numbers as dictionary keys") from None
         return topic, id or self._make_id(12), key, packed
 
     async def outcome(self, gid: str) -> State:
@@ -311,7 +334,12 @@ class Topics:
                         return
                     consuming.go_on_with(generation)
                     for row, failure_count in rows:
-                        yield consuming.hand_out(Message(consuming, row, failure_count))
+                        try:
+                            message = Message(consuming, row, failure_count)
+                        except UndecodableBody as error:
+                            await consuming.set_aside(row[0], failure_count, f"the body cannot be decoded: {error}")
+                        else:
+                            yield consuming.hand_out(message)
             except (GeneratorExit, asyncio.CancelledError):
                 # With the end of the subscription others get what is not answered by then: they would work on it at the same time.
                 await consuming.leave()

@@ -301,27 +301,32 @@ def _as_json(found: "Survey") -> dict[str, output.Json]:
     }
 
 
-def _letter_row(letter: "Failed") -> list[str]:
-    from msgpack import unpackb
+def _body_repr(letter: "Failed") -> str:
+    """The decoded body, or the stored bytes if they cannot be decoded."""
+    from quorate.transactions.topics.client import UndecodableBody, decode_body
 
+    try:
+        return repr(decode_body(letter.message.body))
+    except (UndecodableBody, RecursionError):
+        return repr(letter.message.body)
+
+
+def _letter_row(letter: "Failed") -> list[str]:
     from quorate.transactions.listing import printable
 
-    body = printable(repr(unpackb(letter.message.body, strict_map_key=False)))
+    body = printable(_body_repr(letter))
     shown = body if len(body) <= SHOWN_LENGTH else f"{body[:SHOWN_LENGTH]}..."
     return [str(letter.message.sequence), printable(letter.message.id), printable(letter.error), shown]
 
 
 def _letter_json(letter: "Failed") -> dict[str, output.Json]:
-    from msgpack import unpackb
-
     message = letter.message
-    body = repr(unpackb(message.body, strict_map_key=False))
     return {
         "number": message.sequence,
         "id": message.id,
         "key": message.key,
         "published_ms": message.published_ms,
-        "body": body,
+        "body": _body_repr(letter),
         "failures": letter.failure_count,
         "died_ms": letter.due_ms,
         "error": letter.error,

@@ -6,11 +6,15 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
+from msgpack import packb
 from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 
 from quorate.cluster.wire.errors import BadRequest, Unavailable
 from quorate.transactions import Coordinator, Outcome, RolledBack
+from quorate.transactions.topics import commands
+from quorate.transactions.topics.administration import TopicsAdministration
+from quorate.transactions.topics.records import Operation
 from tests.support.transactions.topics.shop import Shop
 from tests.support.waiting import PATIENCE_S
 
@@ -149,3 +153,29 @@ async def test_a_loop_over_messages_ends_with_its_coordinator(tmp_path: Path) ->
     with pytest.raises(Unavailable, match="the Coordinator is closed"):
         async with asyncio.timeout(PATIENCE_S):
             await consuming
+
+
+async def test_a_body_that_consumers_could_not_decode_is_refused(shop: Shop) -> None:
+    with pytest.raises(BadRequest, match="could not decode"):
+        await shop.tx.send("orders", {("shirt", "L"): 2})
+    with pytest.raises(BadRequest, match="could not decode"):
+        async with shop.tx.begin() as deal:
+            await deal.send("orders", [{("shirt", "L"): 2}])
+    await shop.tx.send("orders", {7: 2})
+
+    assert [{7: 2}] == await shop.messages()
+
+
+@pytest.mark.parametrize("stored", [packb({("shirt", "L"): 2}), b"\xc1", b"\xa1\xff", b""], ids=repr)
+async def test_a_stored_body_that_cannot_be_decoded_is_a_dead_letter(shop: Shop, stored: bytes) -> None:
+    topics = TopicsAdministration(shop.tx._cluster, "an earlier release", lambda size: "0" * size)
+    await topics.write(Operation.SEND, [("orders", "bad", "one", stored)])
+    await shop.tx.send("orders", "behind it", key="one")
+    async with aclosing(shop.tx.messages("orders", group="billing")) as messages, asyncio.timeout(PATIENCE_S):
+        received = await anext(messages)
+        await received.done()
+    [letter] = await topics.dead_letters("orders", "billing")
+
+    assert "behind it" == received.body
+    assert letter.error.startswith("the body cannot be decoded")
+    assert repr(stored) == commands._letter_json(letter)["body"]
