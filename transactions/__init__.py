@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from quorate.transactions.joining import Joined as Joined
     from quorate.transactions.keys import Keys as Keys
     from quorate.transactions.outbox.jetstream import JetStream as JetStream
+    from quorate.transactions.outbox.message import MessageRejected as MessageRejected
     from quorate.transactions.outbox.message import OutboxMessage as OutboxMessage
     from quorate.transactions.outbox.outbox import Outbox as Outbox
     from quorate.transactions.outbox.publisher import Publisher as Publisher
@@ -60,7 +61,7 @@ _PLACES = {
     "quorate.transactions.joining": ("Joined",),
     "quorate.transactions.keys": ("Keys",),
     "quorate.transactions.outbox.jetstream": ("JetStream",),
-    "quorate.transactions.outbox.message": ("OutboxMessage",),
+    "quorate.transactions.outbox.message": ("MessageRejected", "OutboxMessage"),
     "quorate.transactions.outbox.outbox": ("Outbox",),
     "quorate.transactions.outbox.publisher": ("Publisher",),
     "quorate.transactions.outbox.rabbitmq": ("RabbitMQ",),
@@ -80,6 +81,7 @@ __all__ = [  # imported when they are wanted: nodes and the command need little 
     "Joined",
     "Keys",
     "Message",
+    "MessageRejected",
     "Mixed",
     "NoTransaction",
     "NotJoined",

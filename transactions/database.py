@@ -102,11 +102,12 @@ class Database:
         lease: float = 60.0,
         pause: float = 60.0,
     ) -> Outbox:
-        """Messages that are sent in transactions of this database, of whatever mode, and published once these have committed: by
-        `publisher`, or by another program's if this one names none.
+        """Declares this database's outbox: messages that are sent in its transactions, of any mode, and published after the commit.
 
-        A message that is refused is a dead letter after so many `attempts`, with growing pauses of up to `pause` seconds. `lease`: twice
-        the longest time, in seconds, that publishing one message may take."""
+        `publisher` is a `Publisher` or a function `(topic, message)`; a synchronous one runs in worker threads. Without one, another
+        program has to relay. A bad message becomes a dead letter after `attempts`, with a backoff of up to `pause` seconds. `lease` is
+        twice the longest time, in seconds, that publishing one message may take. Raises BadRequest for an invalid argument, for a second
+        outbox, and after the coordinator has been entered."""
         if attempts < 1 or lease <= 0 or pause <= 0:
             raise BadRequest(f"an outbox has 1 or more attempts, a lease and a pause above 0, not {attempts}, {lease} and {pause}")
         self._check_declaring(f"the outbox of {self.name!r}")

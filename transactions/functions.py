@@ -56,6 +56,11 @@ class Function(Generic[T]):
         self._runs_on_loop = is_async or takes_session
         self._threads = ThreadPoolExecutor(THREAD_COUNT_MAX, f"quorate-{self.name}")  # Threads start on demand, so this survives a fork.
 
+    @property
+    def runs_in_thread(self) -> bool:
+        """Whether the next call begins in a worker thread."""
+        return not self._runs_on_loop
+
     async def __call__(self, /, *args: object, **kwargs: object) -> T:
         """Calls the function once. A thread cannot be interrupted, so a cancellation propagates only after the thread has returned."""
         return await self.call(args, kwargs)

@@ -51,13 +51,15 @@ class RabbitMQServer(BrokerServer):
     binary = "rabbitmq-server"
     question = b"AMQP\x00\x00\x09\x01"
     greeting = b"RabbitMQ"
+    settings = ""
+    """Further lines of rabbitmq.conf."""
 
     @classmethod
     def program(cls, name: str) -> str | None:
         return shutil.which(name, path="/usr/lib/rabbitmq/bin")  # the one in PATH changes the user
 
     def _command(self) -> list[str]:
-        (self.folder / "rabbitmq.conf").write_text(f"listeners.tcp.1 = 127.0.0.1:{self.port}\n")
+        (self.folder / "rabbitmq.conf").write_text(f"listeners.tcp.1 = 127.0.0.1:{self.port}\n{self.settings}")
         distribution, names = free_ports(2, self.folder)
         environment = {
             "PATH": os.environ["PATH"],

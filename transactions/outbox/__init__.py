@@ -2,5 +2,5 @@
 
 A row and its message are written in one local transaction, so there are both or neither. A relay publishes the message afterwards, at least
 once; a consumer notes in its own transaction what it has seen, so that the message takes effect once. To be read in this order: message,
-tables, store, relay, outbox, inbox.
+tables, store, publisher, evidence, relay, outbox, inbox.
 """

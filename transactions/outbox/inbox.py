@@ -6,19 +6,19 @@ transaction, and then knows whether that committed.
 
 import asyncio
 
-from sqlalchemy import delete, select
+from sqlalchemy import select, tuple_
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
-from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, now_ms
+from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, delete_by_key, now_ms
 
 RETENTION_MS = 7 * 24 * 3_600_000
 """A message that comes again later than a week after its first time is taken for new."""
 REMOVED_MAX = 500
-"""Rows that one statement removes, or a few more: it holds locks for some milliseconds."""
+"""Rows that one statement removes: it holds locks for some milliseconds."""
 
 
 class Inbox:
@@ -54,8 +54,10 @@ class Inbox:
         """How many rows were removed: REMOVED_MAX, if there may be more."""
         if not self._is_created:
             return 0
-        now = now_ms(self._connections.dialect)
-        old = select(INBOX.c.seen_at).where(INBOX.c.seen_at < now - RETENTION_MS).order_by(INBOX.c.seen_at)
-        last = await connection.scalar(old.offset(REMOVED_MAX - 1).limit(1))
-        removed = await connection.execute(delete(INBOX).where(INBOX.c.seen_at <= (now - RETENTION_MS - 1 if last is None else last)))
-        return REMOVED_MAX if last is not None else removed.rowcount
+        dialect = self._connections.dialect
+        is_old = INBOX.c.seen_at < now_ms(dialect) - RETENTION_MS
+        # The rows are looked up first: in InnoDB, a DELETE over a range would wait for the row of a consumer's open transaction.
+        keys = (await connection.execute(select(*INBOX.primary_key).where(is_old).order_by(INBOX.c.seen_at).limit(REMOVED_MAX))).all()
+        if keys:
+            await connection.execute(delete_by_key(INBOX, dialect).where(tuple_(*INBOX.primary_key).in_(keys), is_old))
+        return len(keys)

@@ -1,9 +1,10 @@
 """Messages to NATS JetStream, which drops a message that it has got within its duplicate window (two minutes by default)."""
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from quorate.cluster.wire.errors import Unavailable
-from quorate.transactions.outbox.message import OutboxMessage
+from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 from quorate.transactions.outbox.publisher import Broker
 
 if TYPE_CHECKING:
@@ -12,6 +13,9 @@ if TYPE_CHECKING:
 
 OPTIONS = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0.1}
 """The relay repeats what fails. With the defaults, one attempt to connect takes two minutes."""
+EMPTY_HEADER_BLOCK = b"NATS/1.0\r\n\r\n"
+STREAM_STATE_ERRORS = (10002, 10109)
+"""JetStream errors with status 400 that concern the stream and not the message: the account's limits are exceeded, the stream is sealed."""
 
 
 class JetStream(Broker["Client"]):
@@ -21,32 +25,53 @@ class JetStream(Broker["Client"]):
     library = ("nats", "nats-py", "nats")
 
     async def publish(self, topic: str, message: OutboxMessage) -> None:
-        from nats.errors import ConnectionClosedError
-        from nats.js.errors import NoStreamResponseError, ServiceUnavailableError
+        import nats.errors
+        from nats.js.errors import APIError, NoStreamResponseError
 
         headers = {**message.headers, "Nats-Msg-Id": message.id, "Content-Type": message.content_type}
         client = await self.connection()
+        _check(topic, headers, len(message.data), client.max_payload)
         try:
             await client.jetstream().publish(topic, message.data, headers=headers)
         except NoStreamResponseError:
-            raise Unavailable(f"no stream of JetStream takes the subject {topic!r}, or its server is away") from None
-        except (ConnectionClosedError, ServiceUnavailableError) as error:
-            raise Unavailable(f"NATS does not answer: {error}") from None
+            raise Unavailable(f"no JetStream stream accepts the subject {topic!r}, or the stream's server is down") from None
+        except APIError as error:
+            if error.code == 400 and error.err_code not in STREAM_STATE_ERRORS:
+                raise MessageRejected(f"JetStream rejects the message: {error.description}") from None
+            raise Unavailable(f"JetStream cannot store messages: {error.description}") from None
+        except nats.errors.Error as error:
+            if type(error).__name__ in ("BadHeaderError", "BadSubjectError"):  # By name, because older versions of nats-py lack the first.
+                raise MessageRejected(str(error)) from None
+            # The server reports a missing permission separately, and lets the request time out.
+            reason = f"{error}; the connection's last error was {client.last_error}" if client.last_error else error
+            raise Unavailable(f"NATS did not confirm the message: {reason}") from None
 
     async def _connect(self) -> "Client":
         import nats
-        from nats.errors import NoServersError
 
-        try:
-            return await nats.connect(self._url, **OPTIONS, error_cb=_ignore)
-        except NoServersError as error:
-            raise Unavailable(f"NATS cannot be reached: {error}") from None
+        return await nats.connect(self._url, **OPTIONS, error_cb=_ignore)
 
     def _is_lost(self, connection: "Client") -> bool:
         return connection.is_closed
 
     async def _disconnect(self, connection: "Client") -> None:
         await connection.close()
+
+
+def _check(subject: str, headers: Mapping[str, object], body_size: int, size_max: int) -> None:
+    """Rejects what the server would not answer, or would answer by closing the connection that all messages share."""
+    if not all(subject.split(".")) or any(character in subject for character in " \t\r\n"):
+        raise MessageRejected(f"{subject!r} is not a NATS subject: it contains whitespace or an empty token")
+    size = len(EMPTY_HEADER_BLOCK) + body_size
+    for name, value in headers.items():
+        if not isinstance(value, str):
+            raise MessageRejected(f"NATS header {name!r} must be a string, got {value!r:.80}")
+        try:
+            size += len(f"{name.strip()}: {value.strip()}\r\n".encode())
+        except UnicodeEncodeError as error:
+            raise MessageRejected(f"NATS header {name!r} cannot be encoded: {error}") from None
+    if size > size_max:
+        raise MessageRejected(f"the message has {size:,} bytes with its headers, but the max_payload of NATS is {size_max:,}")
 
 
 async def _ignore(error: Exception) -> None:

@@ -2,6 +2,9 @@
 
 The rule: NOTIFY is sent after the commit, on another connection, once for all messages of the meantime. A transaction that contains one
 cannot be prepared, and commits of such transactions wait for each other. If a notice is lost, the relay looks by itself a second later.
+
+A connection pooler in transaction mode accepts LISTEN but delivers the notifications to other clients or to none. Behind a pooler the relay
+therefore polls for new messages instead.
 """
 
 import asyncio
@@ -9,24 +12,36 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Protocol, cast
 
+from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.cluster.wire.errors import QuorateError
 from quorate.transactions.databases.connections import CONNECT_S, Connections
 from quorate.transactions.databases.transaction import discard
+from quorate.transactions.outbox.tables import OUTBOX
 
 CHANNEL = "quorate_outbox"
 PAUSE_S = 5.0
 """Before a connection that was lost is made again."""
+POLL_S = 0.1
+"""The interval between two polls behind a connection pooler. Each reads one index entry."""
 
 
 class _Asyncpg(Protocol):
+    def get_server_pid(self) -> int: ...
+
     def add_listener(self, channel: str, callback: Callable[..., None]) -> Awaitable[None]: ...
 
     def add_termination_listener(self, callback: Callable[..., None]) -> None: ...
 
 
+class _PsycopgInfo(Protocol):
+    backend_pid: int
+
+
 class _Psycopg(Protocol):
+    info: _PsycopgInfo
+
     def notifies(self) -> AsyncIterator[object]: ...
 
 
@@ -60,7 +75,11 @@ async def listen(connections: Connections, wake: Callable[[], None]) -> None:
 async def _listen(driver: str, connection: AsyncConnection, wake: Callable[[], None]) -> None:
     """Until the connection is lost."""
     raw = (await connection.get_raw_connection()).driver_connection
-    if driver == "asyncpg":
+    # A pooler announces a process id of its own invention when a client connects.
+    announced_pid = cast(_Asyncpg, raw).get_server_pid() if driver == "asyncpg" else cast(_Psycopg, raw).info.backend_pid
+    if announced_pid != await connection.scalar(select(func.pg_backend_pid())):
+        await _poll(connection, wake)
+    elif driver == "asyncpg":
         is_lost = asyncio.Event()
         cast(_Asyncpg, raw).add_termination_listener(lambda *_: is_lost.set())
         await cast(_Asyncpg, raw).add_listener(CHANNEL, lambda *_: wake())
@@ -71,3 +90,14 @@ async def _listen(driver: str, connection: AsyncConnection, wake: Callable[[], N
         wake()
         async for _ in cast(_Psycopg, raw).notifies():
             wake()
+
+
+async def _poll(connection: AsyncConnection, wake: Callable[[], None]) -> None:
+    """Wakes the relay whenever the newest message changes, until the connection is lost."""
+    known = None
+    while True:
+        newest = await connection.scalar(select(func.max(OUTBOX.c.seq)))
+        if newest != known:
+            known = newest
+            wake()
+        await asyncio.sleep(POLL_S)

@@ -13,9 +13,9 @@ from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import BadRequest, Unavailable
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.administration import Administration, Survey
-from quorate.transactions.outbox.message import NAME_LENGTH_MAX, OutboxMessage, encode
+from quorate.transactions.outbox.message import NAME_LENGTH_MAX, OutboxMessage, encode, encode_headers
 from quorate.transactions.outbox.notices import can_notify, listen, notify
-from quorate.transactions.outbox.publisher import Publish, Publisher
+from quorate.transactions.outbox.publisher import Destination, Publish, Publisher
 from quorate.transactions.outbox.relay import Relay, RelaySettings
 from quorate.transactions.outbox.store import Store
 from quorate.transactions.participants import Service
@@ -38,6 +38,7 @@ class Outbox(Service):
         self._is_created = False
         self._creating = asyncio.Lock()
         self._publisher = publisher
+        self._destination = None if publisher is None else Destination(publisher)
         self._settings = settings
         self._relay: Relay | None = None
         self._has_sent = asyncio.Event()
@@ -72,6 +73,8 @@ class Outbox(Service):
         if not 0 <= delay <= DELAY_S_MAX:
             raise BadRequest(f"a message's delay is 0 to {DELAY_S_MAX:.0f} seconds, not {delay!r}")
         message = OutboxMessage(f"{unix_ms():012x}{token_hex(10)}", topic, *encode(body), key, headers or {})
+        if headers:
+            encode_headers(headers)  # Refuses them before the caller's transaction is touched.
         await self._create()
         connection = await own_connection(self._connections, session)
         await self._store.add(connection, message, delay)
@@ -101,8 +104,8 @@ class Outbox(Service):
         except Unavailable as error:
             program_logger().warning("a database cannot be reached yet", database=self._connections.name, reason=str(error))
         if self._publisher is not None:
-            publish = self._publisher.publish if isinstance(self._publisher, Publisher) else self._publisher
-            self._relay = Relay(self._connections.name, self._store, publish, self._settings)
+            self._destination = Destination(self._publisher)  # Its semaphore belongs to one event loop too.
+            self._relay = Relay(self._connections.name, self._store, self._destination, self._settings)
             self._relay.start()
         if can_notify(self._connections):
             notices = notify(self._connections, self._has_sent) if self._relay is None else listen(self._connections, self._relay.wake)
@@ -124,8 +127,8 @@ class Outbox(Service):
         if self._relay is not None:
             await self._relay.stop()
             self._relay = None
-        if isinstance(self._publisher, Publisher):
-            await self._publisher.close()
+        if self._destination is not None:
+            await self._destination.close()
 
     def _on_checkin(self, _: object, entry: "ConnectionPoolEntry") -> None:
         if not entry.info.pop(HAS_SENT, False):

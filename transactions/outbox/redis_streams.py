@@ -1,10 +1,11 @@
 """Messages to Redis streams."""
 
 import json
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from quorate.cluster.wire.errors import Unavailable
-from quorate.transactions.outbox.message import OutboxMessage
+from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 from quorate.transactions.outbox.publisher import Broker
 
 if TYPE_CHECKING:
@@ -12,6 +13,11 @@ if TYPE_CHECKING:
     from redis.typing import EncodableT, FieldT
 
 CONNECTIONS_MAX = 8
+REJECTIONS = ("WRONGTYPE", "invalid bulk length", "too large to be stored", "exhausted the last possible ID")
+"""Parts of the errors that concern one message or its key. Every other error describes the server: OOM, MISCONF, NOREPLICAS, READONLY,
+LOADING, BUSY, MASTERDOWN, CLUSTERDOWN, NOAUTH, NOPERM and so on."""
+ALWAYS_ACCEPTED_BYTES = 1_000_000
+"""Redis does not allow proto-max-bulk-len or client-query-buffer-limit to be set below 1 MiB."""
 
 
 class RedisStreams(Broker["Redis"]):
@@ -26,20 +32,33 @@ class RedisStreams(Broker["Redis"]):
         self._length = length
 
     async def publish(self, topic: str, message: OutboxMessage) -> None:
-        from redis.exceptions import BusyLoadingError, ConnectionError, ReadOnlyError, TimeoutError
+        from redis.exceptions import ConnectionError, RedisError
 
+        headers = json.dumps(dict(message.headers))
         entry: dict[FieldT, EncodableT] = {
             "id": message.id,
             "body": message.data,
             "content_type": message.content_type,
-            "headers": json.dumps(dict(message.headers)),
+            "headers": headers,
         }
         if message.key is not None:
             entry["key"] = message.key
+        redis = await self.connection()
         try:
-            await (await self.connection()).xadd(topic, entry, maxlen=self._length)
-        except (ConnectionError, TimeoutError, BusyLoadingError, ReadOnlyError) as error:
-            raise Unavailable(f"Redis takes no messages: {error}") from None
+            await redis.xadd(topic, entry, maxlen=self._length)
+        except RedisError as error:
+            # After a failover only a new connection reaches the primary, and after a protocol error the server closes the old one.
+            with suppress(RedisError, OSError):
+                await redis.connection_pool.disconnect(inuse_connections=False)
+            if any(part in str(error) for part in REJECTIONS):
+                raise MessageRejected(f"Redis rejects the message for stream {topic!r}: {error}") from None
+            size = len(message.data) + len(headers)
+            if isinstance(error, ConnectionError) and size > ALWAYS_ACCEPTED_BYTES and await _answers(redis):
+                raise MessageRejected(
+                    f"Redis is available, but closed the connection on a message of {size:,} bytes; raise its proto-max-bulk-len and "
+                    f"client-query-buffer-limit"
+                ) from None
+            raise Unavailable(f"Redis accepts no messages: {type(error).__name__}: {error}") from None
 
     async def _connect(self) -> "Redis":
         from redis.asyncio import BlockingConnectionPool, Redis
@@ -51,3 +70,12 @@ class RedisStreams(Broker["Redis"]):
 
     async def _disconnect(self, connection: "Redis") -> None:
         await connection.aclose()
+
+
+async def _answers(redis: "Redis") -> bool:
+    from redis.exceptions import RedisError
+
+    try:
+        return bool(await redis.ping())
+    except RedisError:
+        return False

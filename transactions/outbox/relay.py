@@ -1,21 +1,23 @@
 """The relay: claims messages, publishes them, and settles what became of each.
 
-The rules. Publishing begins in the first half of a message's lease and ends in the second. Messages of one topic and key are published one
-after the other; when one fails, those behind it go back. While nobody answers at the other end, a few messages at a time are tried, with
-growing pauses, and of different topics: perhaps only one of these has nobody who takes it.
+Publishing begins in the first half of a message's lease and ends in the second. Messages of one topic and key are published one after the
+other; when one fails, those behind it go back to the table. During an outage only a few messages at a time are tried, with backoff. These
+probes alternate between the oldest messages of different topics and the least tried ones, because the failures may be confined to one topic
+or to the oldest messages.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import QuorateError
-from quorate.transactions.outbox.publisher import Publish, is_away
-from quorate.transactions.outbox.store import Claimed, Returned, Store
+from quorate.transactions.outbox.evidence import Batch, Cause, Evidence
+from quorate.transactions.outbox.publisher import Destination, is_outage
+from quorate.transactions.outbox.store import Choice, Claimed, Returned, Store
 
 IN_FLIGHT_MAX = 512
 """Claimed messages in memory: half a gigabyte, if all had the largest body."""
@@ -40,18 +42,28 @@ class RelaySettings:
     """Between two attempts."""
 
     def counts(self, attempts: int) -> bool:
-        """Whether an attempt without an answer counts. Pauses have to grow, but a message is not given up because nobody was there."""
+        """Whether an attempt during an outage counts. The backoff has to grow, but half of the attempts remain for after the outage."""
         return attempts <= max(1, self.attempts // 2)
 
     def pause_s(self, attempts: int, rng: Random) -> float:
         return min(self.pause_s_max, PAUSE_S_MIN * 2.0 ** min(attempts - 1, 30)) * rng.uniform(0.5, 1)
 
 
+@dataclass(frozen=True)
+class _Failure:
+    """A failed attempt."""
+
+    returned: Returned
+    cause: Cause | None = None
+    """Set if the publisher's error is unclassified."""
+
+
 class Relay:
-    def __init__(self, name: str, store: Store, publish: Publish, settings: RelaySettings) -> None:
+    def __init__(self, name: str, store: Store, destination: Destination, settings: RelaySettings) -> None:
         self._name = name
         self._store = store
-        self._publish = publish
+        self._destination = destination
+        self._evidence = Evidence(settings.attempts)
         self._settings = settings
         self._rng = Random()
         self._running: asyncio.Task[None] | None = None
@@ -96,8 +108,9 @@ class Relay:
                     room = PROBE_COUNT if self._silent else BATCH_MAX
                     begin_until = asyncio.get_running_loop().time() + self._settings.lease_s / 2
                     claimed = await self._claim(room)
+                    batch = Batch(len(claimed))
                     for chain in _chains(claimed):
-                        publishing.create_task(self._publish_in_order(chain, begin_until))
+                        publishing.create_task(self._publish_in_order(chain, batch, begin_until))
                     await self._wait(is_more=len(claimed) == room)
         finally:
             settling.cancel()
@@ -108,8 +121,9 @@ class Relay:
     # Claim
 
     async def _claim(self, count: int) -> Collection[Claimed]:
+        choice = Choice.OLDEST if not self._silent else Choice.OLDEST_OF_EACH_TOPIC if self._silent % 2 else Choice.LEAST_TRIED
         try:
-            claimed = await self._store.claim(count, self._settings.lease_s, is_spread=self._silent > 0)
+            claimed = await self._store.claim(count, self._settings.lease_s, choice=choice)
         except QuorateError as error:
             self._failed_claims += 1
             self._complain("messages cannot be claimed", error)
@@ -133,50 +147,83 @@ class Relay:
 
     # Publish
 
-    async def _publish_in_order(self, chain: Iterable[Claimed], begin_until: float) -> None:
+    async def _publish_in_order(self, chain: Iterable[Claimed], batch: Batch, begin_until: float) -> None:
         waiting = deque(chain)
+        passed: list[Returned] = []  # Failed messages that become dead letters if a message behind them is published now.
+        lookahead_count = 0
         try:
             while waiting and asyncio.get_running_loop().time() < begin_until and not self._stopping.is_set():
-                if not await self._has_ended(waiting.popleft()):
+                failure = await self._attempt(waiting.popleft(), batch)
+                if failure is None:
+                    if passed:
+                        self._return(*(replace(each, is_tried=True, is_dead=True) for each in passed))
+                        passed.clear()
+                    continue
+                if waiting and not passed:
+                    lookahead_count = self._lookahead_count(failure)
+                if waiting and failure.cause is not None and len(passed) < lookahead_count:
+                    is_tried = self._settings.counts(failure.returned.claimed.attempts)
+                    passed.append(replace(failure.returned, is_tried=is_tried, is_dead=False))
+                    continue
+                self._return(failure.returned)
+                if passed or not failure.returned.is_dead:
                     break
         finally:
-            self._return(*(Returned(each, is_tried=False) for each in waiting))
+            self._return(*passed, *(Returned(each, is_tried=False) for each in waiting))
 
-    async def _has_ended(self, claimed: Claimed) -> bool:
-        """Publish it. False if that has to be repeated, before those behind it may go."""
+    def _lookahead_count(self, failure: _Failure) -> int:
+        """How many messages behind a failed one are tried, to find out whether its failure is an outage."""
+        if failure.cause is Cause.OUTAGE:
+            return self._evidence.take_lookahead(failure.returned.claimed.message.id)
+        return 1 if failure.cause is Cause.ONLY_FAILURE and failure.returned.is_dead else 0
+
+    async def _attempt(self, claimed: Claimed, batch: Batch) -> _Failure | None:
+        """Returns None if the message has been published."""
         if claimed.is_abandoned and claimed.attempts > self._settings.attempts:
-            self._return(Returned(claimed, "each process that tried to publish it ended meanwhile", is_dead=True))
-            return True
-        silent, answer_count = self._silent, self._answer_count
+            return _Failure(Returned(claimed, "each process that tried to publish it ended meanwhile", is_dead=True))
+        if not claimed.has_valid_headers:
+            return _Failure(Returned(claimed, "the stored headers are not a JSON object", is_dead=True))
+        silent, answer_count, attempt_index = self._silent, self._answer_count, self._evidence.begin()
         try:
-            async with asyncio.timeout(self._settings.lease_s / 2):
-                await self._publish(claimed.message.topic, claimed.message)
+            await self._destination.publish(claimed.message, timeout_s=self._settings.lease_s / 2)
         except (Exception, asyncio.CancelledError) as error:
-            if _is_cancelled():  # else something was that `publish` waited for
+            if _is_cancelled():  # Otherwise the CancelledError comes from something that the publisher awaited.
                 self._return(Returned(claimed))
                 raise
-            is_dead = claimed.attempts >= self._settings.attempts and not is_away(error)
-            is_tried = not is_away(error) or self._settings.counts(claimed.attempts)
-            pause_s = self._settings.pause_s(claimed.attempts, self._rng)
-            self._return(Returned(claimed, f"{type(error).__name__}: {error}", pause_s, is_tried=is_tried, is_dead=is_dead))
-            if not is_away(error):
+            is_classified = is_outage(error) or self._destination.is_rejection(error)
+            cause = None if is_classified else self._evidence.on_failed(claimed.message.id, batch, attempt_index)
+            # Fewer failing messages than a batch cannot crowd others out of a claim, so they do not slow the relay down.
+            if not is_outage(error) and (cause is not Cause.OUTAGE or self._evidence.failing_count < BATCH_MAX):
                 self._on_answer()
-                self._complain("a message is given up" if is_dead else "a message is refused", error, message=claimed.message.id)
+                self._complain("a message is refused", error, message=claimed.message.id)
             elif answer_count == self._answer_count:
                 if not self._silent:
                     self._complain("messages cannot be published, and are kept", error)
                 self._silent = max(self._silent, silent + 1)  # all that were tried at once count as one
-            return is_dead
+            return _Failure(self._returned_after(claimed, error, is_blamed=not is_outage(error) and cause is not Cause.OUTAGE), cause)
         self._on_answer()
+        self._evidence.on_published(claimed.message.id, batch, attempt_index)
         self._published.append(claimed)
         self._has_results.set()
-        return True
+        return None
+
+    def _returned_after(self, claimed: Claimed, error: BaseException, *, is_blamed: bool) -> Returned:
+        return Returned(
+            claimed,
+            f"{type(error).__name__}: {error}",
+            self._settings.pause_s(claimed.attempts, self._rng),
+            is_tried=is_blamed or self._settings.counts(claimed.attempts),
+            is_dead=is_blamed and claimed.attempts >= self._settings.attempts,
+        )
 
     def _on_answer(self) -> None:
         self._silent = 0
         self._answer_count += 1
 
     def _return(self, *returned: Returned) -> None:
+        for each in returned:
+            if each.is_dead:
+                program_logger().warning("a message is given up", database=self._name, reason=each.error, message=each.claimed.message.id)
         self._returned.extend(returned)
         self._has_results.set()
 

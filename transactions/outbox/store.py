@@ -6,21 +6,22 @@ token. No position is remembered: a message whose transaction commits late is fo
 """
 
 import asyncio
-import json
 import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from enum import Enum
 from secrets import token_hex
 from socket import gethostname
+from typing import Any
 
-from sqlalchemy import ColumnElement, Select, and_, bindparam, delete, func, insert, literal_column, select, tuple_, update
+from sqlalchemy import ColumnElement, Row, Select, and_, bindparam, func, insert, literal_column, or_, select, tuple_
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.databases.transaction import Stage
-from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.outbox.tables import CLAIMS, DEAD_LETTERS, OUTBOX, create, now_ms
+from quorate.transactions.outbox.message import OutboxMessage, decode_headers, encode_headers
+from quorate.transactions.outbox.tables import CLAIMS, DEAD_LETTERS, OUTBOX, create, delete_by_key, is_mysql, now_ms, update_by_key
 
 TRANSACTION_S = 5.0
 """One of these takes milliseconds. The database ends that of a relay that stands still for longer, and others go on."""
@@ -28,10 +29,18 @@ EXAMINED_MAX = 20_000
 """Due messages that one claim looks through for some that are not held back; that takes a tenth of a second at most."""
 ERROR_LENGTH_MAX = 500
 HOST_LENGTH_MAX = 64
-RANDOM = {"MariaDB": "rand()"}
-"""In the others it is `random()`."""
+MYSQL_HEADERS_BYTES_MAX = 65_535
+"""The capacity of a TEXT column in MariaDB and MySQL. Outside strict mode, these servers truncate a longer value without an error."""
 WITHOUT_SYNC = {"PostgreSQL": "SET LOCAL synchronous_commit = off"}
 """If the whole machine dies, a claim or a mark may be lost, and a message published again. To wait for the disk would double the delay."""
+
+
+class Choice(Enum):
+    """Which of the due messages a claim prefers."""
+
+    OLDEST = "the oldest"
+    OLDEST_OF_EACH_TOPIC = "the oldest of as many topics as possible"
+    LEAST_TRIED = "those with the fewest attempts, newest first, and only the first of each key"
 
 
 @dataclass(frozen=True)
@@ -45,6 +54,7 @@ class Claimed:
     """With this one."""
     is_abandoned: bool = False
     """Whoever had claimed it before never said what became of it."""
+    has_valid_headers: bool = True
 
 
 @dataclass(frozen=True)
@@ -66,7 +76,7 @@ class Store:
         self._now = now_ms(connections.dialect)
         # Made once: to build a statement takes as long as to run it.
         self._insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
-        self._select_due, self._select_probes = self._due(), self._due(is_spread=True)
+        self._select_due = {choice: self._due(choice) for choice in Choice}
 
     async def create(self) -> None:
         async with self._connections.control() as connection:
@@ -75,11 +85,14 @@ class Store:
 
     async def add(self, connection: AsyncConnection, message: OutboxMessage, delay_s: float) -> None:
         """In the caller's transaction."""
+        headers = encode_headers(message.headers)
+        if len(headers) > MYSQL_HEADERS_BYTES_MAX and is_mysql(self._dialect):
+            raise self._connections.bad(f"a message's headers have at most {MYSQL_HEADERS_BYTES_MAX:,} bytes as JSON, got {len(headers):,}")
         row = {
             "id": message.id,
             "topic": message.topic,
             "ordering_key": message.key,
-            "headers": json.dumps(dict(message.headers)),
+            "headers": headers,
             "content_type": message.content_type,
             "body": message.data,
             "attempts": 0,
@@ -87,42 +100,38 @@ class Store:
         }
         await connection.execute(self._insert, row)
 
-    async def claim(self, count: int, lease_s: float, *, is_spread: bool = False) -> list[Claimed]:
-        """Up to so many that are due: the oldest, or of as many topics as possible the oldest of each."""
+    async def claim(self, count: int, lease_s: float, *, choice: Choice = Choice.OLDEST) -> list[Claimed]:
+        """Leases up to `count` messages that are due."""
         async with self.transaction() as connection:
             if (await connection.execute(select(OUTBOX.c.seq).limit(1))).first() is None:
                 return []  # an idle relay writes nothing, not even a lock
             await self.lock_claims(connection)
-            rows = (await connection.execute(self._select_probes if is_spread else self._select_due, {"count": count})).all()
+            rows = (await connection.execute(self._select_due[choice], {"count": count})).all()
             if not rows:
                 return []
             token = f"{gethostname()[:HOST_LENGTH_MAX]}:{os.getpid()}:{token_hex(8)}"  # whose it is, for people
             lease = {"lease_token": token, "due_at": self._now + round(lease_s * 1000), "attempts": OUTBOX.c.attempts + 1}
-            await connection.execute(update(OUTBOX).where(OUTBOX.c.seq.in_([row.seq for row in rows])).values(lease))
-        return [
-            Claimed(
-                row.seq,
-                token,
-                OutboxMessage(row.id, row.topic, bytes(row.body), row.content_type, row.ordering_key, json.loads(row.headers)),
-                row.attempts + 1,
-                row.lease_token is not None,
-            )
-            for row in rows
-        ]
+            await connection.execute(update_by_key(OUTBOX).where(OUTBOX.c.seq.in_([row.seq for row in rows])).values(lease))
+        return [_claimed(row, token) for row in rows]
 
     async def lock_claims(self, connection: AsyncConnection) -> None:
         """Until the end of the transaction."""
         await connection.execute(select(CLAIMS.c.singleton).with_for_update())
 
-    def _due(self, *, is_spread: bool = False) -> Select[tuple[object, ...]]:
+    def _due(self, choice: Choice) -> Select[tuple[object, ...]]:
         # An index would not help to find the due ones, which are most, but databases believe it and then sort the whole backlog.
         is_due = OUTBOX.c.due_at + 0 <= self._now
-        first = select(OUTBOX.c.seq, OUTBOX.c.topic, OUTBOX.c.ordering_key).where(is_due).order_by(OUTBOX.c.seq).limit(EXAMINED_MAX)
-        examined = first.subquery("examined").c
+        first = select(OUTBOX.c.seq, OUTBOX.c.topic, OUTBOX.c.ordering_key, OUTBOX.c.attempts).where(is_due).order_by(OUTBOX.c.seq)
+        examined = first.limit(EXAMINED_MAX).subquery("examined").c
+        if choice is Choice.LEAST_TRIED:
+            place = func.row_number().over(partition_by=(examined.topic, examined.ordering_key), order_by=examined.seq)
+            examined = select(*examined, place.label("place")).subquery("placed").c
         free = select(examined.seq).where(~self._is_held_back(examined.topic, examined.ordering_key))
-        if is_spread:  # within a topic still in order, for the sake of keys
+        if choice is Choice.LEAST_TRIED:
+            free = free.where(or_(examined.ordering_key.is_(None), examined.place == 1)).order_by(examined.attempts, examined.seq.desc())
+        elif choice is Choice.OLDEST_OF_EACH_TOPIC:  # within a topic still in order, for the sake of keys
             place = func.row_number().over(partition_by=examined.topic, order_by=examined.seq)
-            free = free.order_by(place, literal_column(RANDOM.get(self._dialect.label, "random()")))
+            free = free.order_by(place, literal_column("rand()" if is_mysql(self._dialect) else "random()"))
         chosen = free.order_by(examined.seq).limit(bindparam("count")).subquery("chosen")
         return select(OUTBOX).join(chosen, chosen.c.seq == OUTBOX.c.seq).order_by(OUTBOX.c.seq)
 
@@ -144,10 +153,10 @@ class Store:
             by_token.setdefault(claimed.token, []).append(claimed.seq)
         async with self.transaction() as connection:
             for token, seqs in by_token.items():
-                await connection.execute(delete(OUTBOX).where(self._has_lease(token), OUTBOX.c.seq.in_(seqs)))
+                await connection.execute(delete_by_key(OUTBOX, self._dialect).where(self._has_lease(token), OUTBOX.c.seq.in_(seqs)))
             for each in returned:
                 is_it = and_(OUTBOX.c.seq == each.claimed.seq, self._has_lease(each.claimed.token))
-                changed = await connection.execute(update(OUTBOX).where(is_it).values(self._after(each)))
+                changed = await connection.execute(update_by_key(OUTBOX).where(is_it).values(self._after(each)))
                 if each.is_dead and changed.rowcount:
                     await self._bury(connection, OUTBOX.c.seq == each.claimed.seq)
 
@@ -163,7 +172,7 @@ class Store:
         kept = [column.name for column in DEAD_LETTERS.c if column.name != "died_at"]
         letter = select(*(OUTBOX.c[name] for name in kept), self._now).where(is_it)
         await connection.execute(insert(DEAD_LETTERS).from_select([*kept, "died_at"], letter))
-        await connection.execute(delete(OUTBOX).where(is_it))
+        await connection.execute(delete_by_key(OUTBOX, self._dialect).where(is_it))
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[AsyncConnection]:
@@ -183,6 +192,12 @@ class Store:
             raise
         transaction.stage = Stage.ENDED
         await transaction.release()
+
+
+def _claimed(row: Row[Any], token: str) -> Claimed:
+    headers = decode_headers(row.headers)
+    message = OutboxMessage(row.id, row.topic, bytes(row.body), row.content_type, row.ordering_key, headers or {})
+    return Claimed(row.seq, token, message, row.attempts + 1, row.lease_token is not None, headers is not None)
 
 
 def _storable(text: str) -> str:

@@ -10,6 +10,7 @@ from sqlalchemy import (
     BigInteger,
     Column,
     ColumnClause,
+    Delete,
     Integer,
     LargeBinary,
     MetaData,
@@ -18,7 +19,10 @@ from sqlalchemy import (
     Table,
     Text,
     UniqueConstraint,
+    Update,
+    delete,
     literal_column,
+    update,
 )
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
@@ -26,6 +30,7 @@ from sqlalchemy.schema import CreateTable, SchemaItem
 
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.databases.dialect import Dialect, Failure
+from quorate.transactions.databases.mariadb import MariaDB
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX, SIZE_MAX
 
 CONSUMER_LENGTH_MAX = 64
@@ -85,13 +90,35 @@ INBOX = Table(
 
 _NOW_MS = {
     "PostgreSQL": "CAST(extract(epoch FROM statement_timestamp()) * 1000 AS BIGINT)",
-    "MariaDB": "CAST(UNIX_TIMESTAMP(NOW(3)) * 1000 AS SIGNED)",
     "SQLite": "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)",
 }
+_MYSQL_NOW_MS = "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(3)) DIV 1000)"
+"""UNIX_TIMESTAMP(NOW()) converts through local time, which is ambiguous for an hour when daylight saving time ends."""
+_BY_PRIMARY_KEY = "FORCE INDEX (PRIMARY)"
+
+
+def is_mysql(dialect: Dialect) -> bool:
+    """True for MariaDB and MySQL."""
+    return isinstance(dialect, MariaDB)
 
 
 def now_ms(dialect: Dialect) -> ColumnClause[int]:
-    return literal_column(_NOW_MS[dialect.label], BigInteger)
+    return literal_column(_MYSQL_NOW_MS if is_mysql(dialect) else _NOW_MS[dialect.label], BigInteger)
+
+
+def update_by_key(table: Table) -> Update:
+    """An UPDATE that locks only the rows whose primary keys its WHERE clause lists.
+
+    InnoDB locks every row that a statement reads, and its optimizer scans the table when the list covers much of it. Such a scan waits for
+    each row that an open transaction has inserted."""
+    return update(table).with_hint(_BY_PRIMARY_KEY, dialect_name="mysql").with_hint(_BY_PRIMARY_KEY, dialect_name="mariadb")
+
+
+def delete_by_key(table: Table, dialect: Dialect) -> Delete:
+    """A DELETE that locks only the rows whose primary keys its WHERE clause lists; see `update_by_key`."""
+    if not is_mysql(dialect):
+        return delete(table)
+    return delete(table).prefix_with(table.name).with_hint(_BY_PRIMARY_KEY)  # Only the multiple-table syntax accepts an index hint.
 
 
 async def create(connection: AsyncConnection, dialect: Dialect, *tables: Table) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import AsyncExitStack
+from functools import reduce
 from pathlib import Path
 
 import pytest
@@ -72,6 +73,9 @@ async def test_what_cannot_be_sent_is_refused_with_the_reason(shop: Connections,
             (lambda: outbox.send(session, "orders", object()), "bytes, or what JSON can hold"),
             (lambda: outbox.send(session, "orders", float("nan")), "what JSON can hold"),
             (lambda: outbox.send(session, "orders", bytes(SIZE_MAX + 1)), "send a key to the data"),
+            (lambda: outbox.send(session, "orders", {("shirt", "L"): 2}), "what JSON can hold"),
+            (lambda: outbox.send(session, "orders", reduce(lambda inner, _: [inner], range(200_000), [])), "what JSON can hold"),
+            (lambda: outbox.send(session, "orders", 1, headers={"trace": b"1"}), "headers must map strings to strings"),
             (lambda: outbox.send(session, "", 1), "topic has 1 to 255 characters"),
             (lambda: outbox.send(session, "orders", 1, key="x" * 256), "key has 1 to 255 characters"),
             (lambda: outbox.send(session, "orders", 1, delay=-1), "delay is 0 to"),

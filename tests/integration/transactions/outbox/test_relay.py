@@ -1,9 +1,6 @@
 """The relay between a database and a receiver that fails as told: nothing is lost, order is kept, and a consumer acts once."""
 
 import asyncio
-from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 
 import pytest
 from sqlalchemy import text
@@ -16,41 +13,11 @@ from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import IN_FLIGHT_MAX, PROBE_COUNT, RelaySettings
 from quorate.transactions.outbox.store import Store
 from tests.integration.transactions.outbox import scenarios
+from tests.integration.transactions.outbox.receivers import FAST, Receiver, relaying
 from tests.support.transactions.outbox.backlog import backlog, send, until_empty
 from tests.support.waiting import PATIENCE_S, until
 
-FAST = RelaySettings(attempts=3, lease_s=60, pause_s_max=0.01)
-
 pytestmark = pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
-
-
-class Receiver:
-    """Keeps what it gets. `answer` may raise instead, or wait."""
-
-    def __init__(self, answer: Callable[[object], Awaitable[None]] | None = None) -> None:
-        self.received: list[object] = []
-        self.attempts: Counter[object] = Counter()
-        self._answer = answer
-
-    async def publish(self, topic: str, message: OutboxMessage) -> None:
-        body = message.body
-        self.attempts[body] += 1
-        if self._answer is not None:
-            await self._answer(body)
-        self.received.append(body)
-
-    async def until_received(self, *bodies: object) -> None:
-        await until(lambda: set(bodies) <= set(self.received))
-
-
-@asynccontextmanager
-async def relaying(shop: Connections, receiver: Receiver | None, settings: RelaySettings = FAST) -> AsyncIterator[Outbox]:
-    outbox = Outbox(shop, receiver and receiver.publish, settings)
-    await outbox.start()
-    try:
-        yield outbox
-    finally:
-        await outbox.stop()
 
 
 async def test_a_message_is_published_and_leaves_the_table(shop: Connections) -> None:

@@ -1,13 +1,16 @@
 """The backlog in each database: who may claim a message, and whose mark counts."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.databases.connections import Connections
-from quorate.transactions.outbox.store import Returned, Store
+from quorate.transactions.outbox.store import Choice, Returned, Store
+from quorate.transactions.outbox.tables import now_ms
 from tests.integration.transactions.outbox import scenarios
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 
@@ -33,7 +36,7 @@ async def test_a_spread_claim_takes_the_oldest_of_each_topic(shop: Connections) 
     store = await new_store(shop)
     await send(shop, store, *(message(number, key="one") for number in range(9)), message("new", topic="invoices"))
 
-    assert [0, "new"] == bodies(await store.claim(2, LONG_S, is_spread=True))
+    assert [0, "new"] == bodies(await store.claim(2, LONG_S, choice=Choice.OLDEST_OF_EACH_TOPIC))
 
 
 async def test_a_claimed_message_is_nobody_elses_until_the_lease_ends(shop: Connections) -> None:
@@ -111,3 +114,45 @@ async def test_a_claim_is_in_the_order_of_sending(shop: Connections) -> None:
     await send(shop, store, *(message(number) for number in range(20)))
 
     assert list(range(20)) == bodies(await store.claim(100, LONG_S))
+
+
+async def test_a_claim_of_the_least_tried_takes_the_newest_but_only_the_first_of_a_key(shop: Connections) -> None:
+    store = await new_store(shop)
+    await send(shop, store, message("failed", key="one"), message("failed too"))
+    await store.settle([], [Returned(each, "refused") for each in await store.claim(10, LONG_S)])
+    await send(shop, store, message("older"), message("newer"), message("behind the failed one", key="one"))
+
+    claims = [bodies(await store.claim(1, LONG_S, choice=Choice.LEAST_TRIED)) for _ in range(5)]
+    assert [["newer"], ["older"], ["failed too"], ["failed"], []] == claims
+
+
+async def test_large_headers_are_stored_whole_or_refused(shop: Connections) -> None:
+    store = await new_store(shop)
+    sent = replace(message(1), headers={"trace": "x" * 70_000})
+    if shop.engine.dialect.name in ("mariadb", "mysql"):
+        with pytest.raises(BadRequest, match="headers have at most 65,535 bytes"):
+            await send(shop, store, sent)
+    else:
+        await send(shop, store, sent)
+        assert [sent] == [each.message for each in await store.claim(1, LONG_S)]
+
+
+@pytest.mark.parametrize("shop", ["mariadb-asyncmy", pytest.param("mysql-asyncmy", marks=pytest.mark.full)], indirect=True)
+async def test_the_clock_is_steady_when_daylight_saving_time_ends(shop: Connections) -> None:
+    end_s = 1_792_890_000  # 2026-10-25 01:00 UTC, when 03:00 becomes 02:00 in central Europe
+    moments_s, zone = [end_s - 1800, end_s + 1800], shop.engine.url.database
+    async with shop.engine.begin() as connection:
+        id = (await connection.execute(text("INSERT INTO mysql.time_zone (Use_leap_seconds) VALUES ('N')"))).lastrowid
+        for statement in (
+            f"INSERT INTO mysql.time_zone_name VALUES ('{zone}', {id})",
+            f"INSERT INTO mysql.time_zone_transition_type VALUES ({id}, 0, 3600, 0, 'CET'), ({id}, 1, 7200, 1, 'CEST')",
+            f"INSERT INTO mysql.time_zone_transition VALUES ({id}, {end_s - 10**7}, 1), ({id}, {end_s}, 0)",
+        ):
+            await connection.execute(text(statement))
+    read_ms = []
+    async with shop.engine.connect() as connection:
+        for moment_s in moments_s:
+            await connection.execute(text(f"SET time_zone = '{zone}', timestamp = {moment_s}.25"))
+            read_ms.append(await connection.scalar(select(now_ms(shop.dialect))))
+
+    assert [moment_s * 1000 + 250 for moment_s in moments_s] == read_ms

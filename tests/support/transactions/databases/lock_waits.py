@@ -9,6 +9,7 @@ WAITING = {
     "mariadb": "SELECT 1 FROM information_schema.processlist WHERE db = database() AND id <> connection_id() "
     "AND info RLIKE '^(INSERT|UPDATE)|FOR UPDATE$'",
 }
+WAITING["mysql"] = WAITING["mariadb"]
 
 
 async def has_lock_wait(engine: AsyncEngine) -> bool:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from quorate.transactions.databases.connections import Connections
-from tests.support.databases import DRIVERS, Server
+from tests.support.databases import DRIVERS_WITH_MYSQL, Server
 
 
 async def new_database(request: pytest.FixtureRequest, folder: Path) -> str:
@@ -18,14 +18,14 @@ async def new_database(request: pytest.FixtureRequest, folder: Path) -> str:
     return server.url(await server.new_database(), driver)
 
 
-@pytest.fixture(params=["sqlite-aiosqlite", *DRIVERS])
+@pytest.fixture(params=["sqlite-aiosqlite", *DRIVERS_WITH_MYSQL])
 async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Connections]:
     connections = Connections("shop", await new_database(request, tmp_path))
     yield connections
     await connections.close()
 
 
-@pytest.fixture(params=DRIVERS)
+@pytest.fixture(params=DRIVERS_WITH_MYSQL)
 async def server_shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Connections]:
     """Of a kind in which several transactions write at once."""
     connections = Connections("shop", await new_database(request, tmp_path))

@@ -1,0 +1,42 @@
+"""A publisher that fails as a test tells it to, and an outbox that relays to it."""
+
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+
+from quorate.transactions.databases.connections import Connections
+from quorate.transactions.outbox.message import OutboxMessage
+from quorate.transactions.outbox.outbox import Outbox
+from quorate.transactions.outbox.relay import RelaySettings
+from tests.support.waiting import until
+
+FAST = RelaySettings(attempts=3, lease_s=60, pause_s_max=0.01)
+
+
+class Receiver:
+    """Keeps what it gets. `answer` may raise instead, or wait."""
+
+    def __init__(self, answer: Callable[[object], Awaitable[None]] | None = None) -> None:
+        self.received: list[object] = []
+        self.attempts: Counter[object] = Counter()
+        self._answer = answer
+
+    async def publish(self, topic: str, message: OutboxMessage) -> None:
+        body = message.body
+        self.attempts[body] += 1
+        if self._answer is not None:
+            await self._answer(body)
+        self.received.append(body)
+
+    async def until_received(self, *bodies: object) -> None:
+        await until(lambda: set(bodies) <= set(self.received))
+
+
+@asynccontextmanager
+async def relaying(shop: Connections, receiver: Receiver | None, settings: RelaySettings = FAST) -> AsyncIterator[Outbox]:
+    outbox = Outbox(shop, receiver and receiver.publish, settings)
+    await outbox.start()
+    try:
+        yield outbox
+    finally:
+        await outbox.stop()

@@ -1,0 +1,100 @@
+"""Decides whether an unclassified error of a publisher is caused by the message or by an outage.
+
+A client library may raise the same exception for both, so the relay compares a message with the others. The invariant: while no message is
+published, a relay blames at most one message that had not been singled out before.
+"""
+
+from dataclasses import dataclass, field
+from enum import Enum
+from itertools import count
+
+SUSPECT_COUNT_MAX = 20_000
+"""Failing messages that a relay remembers, as many as one claim examines. Forgetting one only delays its becoming a dead letter."""
+
+
+class Cause(Enum):
+    """The likely cause of a failed attempt."""
+
+    MESSAGE = "other messages are published while this one fails"
+    ONLY_FAILURE = "no other message has failed, but none has been published either"
+    OUTAGE = "several messages fail and none is published"
+
+
+@dataclass
+class _Suspect:
+    is_singled_out: bool = False
+    """True once a message of the same claim has begun after this one and has been published after this one failed. The beginning of an
+    outage does not look like that: there the earlier attempts succeed and the later ones fail."""
+    failure_count: int = 0
+    """Failures since the relay last published any message."""
+
+
+@dataclass
+class Batch:
+    """The attempts of one claim."""
+
+    size: int
+    failures: list[tuple[int, _Suspect]] = field(default_factory=list)
+    """The index of each failed attempt, and its message."""
+
+
+class Evidence:
+    """The recent successes and failures of one relay. `attempts` is the number of attempts after which a message is a dead letter."""
+
+    def __init__(self, attempts: int) -> None:
+        self._attempts = attempts
+        self._indexes = count()
+        self._suspects: dict[str, _Suspect] = {}
+        self._failing: dict[str, _Suspect] = {}
+        """The suspects that have failed since the last success."""
+        self._unexplained: set[str] = set()
+        """The failing messages that have not been singled out."""
+        self._lookahead_depth = 1
+
+    @property
+    def failing_count(self) -> int:
+        """The number of different messages that have failed since the last success."""
+        return len(self._failing)
+
+    def begin(self) -> int:
+        """Returns the index of an attempt that begins now."""
+        return next(self._indexes)
+
+    def on_published(self, id: str, batch: Batch, attempt_index: int) -> None:
+        for failed_index, suspect in batch.failures:
+            suspect.is_singled_out |= failed_index < attempt_index
+        for suspect in self._failing.values():
+            suspect.failure_count = 0
+        self._suspects.pop(id, None)
+        self._failing.clear()
+        self._unexplained.clear()
+        self._lookahead_depth = 1
+
+    def on_failed(self, id: str, batch: Batch, attempt_index: int) -> Cause:
+        is_new = id not in self._suspects
+        if is_new and len(self._suspects) >= SUSPECT_COUNT_MAX:
+            oldest = next(iter(self._suspects))
+            del self._suspects[oldest]
+            self._failing.pop(oldest, None)
+            self._unexplained.discard(oldest)
+        suspect = self._failing[id] = self._suspects.setdefault(id, _Suspect())
+        suspect.failure_count += 1
+        batch.failures.append((attempt_index, suspect))
+        if not suspect.is_singled_out:
+            self._unexplained.add(id)
+        if not is_new and suspect.failure_count == 1:  # Another message was published between two failures of this one.
+            return Cause.MESSAGE
+        if len(self._unexplained) > 1 or (is_new and batch.size > 1):  # The rest of the batch may be about to fail too.
+            return Cause.OUTAGE
+        return Cause.MESSAGE if suspect.is_singled_out else Cause.ONLY_FAILURE
+
+    def take_lookahead(self, id: str) -> int:
+        """Returns how many messages behind this failing one may be tried now, which is usually 0.
+
+        Consecutive bad messages of one key look like an outage until a message behind them is published. If a real outage ends during such
+        a lookahead, good messages become dead letters, so each lookahead waits twice as long as the last and goes twice as far."""
+        depth, suspect = self._lookahead_depth, self._failing.get(id)
+        if suspect is None or suspect.failure_count < depth * self._attempts:
+            return 0
+        self._lookahead_depth *= 2
+        return depth
