@@ -17,6 +17,7 @@ from pathlib import Path
 
 from tests.support import databases
 from tests.support.transactions.automatic.differential.cases import Case
+from tests.support.transactions.automatic.differential.corpus.reading import corpus
 from tests.support.transactions.automatic.differential.oracle import Verdict, accepted_share, check, counted, failures
 from tests.support.transactions.automatic.differential.statements import generate_case
 from tests.support.transactions.automatic.differential.twins import open_twins
@@ -90,7 +91,12 @@ def main() -> int:
         logging.disable(logging.CRITICAL)  # Expected `mixed` outcomes and the drivers' warnings would bury the report.
     server_class = SERVERS[arguments.database]
     kind = server_class.kind if server_class else "sqlite"
-    cases = [generate_case(kind, seed) for seed in arguments.seeds]
+    if arguments.corpus is None:
+        cases = [generate_case(kind, seed) for seed in arguments.seeds]
+    else:
+        cases = [case for case in corpus(kind) if arguments.corpus in case.name]
+    if not cases:
+        sys.exit("no case matches the arguments")
     with databases.running(server_class, "") if server_class else nullcontext() as server:
         verdicts = asyncio.run(_run(cases, server, arguments))
     _print_summary(verdicts, arguments.json)
