@@ -116,7 +116,7 @@ _OTHERS = {
         _cast("double precision", "NaN", "Infinity", "-0", "0"),
         _cast("numeric", "NaN", "1.0", "1.00", "1e-30"),
         _cast("timestamptz", "infinity", "2020-06-01 12:00:00.000001+05:45", "0044-03-15 12:00:00+00"),
-        _cast("timetz", "12:00:00+02", "10:00:00+00", "24:00:00-08"),
+        _cast("timetz", "12:00:00+02", "10:00:00+00", "23:59:59.999999-08"),
         _cast("interval", "1 mon", "30 days", "-1 year 2 days 00:00:00.000001", "720 hours"),
         _cast("json", *_JSON, '{"a": 1, "a": 2}'),
         _cast("jsonb", *_JSON),
