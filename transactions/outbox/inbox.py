@@ -13,7 +13,7 @@ from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
-from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, delete_by_key, now_ms
+from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, delete_by_key, is_mysql, now_ms
 
 RETENTION_MS = 7 * 24 * 3_600_000
 """A message that comes again later than a week after its first time is taken for new."""
@@ -56,8 +56,11 @@ class Inbox:
             return 0
         dialect = self._connections.dialect
         is_old = INBOX.c.seen_at < now_ms(dialect) - RETENTION_MS
-        # The rows are looked up first: in InnoDB, a DELETE over a range would wait for the row of a consumer's open transaction.
-        keys = (await connection.execute(select(*INBOX.primary_key).where(is_old).order_by(INBOX.c.seen_at).limit(REMOVED_MAX))).all()
-        if keys:
-            await connection.execute(delete_by_key(INBOX, dialect).where(tuple_(*INBOX.primary_key).in_(keys), is_old))
+        oldest = select(*INBOX.primary_key).where(is_old).order_by(INBOX.c.seen_at).limit(REMOVED_MAX)
+        key, delete = tuple_(*INBOX.primary_key), delete_by_key(INBOX, dialect).where(is_old)
+        if not is_mysql(dialect):
+            return (await connection.execute(delete.where(key.in_(oldest)))).rowcount
+        # InnoDB also locks the rows that a subquery reads, and would wait for the row of a consumer's open transaction.
+        if keys := (await connection.execute(oldest)).all():
+            await connection.execute(delete.where(key.in_(keys)))
         return len(keys)

@@ -138,10 +138,12 @@ class Store:
     def _is_held_back(self, topic: ColumnElement[str], key: ColumnElement[str]) -> ColumnElement[bool]:
         """By a message of its topic and key that somebody is publishing, or that has failed and waits."""
         # Not by comparing each message with earlier ones: of 100,000 behind one that has failed, that takes seconds.
-        held = select(OUTBOX.c.topic, OUTBOX.c.ordering_key).where(
+        # MySQL runs the subquery once for each message too, unless it is told to materialize it and no compared value can be NULL.
+        held = select(OUTBOX.c.topic, func.coalesce(OUTBOX.c.ordering_key, "")).where(
             OUTBOX.c.due_at > self._now, OUTBOX.c.attempts > 0, OUTBOX.c.ordering_key.is_not(None)
         )
-        return and_(key.is_not(None), tuple_(topic, key).in_(held))
+        held = held.prefix_with("/*+ SUBQUERY(MATERIALIZATION) */", dialect="mysql")
+        return and_(key.is_not(None), tuple_(topic, func.coalesce(key, "")).in_(held))
 
     def _has_lease(self, token: str) -> ColumnElement[bool]:
         return OUTBOX.c.lease_token == token

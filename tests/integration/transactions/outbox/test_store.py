@@ -4,13 +4,14 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from sqlalchemy import select, text
+from sqlalchemy import insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.databases.connections import Connections
-from quorate.transactions.outbox.store import Choice, Returned, Store
-from quorate.transactions.outbox.tables import now_ms
+from quorate.transactions.outbox.message import JSON
+from quorate.transactions.outbox.store import EXAMINED_MAX, Choice, Returned, Store
+from quorate.transactions.outbox.tables import OUTBOX, now_ms
 from tests.integration.transactions.outbox import scenarios
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 
@@ -156,3 +157,17 @@ async def test_the_clock_is_steady_when_daylight_saving_time_ends(shop: Connecti
             read_ms.append(await connection.scalar(select(now_ms(shop.dialect))))
 
     assert [moment_s * 1000 + 250 for moment_s in moments_s] == read_ms
+
+
+@pytest.mark.full
+async def test_every_kind_of_claim_copes_with_many_keys_that_are_held_back(server_shop: Connections) -> None:
+    """Comparing each waiting message with each failed one would exceed the time limit of the claim's transaction."""
+    store = await new_store(server_shop)
+    row = {"id": "", "topic": "orders", "headers": "{}", "content_type": JSON, "body": b"1", "created_at": 0}
+    failed = [row | {"ordering_key": str(key), "attempts": 1, "due_at": 2**50} for key in range(2_000)]
+    waiting = [row | {"ordering_key": str(number % 4_000), "attempts": 0, "due_at": 0} for number in range(EXAMINED_MAX)]
+    async with server_shop.engine.begin() as connection:
+        await connection.execute(insert(OUTBOX), failed + waiting)
+
+    for choice in Choice:
+        assert [True] * 10 == [int(str(each.message.key)) >= 2_000 for each in await store.claim(10, LONG_S, choice=choice)]
