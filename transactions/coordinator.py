@@ -29,13 +29,15 @@ from quorate.transactions.transaction import Transaction
 from quorate.transactions.worker import Worker
 
 if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine
+    from sqlalchemy.engine import URL
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
     from quorate.transactions.database import Database
     from quorate.transactions.keys import Keys
 
 P = ParamSpec("P")
 T = TypeVar("T")
+S = TypeVar("S", bound="AsyncSession")
 
 TIMEOUT_S = 30.0
 """Of a transaction that names none."""
@@ -67,14 +69,37 @@ class Coordinator:
 
     # Declarations
 
-    def database(self, name: str, url: "str | AsyncEngine", *, mode: Literal["xa", "at", "local"]) -> "Database":
-        """`mode="xa"`: sessions and actions whose effect waits for the decision (2PC). `mode="at"`: sessions that commit at once, and are
-        undone from images of their rows. `mode="local"`: actions that commit at once, with others that confirm or cancel them (TCC), or
-        one session beside messages."""
+    @overload
+    def database(self, name: str, url: "str | URL | AsyncEngine", *, mode: Literal["xa", "at", "local"]) -> "Database[AsyncSession]": ...
+
+    @overload
+    def database(self, name: str, url: Callable[..., S], *, mode: Literal["xa", "at", "local"]) -> "Database[S]": ...
+
+    @overload
+    def database(
+        self, name: str, url: "str | URL | AsyncEngine", *, mode: Literal["xa", "at", "local"], sessionmaker: Callable[..., S]
+    ) -> "Database[S]": ...
+
+    def database(
+        self,
+        name: str,
+        url: "str | URL | AsyncEngine | Callable[..., AsyncSession]",
+        *,
+        mode: Literal["xa", "at", "local"],
+        sessionmaker: "Callable[..., AsyncSession] | None" = None,
+    ) -> "Database[AsyncSession]":
+        """Declares a database under a name that is the same in every process. Raises BadRequest if the declaration cannot work.
+
+        `url` is a URL, an AsyncEngine, or an async_sessionmaker that is bound to one. `sessionmaker` is an async_sessionmaker or a subclass
+        of AsyncSession, from which the sessions of this database get their class and options.
+
+        With `mode="xa"`, sessions and actions are prepared and wait for the decision (2PC). With `mode="at"`, sessions commit at once and
+        are undone from row images. With `mode="local"`, actions commit at once and are confirmed or cancelled later (TCC), or a single
+        session commits together with messages."""
         from quorate.transactions.database import Database
 
         self._check_declaring(f"database {name!r}")
-        return Database(check_name(name, "database"), url, mode, self._participants, self._current, self._check_declaring)
+        return Database(check_name(name, "database"), url, mode, self._participants, self._current, self._check_declaring, sessionmaker)
 
     def finish_branches_in(self, name: str, url: "str | AsyncEngine") -> None:
         """Declare a database, of whatever mode, in which this process only finishes what others have left."""

@@ -2,13 +2,15 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast
 
+from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.database_actions import PreparedAction, Reservation
 from quorate.transactions.databases.database import SqlDatabase
+from quorate.transactions.databases.sessions import MAKERS, Sessions, engine_of
 from quorate.transactions.functions import name_of
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.outbox import Outbox
@@ -19,37 +21,50 @@ from quorate.transactions.participation import Participation
 from quorate.transactions.resources import check_name
 
 if TYPE_CHECKING:
+    import typing_extensions
+
     from quorate.transactions.automatic.sessions import AutomaticSessions as _Sessions  # imported where it is wanted: it needs sqlglot
+
+    # The default keeps the annotation `Database` valid. The standard library has defaults from Python 3.13.
+    S = typing_extensions.TypeVar("S", bound=AsyncSession, default=AsyncSession, covariant=True)
+else:
+    S = TypeVar("S", bound=AsyncSession, covariant=True)
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Database:
-    """Made by `Coordinator.database`."""
+class Database(Generic[S]):
+    """A database that takes part in transactions, created by `Coordinator.database`. `S` is the class of its sessions."""
 
     def __init__(
         self,
         name: str,
-        url: str | AsyncEngine,
+        url: str | URL | AsyncEngine | Callable[..., S],
         mode: Literal["xa", "local", "at"],
         participants: Participants,
         current: Callable[[], Participation],
         check_declaring: Callable[[str], None],
+        sessionmaker: Callable[..., S] | None = None,
     ) -> None:
         """`check_declaring` raises BadRequest once it is too late to declare what it is told."""
         self.name = name
         self.mode = mode
+        if isinstance(url, MAKERS):
+            sessionmaker = sessionmaker or url
+        sessions = Sessions(sessionmaker) if sessionmaker is not None else None
+        database = cast(str | URL | AsyncEngine, engine_of(url) if isinstance(url, MAKERS) else url)  # Connections checks the type.
         self._sessions: _Sessions | None = None
         if mode == "at":
             from quorate.transactions.automatic.database import AutomaticDatabase
             from quorate.transactions.automatic.sessions import AutomaticSessions
 
-            automatic = AutomaticDatabase(name, url)
+            automatic = AutomaticDatabase(name, database)
             self._sessions = AutomaticSessions(automatic)
             self._resource: SqlDatabase = automatic
         else:
-            self._resource = SqlDatabase(name, url, mode=mode)
+            self._resource = SqlDatabase(name, database, mode=mode)
+        self._resource.connections.sessions = sessions
         self._participants = participants
         self._current = current
         self._check_declaring = check_declaring
@@ -67,21 +82,22 @@ class Database:
         return self._resource.engine
 
     @asynccontextmanager
-    async def session(self) -> AsyncIterator[AsyncSession]:
+    async def session(self) -> AsyncIterator[S]:
         """An ordinary AsyncSession inside the transaction. Do not commit it: that happens with all others, at the end of `begin`, or with
         `mode="at"` at the end of this block. With `mode="local"` there can be nothing else in the transaction but messages."""
         if self._sessions is not None:
             async with self._sessions.session(self._current()) as session:
-                yield session
+                yield cast(S, session)
             return
         async with self._current().work_on(self._resource) as work:
-            yield cast(AsyncSession, work.session)
+            yield cast(S, work.session)
 
     @asynccontextmanager
-    async def reading_session(self) -> AsyncIterator[AsyncSession]:
+    async def reading_session(self) -> AsyncIterator[S]:
         """Outside of any transaction of ours; rolled back at its end."""
-        async with AsyncSession(self.engine) as session:
-            yield session
+        sessions = self._resource.connections.sessions
+        async with sessions.reading(self.engine) if sessions is not None else AsyncSession(self.engine) as session:
+            yield cast(S, session)
             await session.rollback()
 
     def action(self, function: Callable[..., Awaitable[T]]) -> "PreparedAction[Any, T] | Reservation[Any, T]":

@@ -65,10 +65,10 @@ async def _examine(database: SqlDatabase, log: Administration, *, finish: bool) 
     try:
         async with database.connections.control() as connection:
             tables = await database.connections.tables(connection)
-            await database.dialect.check_xa(connection)
-            findings.append(Finding(name, "settings", True, f"{database.dialect.label} prepares transactions"))
+            await tables.check_xa(connection)
+            findings.append(Finding(name, "settings", True, f"{database.dialect.product(connection)} prepares transactions"))
+            await tables.rehearse(connection)
             if not await tables.coordinator_id(connection):
-                await tables.rehearse(connection)
                 findings.append(Finding(name, "tables", True, "not used yet; a program that declares this database makes them"))
                 return findings
         await database.open(log.id)

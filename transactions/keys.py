@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from quorate.cluster.client import Client, Lease
+from quorate.cluster.runtime.timing import TIMEOUT_S_MAX
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult, Text, to_bytes
 from quorate.cluster.service.limits import PREPARED_KEYS_MAX
@@ -136,7 +137,8 @@ class KeysWork(Work):
 
     @property
     def left(self) -> float:
-        return max(0.001, self.until - asyncio.get_running_loop().time())
+        """The timeout of one request, in seconds. A transaction may last longer than a request."""
+        return min(TIMEOUT_S_MAX, max(0.001, self.until - asyncio.get_running_loop().time()))
 
     @property
     def session(self) -> "KeysWork":

@@ -12,6 +12,7 @@ from msgpack import unpackb
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.client.subscription import Subscription
+from quorate.cluster.runtime.timing import TIMEOUT_S_MAX
 from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.protocols.sessions import Status
 from quorate.transactions.errors import Closed, Outcome
@@ -94,11 +95,12 @@ class CoordinatorLog:
 
     async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> "Taken | None":
         """The first of these rows that another transaction has."""
-        answer = unpackb(await self._client.query(pack((Query.TAKEN, gid, list(keys))), timeout=timeout))
+        answer = unpackb(await self._client.query(pack((Query.TAKEN, gid, list(keys))), timeout=min(timeout, TIMEOUT_S_MAX)))
         return Taken(*answer[1:]) if answer[0] == Answer.TAKEN else None
 
     async def settled(self, gid: str, *, timeout: float) -> None:
         """Wait until a transaction is decided, or the time is over."""
+        timeout = min(timeout, TIMEOUT_S_MAX - CALL_S)
         with suppress(QuorateError):
             await self._client.call("transactions_settled", gid, int(timeout * 1000), timeout=timeout + CALL_S, repeatable=True)
 
@@ -198,6 +200,7 @@ class CoordinatorLog:
 
     async def _write(self, *command: object, timeout: float) -> list[Any]:
         """The machine's answer. BadRequest if it refuses."""
+        timeout = min(timeout, TIMEOUT_S_MAX)  # A transaction may last longer than a request.
         reply = await self._client.call("transactions_write", pack(command), timeout=timeout, repeatable=True)
         if type(reply) is not bytes or not reply or reply[0] != Status.DONE:
             raise BadRequest(f"not an answer of a coordinator: {reply!r:.100}")

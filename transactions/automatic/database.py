@@ -66,8 +66,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         async with self.connections.control() as connection:
             tables = await self.connections.tables(connection)
             await connection.commit()
-            schema = tables.branches.removesuffix("quorate_branches")
-            undo_table = UndoTable(self.dialect, self.images, schema, self.engine.url.username)
+            undo_table = UndoTable(self.dialect, self.images, tables)
             if not self._only_finishes:
                 await undo_table.open(connection)
         self._undo = undo_table
@@ -104,7 +103,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
     async def work(self, branch: BranchId, *, timeout: float, check_free: Callable[[list[bytes]], Awaitable[None]]) -> "LocalWork":
         """A local transaction. `check_free` waits until no other transaction has these rows."""
         row(branch, Mark.TRY)
-        transaction = await self.connections.begin(None, isolation=self._isolation, timeout=timeout)
+        transaction = await self.begin_for_application(None, timeout)
 
         def check(keys: list[Row], table: Table) -> None:
             await_only(check_free([row_key(self.name, table.name, key) for key in keys]))
@@ -230,9 +229,7 @@ class LocalWork:
             transaction.check()
             if self._recorder.refusal is not None:
                 raise self._recorder.refusal
-            session = transaction.session
-            if session.new or session.dirty or session.deleted:
-                await session.flush()
+            await transaction.flush()
             if self._recorder.needs_reading:
                 record = await transaction.connection.run_sync(self._record)
             else:

@@ -10,10 +10,9 @@ from sqlalchemy import bindparam, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.automatic.dialects import Images
-from quorate.transactions.databases.dialect import Dialect, Failure
-from quorate.transactions.databases.tables import REMOVED_MAX, RETENTION_MS
+from quorate.transactions.databases.dialect import Dialect, Failure, verbatim
+from quorate.transactions.databases.tables import REMOVED_MAX, RETENTION_MS, Tables
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 
 PARKED = -1
@@ -31,10 +30,10 @@ class Found(NamedTuple):
 class UndoTable:
     """In one schema."""
 
-    def __init__(self, dialect: Dialect, images: Images, schema: str, user: str | None) -> None:
-        self.name = f"{schema}quorate_undo"
+    def __init__(self, dialect: Dialect, images: Images, tables: Tables) -> None:
+        self.name = f"{tables.schema}quorate_undo"
         self._dialect = dialect
-        self._user = user or "its user"
+        self._tables = tables
         self.create = (
             f"CREATE TABLE IF NOT EXISTS {self.name} (gid VARCHAR(32) NOT NULL, branch VARCHAR({BRANCH_LENGTH_MAX}) NOT NULL, "
             f"place INT NOT NULL, settings VARCHAR(200) NOT NULL, changes {images.blob} NOT NULL, PRIMARY KEY (gid, branch))"
@@ -47,13 +46,13 @@ class UndoTable:
         """Make it if it is not there."""
         try:
             await self._dialect.ensure_table(connection, self.name, self.create)
+            for use in ("INSERT INTO {0} SELECT * FROM {0}", "UPDATE {0} SET place = 0", "DELETE FROM {0}"):
+                await verbatim(connection, f"{use.format(self.name)} WHERE 1 = 0")  # It only checks the privilege.
         except SQLAlchemyError as error:
             if self._dialect.failure(error) is not Failure.FORBIDDEN:
                 raise
-            grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._user}"
-            raise BadRequest(
-                f"{self._user} may not create or use the table that is needed. As an administrator, run: {self.create}; {grant};"
-            ) from None
+            grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._tables.grantee}"
+            raise self._tables.missing_privileges(self.create, grant) from None
 
     def adding(self, branch: BranchId, place: int, changes: bytes) -> str:
         """The last statement of the transaction that it undoes. Fails if there is a tombstone."""

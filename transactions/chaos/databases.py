@@ -83,7 +83,8 @@ class DatabaseBooks(Books):
         server = SqlDatabase(self.name, url)
         try:
             async with server.connections.control() as connection:
-                await connection.exec_driver_sql(statement)
+                send = await server.dialect.sender_of(connection)  # CREATE DATABASE cannot run in a transaction.
+                await send(statement)
         finally:
             await server.close()
 

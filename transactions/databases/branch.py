@@ -5,10 +5,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
 
 from quorate.cluster.wire.errors import QuorateError, Refused, Uncertain
-from quorate.transactions.databases.dialect import Failure, root
+from quorate.transactions.databases.dialect import Failure
+from quorate.transactions.databases.tables import is_tombstone
 from quorate.transactions.databases.transaction import OpenTransaction, Stage, discard
 from quorate.transactions.resources import BranchId, Work
 
@@ -17,12 +17,6 @@ if TYPE_CHECKING:
 
 HELD_S = 5.0
 """A prepared branch keeps its connection for the decision, which then needs no other; if that takes longer, others may need it."""
-
-
-def _flush_and_close(session: Session) -> None:
-    """Both in one call from asyncio into SQLAlchemy."""
-    session.flush()
-    session.close()
 
 
 class SqlWork(Work):
@@ -55,10 +49,8 @@ class SqlWork(Work):
     async def _prepare(self) -> None:
         transaction, database = self._transaction, self._database
         try:
-            transaction.check()
             async with asyncio.timeout(transaction.timeout):
-                await transaction.session.run_sync(_flush_and_close)
-            transaction.check()
+                await transaction.flush(closes=True)
         except BaseException:
             await self._roll_back()
             raise
@@ -72,7 +64,7 @@ class SqlWork(Work):
                 await self._ask()
                 return
             await self._roll_back()
-            if self._branch.gid in str(root(error)):  # its own row was there: a tombstone
+            if is_tombstone(error, self._branch):
                 raise Refused(f"branch {self._branch} was rolled back before it was prepared") from None
             raise database.connections.explained(error) from None
         transaction.stage = Stage.PREPARED

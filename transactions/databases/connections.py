@@ -1,26 +1,22 @@
 """Connections to one database, and what its errors mean to callers. Passwords appear in none."""
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
-from sqlalchemy.engine import URL, make_url
-from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError
+from sqlalchemy.engine import URL
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.cluster.wire.errors import BadRequest, QuorateError, Refused, Unavailable
-from quorate.transactions.databases.dialect import Dialect, Failure, root
-from quorate.transactions.databases.mariadb import MariaDB
-from quorate.transactions.databases.postgresql import PostgreSQL
-from quorate.transactions.databases.sqlite import SQLite
+from quorate.transactions.databases.dialect import Failure, first_line
+from quorate.transactions.databases.sessions import Sessions, plain_session
 from quorate.transactions.databases.tables import Tables
 from quorate.transactions.databases.transaction import OpenTransaction, discard, install
+from quorate.transactions.databases.urls import make_engine, supported
 from quorate.transactions.resources import BranchId, check_name
 
-MARIADB = MariaDB()
-DIALECTS: Mapping[str, Dialect] = {"postgresql": PostgreSQL(), "mariadb": MARIADB, "mysql": MARIADB, "sqlite": SQLite()}
-"""By SQLAlchemy's name."""
 CONNECT_S = 5.0
 """For a connection outside any transaction's own time."""
 CONTROL_S = 30.0
@@ -33,8 +29,13 @@ class Connections:
     def __init__(self, name: str, database: str | URL | AsyncEngine) -> None:
         self.name = check_name(name, "a database")
         self._is_own_engine = not isinstance(database, AsyncEngine)
-        self.engine = database if isinstance(database, AsyncEngine) else self._make_engine(database)
-        self.dialect = self._supported(self.engine.dialect.name, self.engine.dialect.driver)
+        try:
+            self.engine = database if isinstance(database, AsyncEngine) else make_engine(database)
+            self.dialect = supported(self.engine.dialect.name, self.engine.dialect.driver)
+        except BadRequest as error:
+            raise self.bad(error.message) from None
+        self.sessions: Sessions | None = None
+        """The application's own session factory, if it has one."""
         install(self.engine)
         self.dialect.install(self.engine)
 
@@ -52,11 +53,17 @@ class Connections:
         except Exception as error:
             raise Unavailable(f"{self} cannot be reached: {self._said(error)}") from None
 
-    async def begin(self, branch: BranchId | None, *, isolation: str | None, timeout: float) -> OpenTransaction:
+    async def begin(
+        self, branch: BranchId | None, *, isolation: str | None, timeout: float, for_application: bool = False
+    ) -> OpenTransaction:
+        """`for_application`: the session is handed to the application, so it has that application's class, options and listeners."""
+        make_session = self.sessions.joining if for_application and self.sessions is not None else plain_session
         for is_last in (False, True):
             connection = await self.connect(timeout=timeout)
             try:
-                return await OpenTransaction.begin(self.dialect, connection, branch, isolation=isolation, timeout=timeout)
+                return await OpenTransaction.begin(
+                    self.dialect, connection, branch, isolation=isolation, timeout=timeout, make_session=make_session
+                )
             except Exception as error:
                 if is_last or self.dialect.failure(error) is not Failure.LOST:
                     raise self.explained(error) from None
@@ -93,7 +100,7 @@ class Connections:
 
     async def tables(self, connection: AsyncConnection) -> Tables:
         """Those of ours that these connections use, there or not."""
-        return Tables(self.dialect, await self.dialect.schema(connection), self.engine.url.username)
+        return Tables(self.dialect, await self.dialect.schema(connection), await self.dialect.grantee(connection))
 
     # Errors
 
@@ -112,36 +119,11 @@ class Connections:
 
     def __str__(self) -> str:
         url = self.engine.url
+        if not url.host and "host" in url.query:
+            return f"database {self.name} at {','.join(url.normalized_query['host'])}"
         return f"database {self.name} at {url.host}:{url.port or 'its usual port'}" if url.host else f"database {self.name}"
 
     def _said(self, error: Exception) -> str:
-        """The first line: further ones repeat statements and their arguments."""
-        said = root(error)
-        text = said.args[1] if len(said.args) == 2 else said  # MariaDB's drivers put the number first
-        line = str(text).strip().partition("\n")[0] or type(said).__name__
+        line = first_line(error)
         password = self.engine.url.password
         return line.replace(str(password), "***") if password else line
-
-    def _make_engine(self, database: str | URL) -> AsyncEngine:
-        try:
-            url = make_url(database)
-        except ArgumentError:
-            raise self.bad(
-                'its address cannot be read. It looks like "postgresql://user:password@host:5432/name", and in the password @ is written '
-                "%40, / is %2F"
-            ) from None
-        backend, _, driver = url.drivername.partition("+")
-        if not driver and backend in DIALECTS:
-            driver = next(iter(DIALECTS[backend].drivers))
-        dialect = self._supported(backend, driver)
-        try:
-            return create_async_engine(url.set(drivername=f"{backend}+{driver}"), **dialect.engine_options(url))
-        except (ModuleNotFoundError, NoSuchModuleError):
-            raise self.bad(f'its driver is missing: pip install "{dialect.drivers[driver]}"') from None
-
-    def _supported(self, backend: str, driver: str) -> Dialect:
-        dialect = DIALECTS.get(backend)
-        if dialect is None or driver not in dialect.drivers:
-            there_are = ", ".join(f"{name}+{driver}" for name, each in DIALECTS.items() for driver in each.drivers)
-            raise self.bad(f"{backend}+{driver} is not supported; there are {there_are}")
-        return dialect

@@ -7,7 +7,7 @@ undecided. A tombstone stands in the row's place: rolled back, for good.
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
-from typing import Literal, TypeVar
+from typing import Literal, TypeVar, get_args
 
 from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
@@ -50,6 +50,8 @@ class SqlDatabase(DecidingResource, LocalResource):
 
     def __init__(self, name: str, database: str | URL | AsyncEngine, *, mode: Mode = "xa") -> None:
         self.connections = Connections(name, database)
+        if mode not in get_args(Mode):
+            raise self.connections.bad(f'mode must be "xa", "at" or "local", got {mode!r}. TCC actions use mode="local"')
         self.name = name
         self.mode = mode
         self.dialect = self.connections.dialect
@@ -61,6 +63,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         """Branches that were rolled back here before they were prepared: nobody has to ask the database about them."""
         self._tables: Tables | None = None
         self._isolation: str | None = None
+        self._role_reset = ""
         self.removers: list[Callable[[AsyncConnection], Awaitable[int]]] = []
         """Each removes old rows of another table of ours, and says how many: REMOVED_MAX, if there may be more."""
         self._cleaning: asyncio.Task[None] | None = None
@@ -83,7 +86,8 @@ class SqlDatabase(DecidingResource, LocalResource):
             try:
                 tables = await self.connections.tables(connection)
                 if self.mode == "xa":
-                    await self.dialect.check_xa(connection)
+                    await tables.check_xa(connection)
+                self._role_reset = await self.dialect.role_reset(connection)
                 await connection.commit()
                 known = await tables.open(connection, coordinator)
                 if self.settles and known == coordinator:
@@ -131,16 +135,24 @@ class SqlDatabase(DecidingResource, LocalResource):
     async def begin(self, branch: BranchId, *, timeout: float) -> Work:
         row(branch, Mark.PREPARE)
         if self.mode == "local":
-            return LocalWork(self, branch, await self.connections.begin(None, isolation=self._isolation, timeout=timeout))
-        transaction = await self.connections.begin(branch, isolation=self._isolation, timeout=timeout)
+            return LocalWork(self, branch, await self.begin_for_application(None, timeout))
+        transaction = await self.begin_for_application(branch, timeout)
         if branch in self.works:
             await transaction.rollback()
             raise self.connections.bad(f"branch {branch} is open in this process already")
         work = self.works[branch] = SqlWork(self, branch, transaction)
         return work
 
+    async def begin_for_application(self, branch: BranchId | None, timeout: float) -> OpenTransaction:
+        """Begins an XA branch or a local transaction whose session the application uses."""
+        return await self.connections.begin(branch, isolation=self._isolation, timeout=timeout, for_application=True)
+
+    def in_own_role(self, statement: str = "") -> str:
+        """`statement`, preceded by what undoes the application's SET ROLE. For the end of a transaction."""
+        return "; ".join(filter(None, (self._role_reset, statement)))
+
     async def prepare(self, transaction: OpenTransaction, branch: BranchId) -> None:
-        await self.dialect.prepare(transaction.send, branch, self.tables.marker(branch))
+        await self.dialect.prepare(transaction.send, branch, self.in_own_role(self.tables.marker(branch)))
 
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
         row(branch, Mark.PREPARE)
@@ -159,7 +171,7 @@ class SqlDatabase(DecidingResource, LocalResource):
 
     async def _finish(self, connection: AsyncConnection, branch: BranchId, commit: bool, details: Mapping[str, str | int]) -> Finished:
         """From a connection that has nothing to do with the branch."""
-        send = self.dialect.sender(self.engine.dialect.driver, (await connection.get_raw_connection()).driver_connection)
+        send = await self.dialect.sender_of(connection)
         for _ in range(FINISH_ATTEMPTS):
             try:
                 await self.dialect.finish(send, branch, commit=commit, is_own=False)
@@ -213,21 +225,20 @@ class SqlDatabase(DecidingResource, LocalResource):
     # Functions that take effect at once
 
     async def run(self, branch: BranchId, operation: Operation, work: Callable[[AsyncSession], Awaitable[T]]) -> T | None:
-        transaction = await self.connections.begin(None, isolation=self._isolation, timeout=RUN_S)
+        transaction = await self.begin_for_application(None, RUN_S)
         result = None
         try:
             try:
-                is_admitted = await admit(self.tables, await transaction.session.connection(), branch, operation)
+                is_admitted = await admit(self.tables, transaction.connection, branch, operation)
             except Exception as error:
                 raise self.connections.explained(error) from None
             if is_admitted:
                 result = await work(transaction.session)
-            transaction.check()
-            await transaction.session.flush()
+                await transaction.flush()
         except BaseException:
             await asyncio.shield(self.spawn(transaction.rollback()))
             raise
-        await asyncio.shield(self.spawn(self.commit(transaction, lambda: self._has_committed(branch, operation))))
+        await asyncio.shield(self.spawn(self.commit(transaction, lambda: self._has_committed(branch, operation), self.in_own_role())))
         return result
 
     async def commit(self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]], last: str = "") -> None:

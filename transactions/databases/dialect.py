@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
 
 from sqlalchemy import text
-from sqlalchemy.engine import URL
+from sqlalchemy.engine import URL, Connection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -19,6 +19,11 @@ from quorate.transactions.resources import BranchId
 CONNECTIONS_MAX = 64
 """Of one engine, opened as needed and kept: opening one takes longer than a transaction. Servers allow 100 to 151 by default. With fewer,
 transactions that work in two databases would wait for each other's connections."""
+
+ENDED_UNSEEN = (
+    "the database transaction was ended by something that could not be checked beforehand, such as a stored procedure, dynamic SQL or a "
+    "call on the driver's own connection. If that committed, the statements before it remain committed"
+)
 
 Send = Callable[[str], Awaitable[str]]
 """Runs statements, separated by semicolons, in one round trip. Gives the last one's command tag, where the driver tells it."""
@@ -62,6 +67,40 @@ class Dialect(ABC):
     @abstractmethod
     def sender(self, driver: str, connection: object) -> Send:
         """For the driver's own connection."""
+
+    async def sender_of(self, connection: AsyncConnection) -> Send:
+        return self.sender(connection.dialect.driver, (await connection.get_raw_connection()).driver_connection)
+
+    @abstractmethod
+    def has_left_transaction(self, driver: str, connection: object) -> bool:
+        """True if the server's last reply on the driver's own connection said that no transaction is open. Sends nothing."""
+
+    async def refresh_status(self, send: Send) -> None:  # noqa: B027
+        """Brings `has_left_transaction` up to date after a statement has failed."""
+
+    @abstractmethod
+    def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
+        """The keywords with which `sql` would end the open transaction, or None if it is not known to do so."""
+
+    def product(self, connection: AsyncConnection) -> str:
+        """The name of the server's software."""
+        return self.label
+
+    async def grantee(self, connection: AsyncConnection) -> str:
+        """The current user, quoted as GRANT needs it."""
+        return "its user"
+
+    def schema_grants(self, schema: str, grantee: str) -> list[str]:
+        """The GRANT statements without which no table in the schema can be used. `schema` is the result of `schema()`."""
+        return []
+
+    async def missing_xa_grants(self, connection: AsyncConnection) -> list[str]:
+        """The GRANT statements that the user needs before prepared branches can be recovered."""
+        return []
+
+    async def role_reset(self, connection: AsyncConnection) -> str:
+        """A statement that returns a transaction to the role that this connection has now. Empty if none is needed."""
+        return ""
 
     def failure(self, error: BaseException) -> Failure:
         return Failure.OTHER if isinstance(error, QuorateError) else self._failure(root(error))
@@ -123,15 +162,15 @@ class Dialect(ABC):
         because within a transaction PostgreSQL refuses every statement after an error."""
         look = f"SELECT 1 FROM {name} WHERE 1 = 0"
         try:
-            await connection.exec_driver_sql(look)
+            await verbatim(connection, look)
         except DBAPIError as error:
             if self.failure(error) is not Failure.MISSING:
                 raise
             try:
-                await connection.exec_driver_sql(create)
+                await verbatim(connection, create)
             except DBAPIError as refusal:
                 try:
-                    await connection.exec_driver_sql(look)  # PostgreSQL fails one of two concurrent CREATE TABLE statements
+                    await verbatim(connection, look)  # PostgreSQL fails one of two concurrent CREATE TABLE statements
                 except DBAPIError:
                     raise refusal from None
 
@@ -150,6 +189,18 @@ def root(error: BaseException) -> BaseException:
         if inner is None:
             return error
         error = inner
+
+
+def first_line(error: BaseException) -> str:
+    """The first line of the driver's message. Further lines repeat statements and their arguments."""
+    said = root(error)
+    message = said.args[1] if len(said.args) == 2 else said  # MariaDB's drivers put the number first.
+    return str(message).strip().partition("\n")[0] or type(said).__name__
+
+
+async def verbatim(connection: AsyncConnection, statement: str) -> None:
+    """Runs a statement in which neither a colon nor a percent sign marks a parameter."""
+    await connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
 
 
 async def scalar(connection: AsyncConnection, statement: str, **parameters: str | int) -> object:

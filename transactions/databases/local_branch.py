@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.cluster.wire.errors import QuorateError, Refused, Uncertain
 from quorate.transactions.databases.dialect import Failure
-from quorate.transactions.databases.tables import Mark, row
+from quorate.transactions.databases.tables import Mark, is_tombstone
 from quorate.transactions.databases.transaction import OpenTransaction, Stage
 from quorate.transactions.resources import BranchId, Work
 
@@ -33,16 +33,17 @@ class LocalWork(Work):
 
     async def prepare(self) -> None:
         """Everything but the COMMIT."""
-        transaction = self._transaction
-        transaction.check()
-        await transaction.session.flush()
+        transaction, database = self._transaction, self._database
+        await transaction.flush()
         try:
-            connection = await transaction.session.connection()
-            is_first = await self._database.tables.insert(connection, row(self._branch, Mark.COMMIT))
+            await transaction.send(database.in_own_role(database.tables.marker(self._branch, Mark.COMMIT)))
+        except asyncio.CancelledError:
+            await transaction.revoke()  # The reply is still due, so the connection cannot be used again.
+            raise
         except Exception as error:
-            raise self._database.connections.explained(error) from None
-        if not is_first:
-            raise Refused(f"branch {self._branch} was taken for left and rolled back, before it could commit")
+            if is_tombstone(error, self._branch):
+                raise Refused(f"branch {self._branch} was taken for left and rolled back, before it could commit") from None
+            raise database.connections.explained(error) from None
 
     async def commit(self) -> None:
         # Half-way through, a cancellation would leave the outcome unknown.

@@ -8,44 +8,60 @@ import asyncio
 import math
 import uuid
 from collections.abc import Awaitable, Mapping
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, closing, suppress
 from typing import Protocol, cast
 
 from sqlalchemy import text
+from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.databases.dialect import Dialect, Failure, Send, scalar
+from quorate.cluster.wire.errors import BadRequest, Refused
+from quorate.transactions.databases.dialect import ENDED_UNSEEN, Dialect, Failure, Send, root, scalar
+from quorate.transactions.databases.statements import Routine, mysql_ending
 from quorate.transactions.resources import BranchId
 
 FAILURES = {
     1397: Failure.UNKNOWN_BRANCH,
     1205: Failure.BLOCKED,
     1213: Failure.BLOCKED,
+    3572: Failure.BLOCKED,  # MySQL, for NOWAIT
     1146: Failure.MISSING,
     1044: Failure.FORBIDDEN,
     1142: Failure.FORBIDDEN,
+    1143: Failure.FORBIDDEN,
     1227: Failure.FORBIDDEN,
     1053: Failure.LOST,  # the server shuts down
     1927: Failure.LOST,  # the connection was killed
+    4031: Failure.LOST,  # MySQL closed the connection after wait_timeout
 }
 CLIENT_ERRORS = range(2000, 3000)
 """Numbers that drivers give to errors of their own."""
-ROLLBACK_ONLY = 1399
-"""After a deadlock, XA END fails so; XA ROLLBACK works."""
+ROLLED_BACK = (1399, 1402, 1613, 1614)
+"""The errors of XA END after the server has rolled the branch back, for example after a deadlock. XA ROLLBACK is still needed."""
+NO_SAVEPOINT = 1305
+RECOVER_FAILED = 1401
+"""MySQL's error for XA RECOVER without the privilege XA_RECOVER_ADMIN."""
+XA_VERSIONS_MIN = {"MariaDB": (10, 5, 2), "MySQL": (5, 7, 7)}
+"""Older servers roll a prepared branch back when its connection closes."""
+TIMEOUT_S_MAX = 31_536_000
+"""The largest value of lock_wait_timeout and of the idle timeouts."""
 CLOSING_S = 0.005
 """A connection that was closed frees its branch some 3 ms later."""
 
 SAVE = (
     "SET @quorate_lock_wait = @@innodb_lock_wait_timeout, @quorate_table_wait = @@lock_wait_timeout"
-    " /*M! , @quorate_idle = @@idle_transaction_timeout */"
+    " /*M! , @quorate_idle = @@idle_transaction_timeout */ /*!50700 , @quorate_idle = @@wait_timeout */"
 )
 RESTORE = (
     "SET innodb_lock_wait_timeout = @quorate_lock_wait, lock_wait_timeout = @quorate_table_wait"
-    " /*M! , idle_transaction_timeout = @quorate_idle */"
+    " /*M! , idle_transaction_timeout = @quorate_idle */ /*!50700 , wait_timeout = @quorate_idle */"
 )
-"""These settings have no form that ends with the transaction, and the connection may be the application's afterwards."""
+"""These settings have no form that ends with the transaction, and the connection may be the application's afterwards. MySQL has no
+idle_transaction_timeout, so wait_timeout takes its place. Only MariaDB runs /*M! comments, and only MySQL runs /*!50700 comments."""
+WITNESS = "quorate_begun"
+"""A savepoint at the start of a local transaction. It is missing at the commit if the server has ended that transaction meanwhile and has
+silently begun another."""
 
 
 class _Cursor(Protocol):
@@ -57,10 +73,20 @@ class _Cursor(Protocol):
 class _Connection(Protocol):
     def cursor(self) -> AbstractAsyncContextManager[_Cursor]: ...
 
+    def get_transaction_status(self) -> bool: ...
+
 
 def _xid(branch: BranchId) -> str:
     """Two parts of at most 64 bytes each; joined by "-" they are the branch's name."""
     return f"'{str(branch).removesuffix(f'-{branch.branch}')}','{branch.branch}'"
+
+
+def _quoted(name: str) -> str:
+    return f"`{name.replace('`', '``')}`"
+
+
+def _number(error: BaseException) -> object:
+    return error.args[0] if error.args else None
 
 
 class MariaDB(Dialect):
@@ -81,8 +107,45 @@ class MariaDB(Dialect):
 
         return send
 
+    def has_left_transaction(self, driver: str, connection: object) -> bool:
+        return not cast(_Connection, connection).get_transaction_status()
+
+    async def refresh_status(self, send: Send) -> None:
+        await send("DO 0")  # An error packet carries no status flags.
+
+    def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
+        def definition_of(routine: Routine) -> str:
+            """Empty if the user may not read it."""
+            if is_branch:  # Inside XA the server itself refuses to commit.
+                return ""
+            with closing(connection.connection.cursor()) as cursor:
+                cursor.execute(
+                    "SELECT routine_definition FROM information_schema.routines "
+                    "WHERE routine_schema = COALESCE(%s, DATABASE()) AND routine_name = %s AND routine_type = 'PROCEDURE'",
+                    routine,
+                )
+                return "; ".join(definition or "" for (definition,) in cursor.fetchall())
+
+        return mysql_ending(sql, definition_of)
+
+    def product(self, connection: AsyncConnection) -> str:
+        return "MariaDB" if getattr(connection.dialect, "is_mariadb", False) else "MySQL"
+
+    async def grantee(self, connection: AsyncConnection) -> str:
+        user, _, host = str(await scalar(connection, "SELECT CURRENT_USER()")).rpartition("@")
+        return f"{_quoted(user)}@{_quoted(host)}"
+
+    async def missing_xa_grants(self, connection: AsyncConnection) -> list[str]:
+        try:
+            await connection.exec_driver_sql("XA RECOVER")
+        except DBAPIError as error:
+            if _number(root(error)) != RECOVER_FAILED and self.failure(error) is not Failure.FORBIDDEN:
+                raise
+            return [f"GRANT XA_RECOVER_ADMIN ON *.* TO {await self.grantee(connection)}"]
+        return []
+
     def _failure(self, error: BaseException) -> Failure:
-        number = error.args[0] if error.args else None
+        number = _number(error)
         if not isinstance(number, int) or number in CLIENT_ERRORS:
             return Failure.LOST
         return FAILURES.get(number, Failure.OTHER)
@@ -91,9 +154,16 @@ class MariaDB(Dialect):
         name = await scalar(connection, "SELECT DATABASE()")
         if name is None:
             raise BadRequest("its address names no database: write it at the end, as in mariadb://user:password@host/name")
-        return f"`{str(name).replace('`', '``')}`."
+        return f"{_quoted(str(name))}."
 
     async def check_xa(self, connection: AsyncConnection) -> None:
+        product, version = self.product(connection), connection.dialect.server_version_info or ()
+        if version < XA_VERSIONS_MIN[product]:
+            found, needed = (".".join(map(str, each[:3])) for each in (version, XA_VERSIONS_MIN[product]))
+            raise BadRequest(
+                f'{product} {found} rolls a prepared transaction back when its connection closes, so mode="xa" needs {needed} or newer. '
+                'Upgrade the server, or use mode="at" or "local"'
+            )
         probe = _xid(BranchId("0" * 16, uuid.uuid4().hex, "probe"))
         try:
             for statement in (f"XA START {probe}", f"XA END {probe}", f"XA ROLLBACK {probe}"):
@@ -117,13 +187,20 @@ class MariaDB(Dialect):
         return cast(Mapping[str, str | int], known["quorate_details"])
 
     async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:
-        seconds = max(1, math.ceil(timeout))
-        waits = f"SET innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds} /*M! , idle_transaction_timeout = {seconds} */"
+        seconds = max(1, math.ceil(min(timeout, TIMEOUT_S_MAX)))
+        idle = f"/*M! , idle_transaction_timeout = {seconds} */ /*!50700 , wait_timeout = {seconds} */"
+        waits = f"SET innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds} {idle}"
         level = f"SET TRANSACTION ISOLATION LEVEL {isolation}; " if isolation else ""
-        await send(f"{SAVE}; {waits}; {level}{f'XA START {_xid(branch)}' if branch else 'START TRANSACTION'}")
+        start = f"XA START {_xid(branch)}" if branch else f"START TRANSACTION; SAVEPOINT {WITNESS}"
+        await send(f"{SAVE}; {waits}; {level}{start}")
 
     async def commit(self, send: Send, last: str = "") -> None:
-        await send(f"{last}; COMMIT; {RESTORE}" if last else f"COMMIT; {RESTORE}")
+        try:
+            await send(f"RELEASE SAVEPOINT {WITNESS}; {f'{last}; ' if last else ''}COMMIT; {RESTORE}")
+        except Exception as error:
+            if _number(error) == NO_SAVEPOINT and WITNESS in str(error):
+                raise Refused(ENDED_UNSEEN) from None
+            raise
 
     async def rollback(self, send: Send, branch: BranchId | None) -> None:
         if branch is None:
@@ -132,7 +209,7 @@ class MariaDB(Dialect):
         try:
             await send(f"XA END {_xid(branch)}")
         except Exception as error:
-            if not error.args or error.args[0] != ROLLBACK_ONLY:
+            if _number(error) not in ROLLED_BACK:
                 raise
         await send(f"XA ROLLBACK {_xid(branch)}; {RESTORE}")
 

@@ -14,6 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.databases.dialect import Dialect, Failure, Send
+from quorate.transactions.databases.statements import standard_ending
 from quorate.transactions.resources import BranchId
 
 FAILURES = {
@@ -27,6 +28,8 @@ PRIMARY_CODE = 0xFF
 
 
 class _Aiosqlite(Protocol):
+    in_transaction: bool
+
     def execute(self, sql: str) -> Awaitable[object]: ...
 
 
@@ -44,11 +47,23 @@ class SQLite(Dialect):
         return {}
 
     def sender(self, driver: str, connection: object) -> Send:
+        aiosqlite = cast(_Aiosqlite, connection)
+
         async def send(statement: str) -> str:
-            await cast(_Aiosqlite, connection).execute(statement)
+            if statement != "ROLLBACK" or aiosqlite.in_transaction:  # SQLite rolls back by itself after some errors.
+                await aiosqlite.execute(statement)
             return ""
 
         return send
+
+    def has_left_transaction(self, driver: str, connection: object) -> bool:
+        try:
+            return not cast(_Aiosqlite, connection).in_transaction
+        except (ValueError, sqlite3.ProgrammingError):  # The connection is closed, which its next use reports.
+            return False
+
+    def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
+        return standard_ending(sql, is_single=True)
 
     def _failure(self, error: BaseException) -> Failure:
         if not isinstance(error, sqlite3.Error) or not hasattr(error, "sqlite_errorcode"):

@@ -4,6 +4,7 @@ A row of `quorate_branches` is written in the transaction that it tells of, so i
 holds the phase, not the operation: of two operations of one phase only the first can write its row, and the other sees who it was.
 """
 
+from collections.abc import Sequence
 from enum import StrEnum
 from secrets import token_hex
 from typing import NamedTuple
@@ -13,7 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.databases.dialect import Dialect, Failure, scalar
+from quorate.transactions.databases.dialect import Dialect, Failure, root, scalar, verbatim
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 
 RETENTION_MS = 60 * 24 * 3_600_000
@@ -58,12 +59,21 @@ def row(branch: BranchId, operation: Mark) -> Row:
     return Row(branch.gid, branch.branch, operation.phase, operation)
 
 
+def is_tombstone(error: Exception, branch: BranchId) -> bool:
+    """Whether the statement from `Tables.marker` has failed because the row exists. SQLite names the key's columns, others its values."""
+    message = str(root(error))
+    return branch.gid in message or "quorate_branches.gid" in message
+
+
 class Tables:
     """Our tables in one schema, as this user of the database may use them."""
 
-    def __init__(self, dialect: Dialect, schema: str, user: str | None) -> None:
+    def __init__(self, dialect: Dialect, schema: str, grantee: str) -> None:
         self._dialect = dialect
-        self._user = user or "its user"
+        self.schema = schema
+        """Quoted, with a trailing dot."""
+        self.grantee = grantee
+        """The current user, quoted as GRANT needs it."""
         self.coordinator = f"{schema}quorate_coordinator"
         self.branches = f"{schema}quorate_branches"
 
@@ -80,12 +90,14 @@ class Tables:
         try:
             for name, create in zip((self.coordinator, self.branches), self.create(), strict=True):
                 await self._dialect.ensure_table(connection, name, create)
+            # Without this check, a missing privilege would first show when a transaction commits.
+            await verbatim(connection, f"INSERT INTO {self.branches} SELECT '', '', 0, '' FROM {self.coordinator} WHERE 1 = 0")
             known = await self._remember(connection, coordinator)
             await connection.commit()
             return known
         except SQLAlchemyError as error:
             if self._dialect.failure(error) is Failure.FORBIDDEN:
-                raise self._without_rights() from None
+                raise self.missing_privileges() from None
             raise
 
     async def coordinator_id(self, connection: AsyncConnection) -> str:
@@ -98,14 +110,14 @@ class Tables:
                 case Failure.MISSING:
                     return ""
                 case Failure.FORBIDDEN:
-                    raise self._without_rights() from None
+                    raise self.missing_privileges() from None
                 case _:
                     raise
 
     async def rehearse(self, connection: AsyncConnection) -> None:
         """BadRequest if the user lacks a right to what `open` and branches do. Changes nothing."""
         uses = (
-            f"INSERT INTO {self.coordinator} VALUES (1, '')",
+            f"INSERT INTO {self.coordinator} SELECT singleton, id FROM {self.coordinator} WHERE 1 = 0",
             f"INSERT INTO {self.branches} VALUES ('', '', 1, '')",
             f"DELETE FROM {self.branches} WHERE gid = ''",
         )
@@ -121,15 +133,29 @@ class Tables:
                 case Failure.MISSING:
                     return True
                 case Failure.FORBIDDEN:
-                    raise self._without_rights() from None
+                    raise self.missing_privileges() from None
                 case _:
                     raise
         return False
 
-    def _without_rights(self) -> BadRequest:
-        grants = (f"GRANT SELECT, INSERT, DELETE ON {table} TO {self._user}" for table in (self.coordinator, self.branches))
-        mend = "; ".join([*self.create(), *grants])
-        return BadRequest(f"{self._user} may not create or use the tables that are needed. As an administrator, run: {mend};")
+    def missing_privileges(self, *further: str) -> BadRequest:
+        """An error with every statement that an administrator has to run, for these tables and then the `further` ones."""
+        grants = [f"GRANT SELECT, INSERT, DELETE ON {table} TO {self.grantee}" for table in (self.coordinator, self.branches)]
+        statements = [*self.create(), *self._dialect.schema_grants(self.schema, self.grantee), *grants, *further]
+        return self.advice("may not create or use the tables that are needed", statements)
+
+    def advice(self, problem: str, statements: Sequence[str]) -> BadRequest:
+        return BadRequest(f"{self.grantee} {problem}. As an administrator, run: {'; '.join(statements)};")
+
+    async def check_xa(self, connection: AsyncConnection) -> None:
+        """BadRequest if the server cannot prepare branches, or the user could not recover them."""
+        await self._dialect.check_xa(connection)
+        if grants := await self._dialect.missing_xa_grants(connection):
+            try:
+                await self.rehearse(connection)
+            except BadRequest:
+                raise self.missing_privileges(*grants) from None
+            raise self.advice("may not run XA RECOVER, without which prepared branches cannot be finished after a failure", grants)
 
     async def _known(self, connection: AsyncConnection) -> str | None:
         found = await scalar(connection, f"SELECT id FROM {self.coordinator}")
@@ -142,9 +168,9 @@ class Tables:
             known = await self._known(connection)
         return known or coordinator
 
-    def marker(self, branch: BranchId) -> str:
+    def marker(self, branch: BranchId, operation: Mark = Mark.PREPARE) -> str:
         """The statement that proves a branch's commit, by a row that is there only then. Fails if there is a tombstone."""
-        values = row(branch, Mark.PREPARE)
+        values = row(branch, operation)
         return f"INSERT INTO {self.branches} VALUES ('{values.gid}', '{values.branch}', {values.phase}, '{values.operation}')"
 
     async def insert(self, connection: AsyncConnection, row: Row) -> bool:

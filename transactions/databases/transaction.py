@@ -2,6 +2,9 @@
 
 The application may call `commit` on the session: it flushes, and what it wrote takes effect with the transaction. `rollback` gives the
 whole transaction up, since nobody else would know that a part of it is missing; `begin_nested` rolls back parts.
+
+Nothing else may end the transaction. A statement that would do so is refused before it runs. If the server has ended the transaction, for
+example after a deadlock, every later statement and the commit are refused, even if the application has caught the error.
 """
 
 import asyncio
@@ -12,11 +15,13 @@ from typing import cast
 from weakref import ref
 
 from sqlalchemy import event
-from sqlalchemy.engine import AdaptedConnection, Connection
+from sqlalchemy.engine import AdaptedConnection, Connection, ExceptionContext
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+from sqlalchemy.orm import Session
 
 from quorate.cluster.wire.errors import BadRequest, Refused
-from quorate.transactions.databases.dialect import Dialect, Failure, Send
+from quorate.transactions.databases.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line
+from quorate.transactions.databases.statements import is_ordinary
 from quorate.transactions.resources import BranchId
 
 OPTION = "quorate_transaction"
@@ -36,43 +41,60 @@ class Stage(Enum):
     ENDED = "ended"
 
 
+MakeSession = Callable[[AsyncConnection], AsyncSession]
+
+
 class OpenTransaction:
     """Made by `begin`; ended by its owner with `dialect` and `send`, and then `release` or `discard`."""
 
-    def __init__(self, dialect: Dialect, connection: AsyncConnection, send: Send, branch: BranchId | None, timeout: float) -> None:
+    def __init__(
+        self, dialect: Dialect, connection: AsyncConnection, make_session: MakeSession, branch: BranchId | None, timeout: float
+    ) -> None:
+        assert connection.sync_connection is not None, "it has connected"
+        self._driver = connection.dialect.driver, connection.sync_connection.connection.driver_connection
         self.stage = Stage.OPEN
         self.connection = connection
-        self.send = send
+        self.send = dialect.sender(*self._driver)
         self.details: Mapping[str, str | int] = {}
         """What another process needs to finish the branch."""
         self.recorder: object | None = None
         """Of the AT mode: takes the application's statements."""
-        self.session = AsyncSession(bind=connection, expire_on_commit=False)
+        self.session = make_session(connection)
         self._dialect = dialect
         self._branch = branch
         self.timeout = timeout
         self._is_used = False
+        self._has_begun = False
+        self._ended_because = ""
+        """Why the server no longer has the transaction. The stage stays OPEN, because the connection still needs our rollback."""
 
     @classmethod
     async def begin(
-        cls, dialect: Dialect, connection: AsyncConnection, branch: BranchId | None, *, isolation: str | None, timeout: float
+        cls,
+        dialect: Dialect,
+        connection: AsyncConnection,
+        branch: BranchId | None,
+        *,
+        isolation: str | None,
+        timeout: float,
+        make_session: MakeSession,
     ) -> "OpenTransaction":
         """On a fresh connection, which is the transaction's from now on."""
         try:
             async with asyncio.timeout(timeout):
-                assert connection.sync_connection is not None, "it has connected"
-                driver = connection.sync_connection.connection.driver_connection
-                self = cls(dialect, connection, dialect.sender(connection.dialect.driver, driver), branch, timeout)
+                self = cls(dialect, connection, make_session, branch, timeout)
                 if branch is not None:
                     self.details = await dialect.details(connection)
 
                 def begin(connection: Connection) -> None:
-                    """Both at once: each call from asyncio into SQLAlchemy costs as much as a statement."""
+                    """All at once: each call from asyncio into SQLAlchemy costs as much as a statement."""
                     connection.execution_options(**{OPTION: ref(self)}, **dialect.transaction_options)
+                    # Our BEGIN comes first, so that a SET LOCAL in the application's "begin" listener is inside the transaction.
+                    self._now(connection, lambda send: dialect.begin(send, branch, isolation=isolation, timeout=timeout))
                     connection.begin()  # for SQLAlchemy only: the session joins it, and does not end it
 
                 await connection.run_sync(begin)
-                await dialect.begin(self.send, branch, isolation=isolation, timeout=timeout)
+                self._has_begun = True
         except BaseException as error:
             if isinstance(error, Exception) and dialect.failure(error) is Failure.LOST:
                 await _notice_loss(connection)
@@ -122,8 +144,19 @@ class OpenTransaction:
 
     def check(self) -> None:
         """Refused unless the application may still work here."""
+        if self.stage is Stage.OPEN and self._has_begun and not self._ended_because and self._dialect.has_left_transaction(*self._driver):
+            self._ended_because = ENDED_UNSEEN
+        if self._ended_because:
+            raise Refused(self._ended_because)
         if self.stage is not Stage.OPEN:
             raise Refused(f"this transaction is {self.stage.value}")
+
+    async def flush(self, *, closes: bool = False) -> None:
+        """Does what the session's own commit would do before COMMIT. Refused if the transaction cannot commit any more."""
+        self.check()
+        if self.session.in_transaction():
+            await self.session.run_sync(_flush, closes)
+            self.check()
 
     # What SQLAlchemy tells of the connection
 
@@ -156,9 +189,41 @@ class OpenTransaction:
         """Events are synchronous, in a greenlet that can wait."""
         cast(AdaptedConnection, connection.connection.dbapi_connection).run_async(lambda _: work(self.send))
 
-    def on_statement(self) -> None:
+    def on_statement(self, connection: Connection, sql: str) -> None:
         self.check()
+        # The AT mode's recorder refuses these statements itself, among others.
+        if self.recorder is None and not is_ordinary(sql):
+            ending = self._dialect.ending(connection, sql, is_branch=self._branch is not None)
+            if ending is not None:
+                raise BadRequest(
+                    f"{ending} would end the database transaction before its outcome is decided, so the statement was not run. "
+                    "Run it outside the transaction, on the database's engine; session.begin_nested() rolls back a part"
+                )
         self._is_used = True
+
+    def on_error(self, connection: Connection, error: BaseException) -> None:
+        """Finds out whether the server has rolled back the whole transaction, or only the failed statement."""
+        if self.stage is not Stage.OPEN or self._ended_because or self._dialect.failure(error) is Failure.LOST:
+            return
+        try:
+            self._now(connection, self._dialect.refresh_status)
+            has_ended = self._dialect.has_left_transaction(*self._driver)
+        except Exception:
+            has_ended = True
+        if has_ended:
+            self._ended_because = (
+                f"the database rolled back the whole transaction after this error: {first_line(error)}. "
+                "Retry the whole transaction, not the statement"
+            )
+
+
+def _flush(session: Session, closes: bool) -> None:
+    while (savepoint := session.get_nested_transaction()) is not None:  # Closing the session would roll it back.
+        savepoint.commit()
+    session.dispatch.before_commit(session)
+    session.flush()
+    if closes:
+        session.close()
 
 
 async def _notice_loss(connection: AsyncConnection) -> None:
@@ -209,9 +274,17 @@ def _on_options(connection: Connection, options: dict[str, object]) -> None:
         transaction.on_options(connection, options)
 
 
-def _on_statement(connection: Connection, *_: object) -> None:
+def _on_statement(connection: Connection, cursor: object, sql: str, *_: object) -> None:
     if (transaction := transaction_of(connection)) is not None:
-        transaction.on_statement()
+        transaction.on_statement(connection, sql)
+
+
+def _on_error(context: ExceptionContext) -> None:
+    connection = context.connection
+    if connection is None or context.is_disconnect or context.sqlalchemy_exception is None:
+        return
+    if (transaction := transaction_of(connection)) is not None:
+        transaction.on_error(connection, context.sqlalchemy_exception)
 
 
 _LISTENERS: dict[str, Callable[..., None]] = {
@@ -220,4 +293,5 @@ _LISTENERS: dict[str, Callable[..., None]] = {
     "rollback": _on_rollback,
     "set_connection_execution_options": _on_options,
     "before_cursor_execute": _on_statement,
+    "handle_error": _on_error,
 }

@@ -13,7 +13,7 @@ from quorate.cluster.wire.errors import BadRequest, Refused
 from quorate.transactions.databases.database import SqlDatabase
 from quorate.transactions.resources import BranchId, Operation
 from tests.contracts.resource_manager import new_branch
-from tests.support.databases import DRIVERS
+from tests.support.databases import DRIVERS_WITH_MYSQL
 from tests.support.transactions.databases.account import Account, add, new_account
 from tests.support.transactions.databases.lock_waits import has_lock_wait
 from tests.support.waiting import PATIENCE_S, until
@@ -23,7 +23,7 @@ AMOUNTS = {TRY: 1, CONFIRM: 10, CANCEL: 100}
 """Each operation adds its own, so the balance tells what took effect."""
 
 
-@pytest.fixture(params=["sqlite-aiosqlite", *DRIVERS])
+@pytest.fixture(params=["sqlite-aiosqlite", *DRIVERS_WITH_MYSQL])
 async def account(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Account]:
     kind, driver = request.param.split("-")
     if kind != "sqlite":

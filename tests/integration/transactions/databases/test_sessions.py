@@ -94,7 +94,7 @@ async def test_after_a_failed_statement_that_was_swallowed_nothing_is_lost_silen
         finished = Finished.ROLLED_BACK
 
     assert (finished is Finished.COMMITTED) == (await world.read() == 1)
-    assert (finished is Finished.COMMITTED) == ("mariadb" in world.url)
+    assert (finished is Finished.COMMITTED) == ("postgresql" not in world.url)
 
 
 @pytest.mark.parametrize("where", ["engine", "session"])

@@ -1,0 +1,78 @@
+"""Recognises SQL statements that would end the open transaction, so that they can be refused before they run.
+
+The check is lexical. What it cannot see, such as dynamic SQL, is detected afterwards by OpenTransaction. Source: "Statements That Cause an
+Implicit Commit" in the manuals of MySQL and MariaDB.
+"""
+
+import re
+from collections.abc import Callable
+
+Routine = tuple[str | None, str]
+"""The schema and the name of a stored procedure. None stands for the current database."""
+
+_FLAGS = re.IGNORECASE | re.DOTALL | re.VERBOSE
+_ORDINARY = re.compile(r"\s*(?:SELECT|INSERT|UPDATE|DELETE|WITH)\b", _FLAGS)
+_ROLLBACK = r"ROLLBACK\b(?!\s+(?:(?:WORK|TRANSACTION)\s+)?TO\b)"
+
+_STANDARD_QUOTED = re.compile(
+    r"""--[^\n]* | /\*.*?\*/ | \bE'(?:[^'\\]|\\.|'')*' | '[^']*' | "[^"]*" | (?<![\w$])(\$(?:[^\W\d]\w*)?\$).*?\1""", _FLAGS
+)
+_STANDARD_END = re.compile(rf"\s*(COMMIT\b | END\b | ABORT\b | PREPARE\s+TRANSACTION\b | {_ROLLBACK})", _FLAGS)
+_FUNCTION_BODY = re.compile(r"\bBEGIN\s+ATOMIC\b.*?;\s*END\b", _FLAGS)
+
+# The server executes the text of a comment that starts with /*! or /*M!, so only its delimiters are removed.
+_MYSQL_QUOTED = re.compile(
+    r"""(`[^`]*`) | --\s[^\n]* | \#[^\n]* | /\*M?!\d* | /\*.*?\*/ | \*/ | '(?:[^'\\]|\\.)*' | "(?:[^"\\]|\\.)*" """, _FLAGS
+)
+_MYSQL_VERBS = rf"""(
+    COMMIT\b | {_ROLLBACK} | BEGIN(?=\s*(?:WORK\s*)?(?:;|$)) | START\s+TRANSACTION\b | XA\s+(?!RECOVER\b)\w+
+    | (?:CREATE|DROP)\b(?!\s+(?:OR\s+REPLACE\s+)?(?:TEMPORARY|PREPARE)\b)
+    | (?:ALTER|RENAME|GRANT|REVOKE|LOCK|FLUSH|RESET|INSTALL|UNINSTALL)\b | TRUNCATE\b(?!\s*\()
+    | (?:ANALYZE|CHECK|OPTIMIZE|REPAIR)\s+(?:(?:LOCAL|NO_WRITE_TO_BINLOG)\s+)?TABLES?\b | (?:CACHE|LOAD)\s+INDEX\b
+    | SET\s+PASSWORD\b | SET\s(?:[^;]*?[\s,.])?(?:@@)?autocommit(?=\s*:?=(?!\s*(?:0|OFF|FALSE)\b))
+)"""
+_MYSQL_END = re.compile(rf"(?:^|;)\s*(?:SET\s+STATEMENT\b[^;]*?\bFOR\s+)?{_MYSQL_VERBS}", _FLAGS)
+_MYSQL_END_IN_BODY = re.compile(rf"(?:^|;|\b(?:BEGIN|ATOMIC|THEN|ELSE|DO|LOOP|REPEAT|SQLEXCEPTION|FOUND)\s)\s*{_MYSQL_VERBS}", _FLAGS)
+_MYSQL_COMPOUND = re.compile(r"\s*(?:BEGIN\s+NOT\s+ATOMIC|IF|CASE|LOOP|WHILE|REPEAT|FOR)\b", _FLAGS)
+_MYSQL_CALL = re.compile(r"\bCALL\s+(?:(`[^`]+`|[\w$]+)\s*\.\s*)?(`[^`]+`|[\w$]+)", _FLAGS)
+
+
+def is_ordinary(sql: str) -> bool:
+    """True for a single query or row change, which needs no further check."""
+    return ";" not in sql and _ORDINARY.match(sql) is not None
+
+
+def standard_ending(sql: str, *, is_single: bool = False) -> str | None:
+    """The keywords in `sql` that end a PostgreSQL or SQLite transaction. `is_single`: the driver runs only the first statement."""
+    statements = _FUNCTION_BODY.sub(" ", _STANDARD_QUOTED.sub(" ", sql)).lstrip("; \t\r\n").split(";")
+    for statement in statements[:1] if is_single else statements:
+        if found := _STANDARD_END.match(statement):
+            return _keywords(found)
+    return None
+
+
+def mysql_ending(sql: str, definition_of: Callable[[Routine], str]) -> str | None:
+    """The keywords that end a MySQL or MariaDB transaction, in `sql` or in a stored procedure that it calls, directly or not."""
+    code = _mysql_code(sql)
+    if found := (_MYSQL_END_IN_BODY if _MYSQL_COMPOUND.match(code) else _MYSQL_END).search(code):
+        return _keywords(found)
+    called = _called(code, None)
+    for schema, name in called:  # The list grows while it is read, by each procedure once.
+        body = _mysql_code(definition_of((schema, name)))
+        if found := _MYSQL_END_IN_BODY.search(body):
+            return f"{_keywords(found)} in the procedure {name}"
+        called += [routine for routine in _called(body, schema) if routine not in called]
+    return None
+
+
+def _mysql_code(sql: str) -> str:
+    """`sql` without comments and string literals."""
+    return _MYSQL_QUOTED.sub(lambda found: (found[1] or " ").replace(";", " "), sql)
+
+
+def _called(code: str, default_schema: str | None) -> list[Routine]:
+    return list(dict.fromkeys((schema.strip("`") or default_schema, name.strip("`")) for schema, name in _MYSQL_CALL.findall(code)))
+
+
+def _keywords(found: re.Match[str]) -> str:
+    return " ".join(found[1].upper().split())
