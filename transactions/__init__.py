@@ -11,13 +11,14 @@ How to choose among the kinds of transactions, and all about each: docs/transact
 
     records, machine, outcomes              the log: what is in it, and the rules by which it decides
     log, coordinator                        a program that uses it
-    participation, transaction              what happens inside `begin`, up to the decision and after it
+    participation, transaction, verdicts    what happens inside `begin`, up to the decision and after it
     resources, databases/, keys             what can prepare, commit and roll back
     row_locks, automatic/                   plain SQL that commits at once, and is undone
     functions, actions, database_actions    functions that are confirmed or taken back
     outbox/                                 messages that are published if a local transaction commits
     topics/                                 messages that consumers see if the transaction commits
     joining, http                           taking part in another process's transaction
+    responses, request_session              ending the blocks of a request before its response
     driver, service, worker, participants   who finishes what others have left
     callbacks, http_api                     services and programs in any language
     unfinished, commands, page, doctor      what operators see and do
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from quorate.transactions.errors import NoTransaction as NoTransaction
     from quorate.transactions.errors import Outcome as Outcome
     from quorate.transactions.errors import RolledBack as RolledBack
+    from quorate.transactions.errors import RollingBack as RollingBack
     from quorate.transactions.http import Join as Join
     from quorate.transactions.joining import Joined as Joined
     from quorate.transactions.keys import Keys as Keys
@@ -56,7 +58,7 @@ _PLACES = {
     "quorate.transactions.actions": ("branch_key",),
     "quorate.transactions.coordinator": ("Coordinator",),
     "quorate.transactions.database": ("Database",),
-    "quorate.transactions.errors": ("Closed", "InDoubt", "Mixed", "NoTransaction", "NotJoined", "Outcome", "RolledBack"),
+    "quorate.transactions.errors": ("Closed", "InDoubt", "Mixed", "NoTransaction", "NotJoined", "Outcome", "RolledBack", "RollingBack"),
     "quorate.transactions.http": ("Join",),
     "quorate.transactions.joining": ("Joined",),
     "quorate.transactions.keys": ("Keys",),
@@ -93,6 +95,7 @@ __all__ = [  # imported when they are wanted: nodes and the command need little 
     "RedisStreams",
     "Refused",
     "RolledBack",
+    "RollingBack",
     "Transaction",
     "branch_key",
 ]

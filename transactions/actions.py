@@ -97,6 +97,10 @@ class UndoableAction(Action[P, T], Finisher):
         self._confirm: Function[object] | None = None
         self._cancel: Function[object] | None = None
 
+    @property
+    def has_cancel(self) -> bool:
+        return self._cancel is not None
+
     def confirm(self, handler: H) -> H:
         """Declare what uses a reservation, once all of the transaction is committed."""
         self._confirm = self._handler("confirm", handler)

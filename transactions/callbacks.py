@@ -13,7 +13,7 @@ from enum import Enum
 from types import TracebackType
 from typing import NamedTuple
 
-from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar
+from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar, TCPConnector
 from msgpack import packb, unpackb
 
 from quorate.cluster.tls.contexts import Reloading, TlsFiles
@@ -92,7 +92,8 @@ class Callbacks:
         self._tls = Reloading(tls, lambda files: files.load_into(ssl.create_default_context())) if tls else None
         self._addresses = addresses
         self._places = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
-        self._session = ClientSession(timeout=ClientTimeout(total=CALL_S), cookie_jar=DummyCookieJar())
+        # Each service is limited by its semaphore. aiohttp's default limit of 100 connections is shared, so slow services would use it up.
+        self._session = ClientSession(connector=TCPConnector(limit=0), timeout=ClientTimeout(total=CALL_S), cookie_jar=DummyCookieJar())
 
     async def __aenter__(self) -> "Callbacks":
         return self

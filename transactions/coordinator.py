@@ -26,6 +26,7 @@ from quorate.transactions.topics.branch import TopicsResource
 from quorate.transactions.topics.client import LEASE_S, WINDOW, Message, Topics
 from quorate.transactions.topics.records import Operation
 from quorate.transactions.transaction import Transaction
+from quorate.transactions.verdicts import wait_for_verdict
 from quorate.transactions.worker import Worker
 
 if TYPE_CHECKING:
@@ -239,10 +240,16 @@ class Coordinator:
     """For calls with httpx: `httpx.AsyncClient(event_hooks=tx.httpx)`."""
 
     async def outcome(self, gid: str, *, timeout: float = CALL_S) -> Outcome:
-        """What became of a transaction, for example after an InDoubt."""
+        """Returns the outcome of a transaction, for example after InDoubt or RollingBack.
+
+        While changes are still being undone it waits up to `timeout` seconds, and then returns ROLLING_BACK."""
         log = self._opened()
         outcome, is_known = await log.outcome(gid, timeout=timeout)
-        return outcome if is_known else OUTCOMES[await self._messages.opened().outcome(gid)]
+        if not is_known:
+            return OUTCOMES[await self._messages.opened().outcome(gid)]
+        if outcome is Outcome.UNDECIDED:
+            return outcome
+        return (await wait_for_verdict(log, self._participants, gid, outcome, finished={}, wait_s=timeout)).outcome
 
     def _opened(self) -> CoordinatorLog:
         if self._log is None:

@@ -1,7 +1,7 @@
 """A database as a program uses it in transactions: sessions, actions, and the engine behind them."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast
 
 from sqlalchemy.engine import URL
@@ -18,6 +18,7 @@ from quorate.transactions.outbox.publisher import Publish, Publisher
 from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.participants import Participants
 from quorate.transactions.participation import Participation
+from quorate.transactions.request_session import RequestSession
 from quorate.transactions.resources import check_name
 
 if TYPE_CHECKING:
@@ -81,10 +82,13 @@ class Database(Generic[S]):
         """For work outside of transactions."""
         return self._resource.engine
 
-    @asynccontextmanager
-    async def session(self) -> AsyncIterator[S]:
+    def session(self) -> AbstractAsyncContextManager[S]:
         """An ordinary AsyncSession inside the transaction. Do not commit it: that happens with all others, at the end of `begin`, or with
         `mode="at"` at the end of this block. With `mode="local"` there can be nothing else in the transaction but messages."""
+        return RequestSession(self._session())
+
+    @asynccontextmanager
+    async def _session(self) -> AsyncIterator[S]:
         if self._sessions is not None:
             async with self._sessions.session(self._current()) as session:
                 yield cast(S, session)

@@ -11,12 +11,25 @@ class Outcome(Enum):
     UNDECIDED = "undecided"
     COMMITTED = "committed"
     ROLLED_BACK = "rolled back"
+    ROLLING_BACK = "rolling back"
+    """The decision is to roll back, but some changes are still visible. They are undone in the background, after which
+    `Coordinator.outcome` returns ROLLED_BACK or MIXED."""
     MIXED = "mixed"
     """Decided, but a participant did otherwise, or nothing proves what it did. `quorate transactions show` tells which."""
 
 
 class RolledBack(Refused):
     """A participant refused, or the time was over: all of the transaction was rolled back."""
+
+
+class RollingBack(RolledBack):
+    """The transaction will not commit, but some of its changes are not undone yet. `await tx.outcome(error.gid)` reports the result."""
+
+    definite = False
+
+    @property
+    def gid(self) -> str:
+        return str(self.details.get("gid", ""))
 
 
 class Closed(Refused):

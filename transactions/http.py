@@ -3,9 +3,10 @@
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any
 
-from quorate.cluster.wire.errors import QuorateError
-from quorate.transactions.joining import HEADER, invite, take_answer
+from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.transactions.joining import HEADER, Joined, invite, take_answer
 from quorate.transactions.participation import current
+from quorate.transactions.responses import PendingResponse, ending
 
 if TYPE_CHECKING:
     import httpx
@@ -21,19 +22,26 @@ Application = Callable[[Message, Receive, Send], Awaitable[None]]
 Handler = Callable[["Request"], Awaitable["StreamResponse"]]
 Middleware = Callable[["Request", Handler], Awaitable["StreamResponse"]]
 
+ASGI_HEADER = HEADER.lower().encode()
+
 
 class Join:
-    """ASGI middleware: requests that belong to a transaction take part in it. `app.add_middleware(Join, coordinator=tx)`"""
+    """ASGI middleware that sends a response only once the request's work is decided: `app.add_middleware(Join, coordinator=tx)`.
+
+    A request with the header `Quorate-Transaction` joins that transaction, and its response carries the vote. In any request, the `begin`
+    and `session` blocks that dependencies hold end before the response starts; if one cannot commit, its error replaces the response."""
 
     def __init__(self, app: Application, coordinator: "Coordinator") -> None:
         self._app = app
         self._coordinator = coordinator
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        name = HEADER.lower().encode()
-        header = next((value for key, value in scope.get("headers", ()) if key == name), None) if scope["type"] == "http" else None
-        if header is None:
+        if scope["type"] != "http":
             await self._app(scope, receive, send)
+            return
+        header = next((value for key, value in scope.get("headers", ()) if key == ASGI_HEADER), None)
+        if header is None:
+            await self._serve(scope, receive, send, None)
             return
         try:
             joined = self._coordinator.join(header.decode("latin-1"))
@@ -41,14 +49,33 @@ class Join:
             await _refuse(send, error)
             return
         async with joined:
+            await self._serve(scope, receive, send, joined)
 
-            async def send_with_vote(message: Message) -> None:
-                if message["type"] == "http.response.start":
-                    answer = await joined.vote()
-                    message["headers"] = [*message.get("headers", ()), (name, answer.encode())]
-                await send(message)
+    async def _serve(self, scope: Message, receive: Receive, send: Send, joined: Joined | None) -> None:
+        failure: Exception | None = None
 
-            await self._app(scope, receive, send_with_vote)
+        async def send_when_decided(message: Message) -> None:
+            nonlocal failure
+            if message["type"] == "http.response.start":
+                try:
+                    await response.start(message["status"])
+                except Exception as error:
+                    failure = error
+                    raise  # This also keeps the body and the background tasks from running.
+                if joined is not None:
+                    with ending():
+                        answer = await joined.vote()
+                    message["headers"] = [*message.get("headers", ()), (ASGI_HEADER, answer.encode())]
+            await send(message)
+
+        with PendingResponse() as response:
+            try:
+                await self._app(scope, receive, send_when_decided)
+            except Exception:
+                if failure is None:
+                    raise
+        if failure is not None:
+            raise failure  # Starlette may have wrapped it in "response already started", although nothing has been sent.
 
 
 async def _refuse(send: Send, error: QuorateError) -> None:
@@ -77,6 +104,11 @@ def aiohttp_server(coordinator: "Coordinator") -> Middleware:
             except web.HTTPException as answer:
                 answer.headers[HEADER] = await joined.vote()
                 raise
+            if response.prepared:
+                raise BadRequest(
+                    f"{request.path} sent its headers before the vote, so transaction {joined.gid} is rolled back; "
+                    "to stream inside a transaction, return web.Response(body=an_async_generator) instead of calling prepare()"
+                )
             response.headers[HEADER] = await joined.vote()
             return response
 

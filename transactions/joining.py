@@ -14,12 +14,13 @@ from contextlib import suppress
 from types import TracebackType
 from typing import NamedTuple
 
+from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.errors import NotJoined, RolledBack
 from quorate.transactions.log import CoordinatorLog, Taken, settled
 from quorate.transactions.outcomes import is_gid
 from quorate.transactions.participants import Participants
-from quorate.transactions.participation import Participation, current
+from quorate.transactions.participation import Participation, current, described
 from quorate.transactions.records import Branch
 
 HEADER = "Quorate-Transaction"
@@ -92,6 +93,8 @@ class Joined(Participation):
                         await self.prepare()
                 except Exception as error:
                     self.fail(error)
+                    # The header says only that the service failed, and no exception reaches the application.
+                    program_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=described(error))
             if self.failure is not None:
                 await self.abandon()
                 self._answer = f"{self.gid}; failed=1"

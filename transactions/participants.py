@@ -6,6 +6,7 @@ The rule: everything here may be called again, here or in another process, and t
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack
 
@@ -29,6 +30,11 @@ class Finisher(ABC):
     name: str
     """Under which the log knows it."""
 
+    @property
+    @abstractmethod
+    def has_cancel(self) -> bool:
+        """Whether a compensation is declared."""
+
     @abstractmethod
     async def finish(self, branch: BranchId, arguments: bytes, *, commit: bool) -> BranchState:
         """Confirm, or take back. An error means: again, later."""
@@ -50,7 +56,8 @@ class Participants:
     def __init__(self) -> None:
         self.resources: dict[str, ResourceManager] = {}
         self._open: set[str] = set()
-        self._opening = asyncio.Lock()
+        self._opening: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """One lock for each resource, so that an unreachable database does not delay the first use of another."""
         self.actions: dict[str, Finisher] = {}
         self.services: list[Service] = []
         self.finishing: set[BranchId] = set()
@@ -69,7 +76,7 @@ class Participants:
     async def open(self, resource: ResourceManager, coordinator: str) -> None:
         """Before it is first used."""
         if resource.name not in self._open:
-            async with self._opening:
+            async with self._opening[resource.name]:
                 if resource.name not in self._open:
                     await resource.open(coordinator)
                     self._open.add(resource.name)

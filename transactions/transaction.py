@@ -15,18 +15,22 @@ from typing import TypeVar
 
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import BadRequest, QuorateError, Uncertain
-from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack
+from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, RollingBack
 from quorate.transactions.log import CoordinatorLog, Taken, settled
 from quorate.transactions.participants import Participants
 from quorate.transactions.participation import Part, Participation, cannot_follow, current, described, together
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, DecidingResource
+from quorate.transactions.responses import PendingResponse, response_that_ends_block, warn_if_response_was_sent
 from quorate.transactions.topics.branch import MessagesWork
+from quorate.transactions.verdicts import Verdict, verdict_of, wait_for_verdict
 
 E = TypeVar("E", bound=BaseException)
 
 DECIDE_S = 10.0
 """How long the decision is asked for, deadline or not: it is made then, and the answer is wanted."""
+REMOTE_UNDO_S = 5.0
+"""How long a rollback waits for the services that joined to undo their changes, before it reports ROLLING_BACK."""
 
 
 class Transaction(Participation):
@@ -43,6 +47,14 @@ class Transaction(Participation):
         self._is_joined = False
         """To the one around it, which does all the work."""
         self._is_begun = False
+        self._response: PendingResponse | None = None
+        """The HTTP response before which the block must end, if a dependency or a middleware holds it."""
+        self._is_ended_by_response = False
+        self._is_announced = False
+        """Whether other services may have joined."""
+        self._results: dict[str, Branch] = {}
+        """The branches that this process has tried to finish, with their resulting state and note."""
+        self._exceptions: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return f"<Transaction {self.gid} {self.outcome.value}>"
@@ -57,6 +69,9 @@ class Transaction(Participation):
         self.until = asyncio.get_running_loop().time() + self._timeout
         self._timer = asyncio.timeout(self._timeout)
         await self._timer.__aenter__()
+        self._response = response_that_ends_block()
+        if self._response is not None:
+            self._response.blocks.append(self._end_before_response)
         if self._is_joined:
             return around if isinstance(around, Transaction) else self
         current.set(self)
@@ -67,14 +82,36 @@ class Transaction(Participation):
         if kind is GeneratorExit and not _has_loop():
             return  # the event loop has gone without ending this task: nothing can be awaited
         try:
+            if self._is_ended_by_response:
+                if error is not None and not self._is_joined and self._note not in getattr(error, "__notes__", ()):
+                    error.add_note(self._note)
+                return
+            if self._response is not None:
+                self._response.blocks.remove(self._end_before_response)
+            elif error is None and not self._is_joined:
+                warn_if_response_was_sent()
             await self._leave(kind, error, trace)
         finally:
-            if not self._is_joined:
-                self.log.gathering.open_count -= 1
             if current.get() is self:  # a generator may be closed in another context
                 current.set(self._around)
 
+    async def _end_before_response(self, error: BaseException | None) -> None:
+        """Leaves the block on behalf of the task that holds it."""
+        self._is_ended_by_response = True
+        if not self._is_joined:
+            current.set(self)  # The actions that three phases defer look for it. The caller's context is a copy.
+        await self._leave(None if error is None else type(error), error, None)
+
     async def _leave(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        try:
+            await self._leave_timer_and_end(kind, error, trace)
+        finally:
+            if not self._is_joined:
+                self.log.gathering.open_count -= 1
+
+    async def _leave_timer_and_end(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         try:
             await self._timer.__aexit__(kind, error, trace)  # never waits
         except TimeoutError:
@@ -104,7 +141,12 @@ class Transaction(Participation):
 
     @property
     def _note(self) -> str:
-        return f"transaction {self.gid}: {self.outcome.value}"
+        return f"transaction {self.gid}: {self.outcome.value}{self._exceptions_text}"
+
+    @property
+    def _exceptions_text(self) -> str:
+        """Names the branches that have not carried out the decision; empty if there are none."""
+        return f"; {'; '.join(self._exceptions)}; see `quorate transactions show {self.gid}`" if self._exceptions else ""
 
     def _fail_around(self, error: E) -> E:
         assert self._around is not None, self
@@ -114,13 +156,13 @@ class Transaction(Participation):
     def _rolled_back(self, why: str) -> QuorateError:
         """What to raise after a rollback."""
         if self.outcome is Outcome.MIXED:
-            return Mixed(
-                f"transaction {self.gid}: {why}; it was rolled back, but a participant did otherwise, or cannot take back what it did; "
-                f"see `quorate transactions show {self.gid}`"
-            )
-        return RolledBack(f"transaction {self.gid}: rolled back: {why}")
+            return Mixed(f"transaction {self.gid}: {why}; the rollback is incomplete{self._exceptions_text}", gid=self.gid)
+        if self.outcome is Outcome.ROLLING_BACK:
+            return RollingBack(f"transaction {self.gid}: rolling back: {why}{self._exceptions_text}", gid=self.gid)
+        return RolledBack(f"transaction {self.gid}: rolled back: {why}{self._exceptions_text}")
 
     async def announce(self) -> None:
+        self._is_announced = True
         async with self._registering:  # its first entry may be under way
             if not self._is_begun:
                 await self.write_branches([])
@@ -187,17 +229,17 @@ class Transaction(Participation):
         try:
             if self._is_begun:
                 ready = [*self.branches, *self.votes]
-                self.outcome, why = await self.log.decide(self.gid, commit=True, ready=ready, refused=self.refused, timeout=DECIDE_S)
+                decision, why = await self.log.decide(self.gid, commit=True, ready=ready, refused=self.refused, timeout=DECIDE_S)
             else:
                 self._is_begun = True
-                self.outcome, why = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_S)
+                decision, why = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_S)
         except QuorateError as error:
             raise InDoubt(f"transaction {self.gid}: the coordinator does not say whether it is committed: {error}", gid=self.gid) from error
-        await self._finish(commit=self.outcome is Outcome.COMMITTED)
-        if self.outcome is Outcome.ROLLED_BACK:
-            raise RolledBack(f"transaction {self.gid}: rolled back: {why}")
+        await self._finish(commit=decision is Outcome.COMMITTED)
+        if decision is not Outcome.COMMITTED:
+            raise self._rolled_back(why)
         if self.outcome is Outcome.MIXED:
-            raise Mixed(f"transaction {self.gid}: a participant did otherwise than decided; see `quorate transactions show {self.gid}`")
+            raise Mixed(f"transaction {self.gid}: a participant did otherwise than decided{self._exceptions_text}", gid=self.gid)
 
     async def _decide_by(self, part: Part) -> None:
         """Its commit is the decision, and the log of transactions has no entry of it."""
@@ -208,16 +250,15 @@ class Transaction(Participation):
         except QuorateError as error:
             await self._roll_back(described(error))
             raise self._rolled_back(described(error)) from error
-        self.outcome = Outcome.COMMITTED
         del self.branches[part.id]  # it has nothing left to finish
         await self._finish(commit=True)
 
     async def _roll_back(self, why: str) -> None:
-        self.outcome = Outcome.ROLLED_BACK
+        self.outcome = Outcome.ROLLING_BACK
         await self.abandon()
         if self._is_begun:
             try:
-                self.outcome, _ = await self.log.decide(self.gid, commit=False, refused=self.refused, reason=why, timeout=DECIDE_S)
+                await self.log.decide(self.gid, commit=False, refused=self.refused, reason=why, timeout=DECIDE_S)
             except QuorateError as error:
                 # Nobody else can ask for a commit, so the log will say the same, at the deadline at the latest.
                 program_logger().warning("the coordinator was not told of a rollback", gid=self.gid, reason=str(error))
@@ -225,6 +266,7 @@ class Transaction(Participation):
 
     async def _finish(self, *, commit: bool) -> None:
         """Carry out the decision. What was built on another branch is taken back before that; everything else at the same time."""
+        self.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
         in_turn: dict[str, list[Branch]] = {}
         others = []
         for branch in reversed(self.branches.values()):
@@ -236,6 +278,21 @@ class Transaction(Participation):
                 in_turn.setdefault(branch.undone_in_turn, []).append(branch)
         await together([*others, *map(self._take_back, in_turn.values())])
         self.parts.clear()  # their tasks know this transaction: sessions would be left to the garbage collector
+        self.outcome, self._exceptions = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
+        if self.outcome is Outcome.MIXED:
+            # The application may be handling an exception of its own, and never look at the outcome.
+            program_logger().error("a transaction ended mixed", gid=self.gid, difference="; ".join(self._exceptions))
+
+    async def _verdict(self, decision: Outcome) -> Verdict:
+        """Judges the branches of this process and, after a rollback, those of the services that joined."""
+        own = verdict_of(decision, (self.branches | self._results).values(), self.participants)
+        if decision is Outcome.COMMITTED or not self._is_announced or own.outcome is Outcome.MIXED:
+            return own
+        finished = {id: branch for id, branch in self._results.items() if branch.state != BranchState.OPEN}
+        try:
+            return await wait_for_verdict(self.log, self.participants, self.gid, decision, finished=finished, wait_s=REMOTE_UNDO_S)
+        except QuorateError as error:
+            return Verdict(Outcome.ROLLING_BACK, (*own.exceptions, f"the state of the services that joined is unknown ({error})"))
 
     async def _forget(self, branch: Branch) -> None:
         """It is committed already; its undo record is removed, for which nobody needs to wait."""
@@ -254,11 +311,11 @@ class Transaction(Participation):
             program_logger().warning(
                 "a branch could not be finished yet; it is tried again", gid=self.gid, branch=branch.id, commit=commit, reason=str(error)
             )
+            self._results[branch.id] = branch._replace(note=described(error))
             if self._is_begun:
                 await self.log.failed(self.gid, branch.id, f"{type(error).__name__}: {error}")
             return False
-        if state == BranchState.HEURISTIC or state != (BranchState.COMMITTED if commit else BranchState.ROLLED_BACK):
-            self.outcome = Outcome.MIXED
+        self._results[branch.id] = branch._replace(state=state, note=note)
         if branch.mode == Mode.AT and not commit:
             await self.log.undone(self.gid, branch.id, state, note)
         elif self._is_begun:

@@ -1,6 +1,7 @@
 """This process as a worker: it carries out decisions that others have left, and lets the coordinator know that it lives."""
 
 import asyncio
+from collections import defaultdict
 from contextlib import suppress
 
 from msgpack import unpackb
@@ -8,6 +9,7 @@ from msgpack import unpackb
 from quorate.cluster.client import Subscription
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import QuorateError
+from quorate.transactions.driver import capability
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.participants import Participants
 from quorate.transactions.records import Branch, Mode
@@ -18,7 +20,8 @@ ALIVE_S = 1.0
 PAUSE_S = 0.2
 """Before the work is offered anew."""
 ORDERS_MAX = 32
-"""Branches finished at the same time: a database that comes back must not meet all of them at once."""
+"""Branches of one database or action that are finished concurrently, so that a database that comes back is not flooded. The limit is not
+shared, because a participant that hangs would use it up."""
 
 
 class Worker:
@@ -28,7 +31,7 @@ class Worker:
         self._log = log
         self._participants = participants
         self._running: dict[tuple[str, str], asyncio.Task[None]] = {}
-        self._places = asyncio.Semaphore(ORDERS_MAX)
+        self._places: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(ORDERS_MAX))
         self.is_offering = asyncio.Event()
         """Set once the leader knows this process."""
 
@@ -83,7 +86,7 @@ class Worker:
             task.add_done_callback(lambda _: self._running.pop(key, None))
 
     async def _carry_out(self, gid: str, branch: Branch, *, commit: bool) -> None:
-        async with self._places:
+        async with self._places[capability(branch)]:
             try:
                 state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit)
             except Exception as error:

@@ -144,7 +144,7 @@ class TransactionsWorkload(ClientTasks):
             match errors.Outcome(reply.outcome):
                 case errors.Outcome.COMMITTED:
                     outcome = Outcome.OK
-                case errors.Outcome.ROLLED_BACK:
+                case errors.Outcome.ROLLED_BACK | errors.Outcome.ROLLING_BACK:
                     outcome = Outcome.FAILED
                 case errors.Outcome.MIXED:
                     self._problems.append(f"a participant did otherwise than decided: {reply.result}")

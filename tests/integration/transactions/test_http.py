@@ -3,7 +3,7 @@ the services run in this process, on ports of loopback."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 
 import httpx
@@ -230,3 +230,28 @@ async def test_the_connection_to_a_service_that_did_not_take_part_is_free_again(
             status = answer.status
 
     assert (200, True) == (status, refusal.value.definite)
+
+
+@pytest.mark.parametrize("prepares", [False, True])
+async def test_an_aiohttp_handler_may_stream_after_the_vote_but_not_before(world: World, prepares: bool, caplog) -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b"taken"
+
+    async def take(request: web.Request) -> web.StreamResponse:
+        await world.take(1)
+        if not prepares:
+            return web.Response(body=chunks())
+        response = web.StreamResponse()
+        await response.prepare(request)
+        return response
+
+    app = web.Application(middlewares=[world.stock_tx.aiohttp])
+    app.router.add_post("/", take)
+    async with served(app) as address, ClientSession(middlewares=(world.shop_tx.aiohttp_client,)) as session:
+        with pytest.raises(NotJoined) if prepares else nullcontext():
+            async with world.shop_tx.begin(), session.post(address) as answer:
+                assert "taken" == await answer.text()
+        await until(lambda: not world.stock_server.locks, "the stock's branch is finished")
+        await until(lambda: prepares == ("sent its headers before the vote" in caplog.text), "the service explains its refusal")
+
+    assert [10, 10 if prepares else 9] == world.values()

@@ -1,0 +1,114 @@
+"""What the caller is told when a rollback is incomplete: pending, mixed, or in the hands of a service that joined."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from contextvars import Context
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.wire.errors import Unavailable
+from quorate.transactions import Mixed, Outcome, RollingBack, transaction
+from quorate.transactions.joining import invite
+from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
+from tests.support.waiting import PATIENCE_S
+
+BYPASS = "UPDATE item SET n = 777 WHERE id = 1"
+
+
+@pytest.fixture
+async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
+    monkeypatch.setattr(transaction, "REMOTE_UNDO_S", PATIENCE_S)
+    shop = Shop("sqlite", f"sqlite+aiosqlite:///{tmp_path}/shop.db", tmp_path / "log")
+    await shop.execute(ITEM, ITEMS)
+    yield shop
+    await shop.close()
+
+
+async def write(shop: Shop) -> None:
+    async with shop.database.session() as session:
+        await run(session, "UPDATE item SET n = n + 1 WHERE id = 1")
+
+
+async def write_in_a_service(shop: Shop, deal: transaction.Transaction) -> None:
+    async def serve(header: str) -> None:
+        async with shop.tx.join(header) as joined:
+            await write(shop)
+            await joined.vote()
+
+    await deal.announce()
+    await asyncio.create_task(serve(invite(deal)), context=Context())
+
+
+async def unreachable(branch: object) -> str:
+    raise Unavailable("database shop cannot be reached")
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_the_note_and_the_log_show_the_difference_of_a_mixed_rollback(shop: Shop, is_remote: bool, caplog) -> None:
+    async with shop.tx:
+        with pytest.raises(Stop) as stop:
+            async with shop.tx.begin() as deal:
+                await (write_in_a_service(shop, deal) if is_remote else write(shop))
+                await shop.execute(BYPASS)
+                raise Stop
+
+        assert (Outcome.MIXED, Outcome.MIXED) == (deal.outcome, await shop.tx.outcome(deal.gid))
+    [note] = stop.value.__notes__
+    assert note.startswith(f"transaction {deal.gid}: mixed; shop.1")
+    assert "777" in note
+    assert any("777" in record.message for record in caplog.records if record.levelname == "ERROR")
+
+
+async def test_rolled_back_is_reported_only_after_a_joined_service_has_undone_its_changes(shop: Shop) -> None:
+    async with shop.tx:
+        with pytest.raises(Stop):
+            async with shop.tx.begin() as deal:
+                await write_in_a_service(shop, deal)
+                raise Stop
+
+        assert (Outcome.ROLLED_BACK, START) == (deal.outcome, await shop.rows(ALL))
+
+
+@pytest.mark.parametrize("final", [Outcome.ROLLED_BACK, Outcome.MIXED])
+async def test_a_pending_undo_is_reported_as_rolling_back(shop: Shop, final: Outcome, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with shop.tx:
+        with monkeypatch.context() as patch:
+            patch.setattr(shop.database._resource, "undo", unreachable)
+            with pytest.raises(RollingBack, match=r"shop\.1 is not undone yet \(database shop cannot be reached\)") as error:
+                async with shop.tx.begin() as deal:
+                    await write(shop)
+                    deal.fail(Stop())
+            assert (Outcome.ROLLING_BACK, deal.gid) == (deal.outcome, error.value.gid)
+            if final is Outcome.MIXED:
+                await shop.execute(BYPASS)
+
+        assert final == await shop.tx.outcome(deal.gid, timeout=PATIENCE_S)
+
+
+async def test_a_compensation_that_will_be_retried_is_named_in_the_note(shop: Shop) -> None:
+    @shop.tx.action
+    async def book() -> None: ...
+
+    book.cancel(lambda: unreachable(None))
+    async with shop.tx:
+        with pytest.raises(Stop) as stop:
+            async with shop.tx.begin():
+                await book()
+                raise Stop
+
+    assert "rolled back; book.1 is not undone yet" in stop.value.__notes__[0]
+
+
+async def test_a_step_without_a_compensation_is_named_in_the_error(shop: Shop) -> None:
+    @shop.tx.action
+    async def charge() -> None: ...
+
+    async with shop.tx:
+        with pytest.raises(Mixed, match=r"charge\.1: it has no cancel handler"):
+            async with shop.tx.begin():
+                await charge()
+                with suppress(Stop):
+                    async with shop.tx.begin():
+                        raise Stop
