@@ -39,6 +39,8 @@ class Transaction(Participation):
     def __init__(self, log: CoordinatorLog, participants: Participants, *, timeout: float, phases: int) -> None:
         super().__init__(log, participants, "")
         self.outcome = Outcome.UNDECIDED
+        self.differences: tuple[str, ...] = ()
+        """After the block, one line for each branch that did not follow the decision or is not undone yet."""
         self.phases = phases
         self._timeout = timeout
         self._timer: asyncio.Timeout
@@ -54,7 +56,6 @@ class Transaction(Participation):
         """Whether other services may have joined."""
         self._results: dict[str, Branch] = {}
         """The branches that this process has tried to finish, with their resulting state and note."""
-        self._exceptions: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return f"<Transaction {self.gid} {self.outcome.value}>"
@@ -141,12 +142,12 @@ class Transaction(Participation):
 
     @property
     def _note(self) -> str:
-        return f"transaction {self.gid}: {self.outcome.value}{self._exceptions_text}"
+        return f"transaction {self.gid}: {self.outcome.value}"
 
     @property
-    def _exceptions_text(self) -> str:
+    def _differences_text(self) -> str:
         """Names the branches that have not carried out the decision; empty if there are none."""
-        return f"; {'; '.join(self._exceptions)}; see `quorate transactions show {self.gid}`" if self._exceptions else ""
+        return f"; {'; '.join(self.differences)}; see `quorate transactions show {self.gid}`" if self.differences else ""
 
     def _fail_around(self, error: E) -> E:
         assert self._around is not None, self
@@ -156,10 +157,10 @@ class Transaction(Participation):
     def _rolled_back(self, why: str) -> QuorateError:
         """What to raise after a rollback."""
         if self.outcome is Outcome.MIXED:
-            return Mixed(f"transaction {self.gid}: {why}; the rollback is incomplete{self._exceptions_text}", gid=self.gid)
+            return Mixed(f"transaction {self.gid}: {why}; the rollback is incomplete{self._differences_text}", gid=self.gid)
         if self.outcome is Outcome.ROLLING_BACK:
-            return RollingBack(f"transaction {self.gid}: rolling back: {why}{self._exceptions_text}", gid=self.gid)
-        return RolledBack(f"transaction {self.gid}: rolled back: {why}{self._exceptions_text}")
+            return RollingBack(f"transaction {self.gid}: rolling back: {why}{self._differences_text}", gid=self.gid)
+        return RolledBack(f"transaction {self.gid}: rolled back: {why}{self._differences_text}")
 
     async def announce(self) -> None:
         self._is_announced = True
@@ -239,7 +240,7 @@ class Transaction(Participation):
         if decision is not Outcome.COMMITTED:
             raise self._rolled_back(why)
         if self.outcome is Outcome.MIXED:
-            raise Mixed(f"transaction {self.gid}: a participant did otherwise than decided{self._exceptions_text}", gid=self.gid)
+            raise Mixed(f"transaction {self.gid}: a participant did otherwise than decided{self._differences_text}", gid=self.gid)
 
     async def _decide_by(self, part: Part) -> None:
         """Its commit is the decision, and the log of transactions has no entry of it."""
@@ -278,10 +279,10 @@ class Transaction(Participation):
                 in_turn.setdefault(branch.undone_in_turn, []).append(branch)
         await together([*others, *map(self._take_back, in_turn.values())])
         self.parts.clear()  # their tasks know this transaction: sessions would be left to the garbage collector
-        self.outcome, self._exceptions = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
+        self.outcome, self.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
         if self.outcome is Outcome.MIXED:
             # The application may be handling an exception of its own, and never look at the outcome.
-            program_logger().error("a transaction ended mixed", gid=self.gid, difference="; ".join(self._exceptions))
+            program_logger().error("a transaction ended mixed", gid=self.gid, difference="; ".join(self.differences))
 
     async def _verdict(self, decision: Outcome) -> Verdict:
         """Judges the branches of this process and, after a rollback, those of the services that joined."""
@@ -292,7 +293,7 @@ class Transaction(Participation):
         try:
             return await wait_for_verdict(self.log, self.participants, self.gid, decision, finished=finished, wait_s=REMOTE_UNDO_S)
         except QuorateError as error:
-            return Verdict(Outcome.ROLLING_BACK, (*own.exceptions, f"the state of the services that joined is unknown ({error})"))
+            return Verdict(Outcome.ROLLING_BACK, (*own.differences, f"the state of the services that joined is unknown ({error})"))
 
     async def _forget(self, branch: Branch) -> None:
         """It is committed already; its undo record is removed, for which nobody needs to wait."""

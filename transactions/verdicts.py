@@ -21,7 +21,7 @@ class Verdict(NamedTuple):
     """An outcome, and one line for each branch that has not carried out the decision."""
 
     outcome: Outcome
-    exceptions: tuple[str, ...] = ()
+    differences: tuple[str, ...] = ()
 
 
 def verdict_of(decision: Outcome, branches: Iterable[Branch], participants: Participants) -> Verdict:

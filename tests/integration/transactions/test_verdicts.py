@@ -46,7 +46,7 @@ async def unreachable(branch: object) -> str:
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
-async def test_the_note_and_the_log_show_the_difference_of_a_mixed_rollback(shop: Shop, is_remote: bool, caplog) -> None:
+async def test_a_mixed_rollback_is_reported_with_its_difference_although_the_block_raised(shop: Shop, is_remote: bool, caplog) -> None:
     async with shop.tx:
         with pytest.raises(Stop) as stop:
             async with shop.tx.begin() as deal:
@@ -55,9 +55,9 @@ async def test_the_note_and_the_log_show_the_difference_of_a_mixed_rollback(shop
                 raise Stop
 
         assert (Outcome.MIXED, Outcome.MIXED) == (deal.outcome, await shop.tx.outcome(deal.gid))
-    [note] = stop.value.__notes__
-    assert note.startswith(f"transaction {deal.gid}: mixed; shop.1")
-    assert "777" in note
+    assert [f"transaction {deal.gid}: mixed"] == stop.value.__notes__
+    [difference] = deal.differences
+    assert "777" in difference
     assert any("777" in record.message for record in caplog.records if record.levelname == "ERROR")
 
 
@@ -87,18 +87,18 @@ async def test_a_pending_undo_is_reported_as_rolling_back(shop: Shop, final: Out
         assert final == await shop.tx.outcome(deal.gid, timeout=PATIENCE_S)
 
 
-async def test_a_compensation_that_will_be_retried_is_named_in_the_note(shop: Shop) -> None:
+async def test_a_compensation_that_will_be_retried_is_listed(shop: Shop) -> None:
     @shop.tx.action
     async def book() -> None: ...
 
     book.cancel(lambda: unreachable(None))
     async with shop.tx:
-        with pytest.raises(Stop) as stop:
-            async with shop.tx.begin():
+        with pytest.raises(Stop):
+            async with shop.tx.begin() as deal:
                 await book()
                 raise Stop
 
-    assert "rolled back; book.1 is not undone yet" in stop.value.__notes__[0]
+    assert (Outcome.ROLLED_BACK, ("book.1 is not undone yet (database shop cannot be reached)",)) == (deal.outcome, deal.differences)
 
 
 async def test_a_step_without_a_compensation_is_named_in_the_error(shop: Shop) -> None:
