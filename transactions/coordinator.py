@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from contextlib import AsyncExitStack, suppress
 from secrets import token_hex
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, ParamSpec, TypeVar, overload
@@ -149,8 +149,7 @@ class Coordinator:
         if self._log is not None:
             raise BadRequest("this Coordinator is entered already; use it as it is")
         async with AsyncExitStack() as running:
-            client = self._endpoints if isinstance(self._endpoints, Client) else await running.enter_async_context(self._client())
-            self._cluster = client
+            client = self._cluster = await self._client(running)
             log = CoordinatorLog(client, self._make_id)
             await log.open()
             topics = self._messages.topics = Topics(client, log.worker, self._make_id)
@@ -175,13 +174,23 @@ class Coordinator:
             self._running = running.pop_all()
         return self
 
-    def _client(self) -> AbstractAsyncContextManager[Client]:
-        if self._endpoints is None:
-            from quorate.cluster.embedded import embedded  # The server is imported only by programs that run it.
+    async def _client(self, running: AsyncExitStack) -> Client:
+        if isinstance(self._endpoints, Client):
+            return self._endpoints
+        if self._endpoints is not None:
+            return await running.enter_async_context(connect(self._endpoints))
+        from quorate.cluster.embedded import embedded  # The server is imported only by programs that run it.
+        from quorate.cluster.storage.errors import DirectoryInUse
 
-            return embedded(self._data)
-        assert not isinstance(self._endpoints, Client), self._endpoints
-        return connect(self._endpoints)
+        try:
+            return await running.enter_async_context(embedded(self._data))
+        except DirectoryInUse as error:
+            # The node's advice, another directory, is wrong here: a database accepts only one coordinator.
+            raise DirectoryInUse(
+                f"{error.details['path']} is in use by process {error.details['pid']}, and an embedded coordinator serves only one "
+                "process. Several worker processes need a cluster: start one with `quorate up` and pass its endpoints to Coordinator(...)",
+                **error.details,
+            ) from None
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if kind is GeneratorExit:

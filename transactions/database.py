@@ -10,6 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.database_actions import PreparedAction, Reservation
 from quorate.transactions.databases.database import SqlDatabase
+from quorate.transactions.databases.inherited import replace_inherited_connections
 from quorate.transactions.databases.sessions import MAKERS, Sessions, engine_of
 from quorate.transactions.functions import name_of
 from quorate.transactions.outbox.inbox import Inbox
@@ -66,6 +67,7 @@ class Database(Generic[S]):
         else:
             self._resource = SqlDatabase(name, database, mode=mode)
         self._resource.connections.sessions = sessions
+        replace_inherited_connections(self.engine)
         self._participants = participants
         self._current = current
         self._check_declaring = check_declaring

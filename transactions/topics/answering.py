@@ -34,29 +34,37 @@ class Answering:
     async def run(self) -> None:
         if not self._declared:
             return
+        opening = [asyncio.create_task(self._open(database)) for database in self._declared]
         try:
+            await asyncio.wait(opening, return_when=asyncio.FIRST_COMPLETED)
             while True:
-                for database in self._declared:
-                    with suppress(QuorateError):  # it is away: others are offered now, and this one when it is back
-                        await self._participants.open(database, self._coordinator)
-                        self._databases[database.identity] = database
-                lasts_s = AWAY_S if len(self._databases) < len(self._declared) else None
+                offered = dict(self._databases)
                 with suppress(QuorateError, TimeoutError):  # another leader, or none
-                    async with asyncio.timeout(lasts_s), self._topics.questions(self._databases) as questions:
-                        await self._take(questions)
+                    async with self._topics.questions(offered) as questions:
+                        await self._take(questions, len(offered))
                 await asyncio.sleep(PAUSE_S)
         finally:
-            for task in self._answering.values():
+            tasks = [*opening, *self._answering.values()]
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*self._answering.values(), return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _take(self, questions: Subscription) -> None:
-        """Until the leader does not know this process any more."""
+    async def _open(self, database: DecidingResource) -> None:
+        """Retries in a task of its own, so that an unreachable database does not hold up the answers about the others."""
+        while True:
+            with suppress(QuorateError):
+                await self._participants.open(database, self._coordinator)
+                self._databases[database.identity] = database
+                return
+            await asyncio.sleep(AWAY_S)
+
+    async def _take(self, questions: Subscription, offered_count: int) -> None:
+        """Answers until the leader no longer knows this process, or another database has been opened and must be offered."""
         taking = asyncio.create_task(self._answer_all(questions))
         try:
             while not taking.done():
                 await asyncio.wait([taking], timeout=ALIVE_S)
-                if not taking.done() and not await self._topics.is_known():
+                if not taking.done() and (len(self._databases) > offered_count or not await self._topics.is_known()):
                     return
             taking.result()
         finally:

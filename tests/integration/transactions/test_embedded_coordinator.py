@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from quorate.cluster.storage.errors import DirectoryInUse
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions import Coordinator
 from quorate.transactions.errors import RolledBack
@@ -51,3 +52,9 @@ async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_lo
             assert first.done()
             assert 1 == deal.log.gathering.open_count
         assert 0 == deal.log.gathering.open_count
+
+
+async def test_a_second_embedded_coordinator_on_one_directory_recommends_a_cluster(tmp_path: Path) -> None:
+    async with Coordinator(data=tmp_path):
+        with pytest.raises(DirectoryInUse, match="Several worker processes need a cluster"):
+            await Coordinator(data=tmp_path).__aenter__()

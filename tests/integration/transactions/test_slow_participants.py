@@ -1,7 +1,9 @@
 """Participants that hang do not delay a healthy one through a limit that they share."""
 
 import asyncio
+from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
@@ -10,6 +12,8 @@ from quorate.transactions import Coordinator, callbacks
 from quorate.transactions.callbacks import CALLS_MAX, Callbacks, Kind
 from quorate.transactions.participants import Participants
 from quorate.transactions.records import Branch, Mode, pack
+from quorate.transactions.resources import DecidingResource
+from quorate.transactions.topics.answering import Answering
 from quorate.transactions.worker import ORDERS_MAX, Worker
 from tests.support.transactions.memory_database import MemoryDatabase
 from tests.support.transactions.memory_database import Server as MemoryServer
@@ -81,3 +85,25 @@ async def test_a_database_that_hangs_while_it_is_opened_does_not_delay_another()
         await until(healthy.done, "the healthy database is opened")
     finally:
         hanging.cancel()
+
+
+async def test_a_database_that_hangs_does_not_delay_the_check_backs_to_another() -> None:
+    offers = []
+
+    class Topics:
+        @asynccontextmanager
+        async def questions(self, databases):
+            offers.append(set(databases))
+            yield await asyncio.Event().wait()
+
+    participants = Participants()
+    for name, open in ("slow", lambda _: asyncio.Event().wait()), ("healthy", lambda _: asyncio.sleep(0)):
+        database = Mock(DecidingResource, settles=True, identity=name, open=open)
+        database.name = name
+        participants.add_resource(database)
+    answering = asyncio.create_task(Answering(Topics(), participants, "c").run())
+    try:
+        await until(lambda: offers == [{"healthy"}], "the healthy database is offered")
+    finally:
+        answering.cancel()
+        await asyncio.wait([answering])
