@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import ColumnElement, delete, func, insert, literal, select, true
 
-from quorate.cluster.wire.errors import QuorateError, Refused
+from quorate.cluster.wire.errors import Refused
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.store import Store
 from quorate.transactions.outbox.tables import DEAD_LETTERS, OUTBOX, now_ms
@@ -59,7 +59,7 @@ class Administration:
     async def survey(self) -> Survey:
         try:
             return await self._survey()
-        except QuorateError as error:
+        except Refused as error:
             if "quorate_outbox" not in str(error):
                 raise
             raise Refused(f"database {self._name} has no local message table: no program has declared an outbox there") from None

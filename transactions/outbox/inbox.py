@@ -13,6 +13,7 @@ from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
+from quorate.transactions.outbox.privileges import advising
 from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, delete_by_key, is_mysql, now_ms
 
 RETENTION_MS = 7 * 24 * 3_600_000
@@ -41,12 +42,13 @@ class Inbox:
             await self._create()
             connection = await own_connection(self._connections, session)
         insert = f"INSERT INTO {INBOX.name} (consumer, message_id, seen_at) VALUES (:consumer, :id, {now_ms(dialect)})"
-        return await dialect.insert(connection, insert, {"consumer": consumer, "id": message_id})
+        async with advising(self._connections, [INBOX]):
+            return await dialect.insert(connection, insert, {"consumer": consumer, "id": message_id})
 
     async def _create(self) -> None:
         async with self._creating:
             if not self._is_created:
-                async with self._connections.control() as connection:
+                async with self._connections.control() as connection, advising(self._connections, [INBOX], connection):
                     await create(connection, self._connections.dialect, INBOX)
                 self._is_created = True
 

@@ -21,7 +21,18 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from quorate.transactions.databases.connections import Connections
 from quorate.transactions.databases.transaction import Stage
 from quorate.transactions.outbox.message import OutboxMessage, decode_headers, encode_headers
-from quorate.transactions.outbox.tables import CLAIMS, DEAD_LETTERS, OUTBOX, create, delete_by_key, is_mysql, now_ms, update_by_key
+from quorate.transactions.outbox.privileges import advising
+from quorate.transactions.outbox.tables import (
+    CLAIMS,
+    DEAD_LETTERS,
+    OUTBOX,
+    OUTBOX_TABLES,
+    create,
+    delete_by_key,
+    is_mysql,
+    now_ms,
+    update_by_key,
+)
 
 TRANSACTION_S = 5.0
 """One of these takes milliseconds. The database ends that of a relay that stands still for longer, and others go on."""
@@ -79,8 +90,8 @@ class Store:
         self._select_due = {choice: self._due(choice) for choice in Choice}
 
     async def create(self) -> None:
-        async with self._connections.control() as connection:
-            await create(connection, self._dialect, OUTBOX, DEAD_LETTERS, CLAIMS)
+        async with self._connections.control() as connection, advising(self._connections, OUTBOX_TABLES, connection):
+            await create(connection, self._dialect, *OUTBOX_TABLES)
             await self._dialect.insert(connection, f"INSERT INTO {CLAIMS.name} (singleton) VALUES (:one)", {"one": 1})
 
     async def add(self, connection: AsyncConnection, message: OutboxMessage, delay_s: float) -> None:
@@ -98,7 +109,8 @@ class Store:
             "attempts": 0,
             "delay_ms": round(delay_s * 1000),
         }
-        await connection.execute(self._insert, row)
+        async with advising(self._connections, OUTBOX_TABLES):
+            await connection.execute(self._insert, row)
 
     async def claim(self, count: int, lease_s: float, *, choice: Choice = Choice.OLDEST) -> list[Claimed]:
         """Leases up to `count` messages that are due."""
@@ -182,7 +194,7 @@ class Store:
         # Each statement has to see what was committed before it, and not before the transaction.
         transaction = await self._connections.begin(None, isolation="READ COMMITTED", timeout=TRANSACTION_S)
         try:
-            async with asyncio.timeout(TRANSACTION_S):
+            async with advising(self._connections, OUTBOX_TABLES), asyncio.timeout(TRANSACTION_S):
                 if statement := WITHOUT_SYNC.get(self._dialect.label):
                     await transaction.send(statement)
                 yield await transaction.session.connection()

@@ -24,12 +24,10 @@ from sqlalchemy import (
     literal_column,
     update,
 )
-from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.schema import CreateTable, SchemaItem
 
-from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.databases.dialect import Dialect, Failure
+from quorate.transactions.databases.dialect import Dialect
 from quorate.transactions.databases.mariadb import MariaDB
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX, SIZE_MAX
 
@@ -78,6 +76,7 @@ DEAD_LETTERS = Table(
 )
 CLAIMS = Table("quorate_outbox_claims", _METADATA, Column("singleton", SmallInteger, primary_key=True, autoincrement=False), **_OPTIONS)
 """One row: whoever claims messages holds its lock."""
+OUTBOX_TABLES = (OUTBOX, DEAD_LETTERS, CLAIMS)
 INBOX = Table(
     "quorate_inbox",
     _METADATA,
@@ -121,16 +120,13 @@ def delete_by_key(table: Table, dialect: Dialect) -> Delete:
     return delete(table).prefix_with(table.name).with_hint(_BY_PRIMARY_KEY)  # Only the multiple-table syntax accepts an index hint.
 
 
+def create_statement(connection: AsyncConnection, table: Table, schema: str = "") -> str:
+    """CREATE TABLE IF NOT EXISTS, on one line. `schema` is quoted and ends with a dot."""
+    compiled = str(CreateTable(table, if_not_exists=True).compile(dialect=connection.dialect))
+    return " ".join(compiled.split()).replace(table.name, schema + table.name, 1)
+
+
 async def create(connection: AsyncConnection, dialect: Dialect, *tables: Table) -> None:
-    """Make them where they are missing. BadRequest if the user may not."""
-    statements = {table: str(CreateTable(table, if_not_exists=True).compile(dialect=connection.dialect)).strip() for table in tables}
-    try:
-        for table, statement in statements.items():
-            await dialect.ensure_table(connection, table.name, statement)
-    except SQLAlchemyError as error:
-        if dialect.failure(error) is not Failure.FORBIDDEN:
-            raise
-        user = connection.engine.url.username or "its user"
-        grants = [f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table.name} TO {user}" for table in tables]
-        mend = "; ".join([*statements.values(), *grants])
-        raise BadRequest(f"{user} may not create or use the tables of messages. As an administrator, run: {mend};") from None
+    """Creates the tables that are missing."""
+    for table in tables:
+        await dialect.ensure_table(connection, table.name, create_statement(connection, table))

@@ -231,7 +231,7 @@ async def streams(redis: Redis) -> AsyncIterator[RedisStreams]:
         (["CONFIG SET min-replicas-to-write 1"], "NOREPLICAS"),
         (["REPLICAOF 127.0.0.1 {port}"], "read only"),
         (["CONFIG SET replica-serve-stale-data no replica-read-only no", "REPLICAOF 127.0.0.1 {port}"], "MASTER is down"),
-        (["CONFIG SET requirepass secret"], "Authentication"),
+        (["CONFIG SET requirepass secret"], "(?i)authenticat"),
         (["ACL SETUSER default -xadd"], "no permissions"),
     ],
     ids=["OOM", "NOREPLICAS", "READONLY", "MASTERDOWN", "NOAUTH", "NOPERM"],

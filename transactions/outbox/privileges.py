@@ -1,0 +1,58 @@
+"""Turns a missing privilege on the outbox's or inbox's tables into the statements that an administrator has to run.
+
+The invariant: after these statements, run in any session of an administrator, everything that uses the tables works.
+"""
+
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, nullcontext
+
+from sqlalchemy import Table
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.ext.asyncio import AsyncConnection
+
+from quorate.cluster.wire.errors import BadRequest
+from quorate.transactions.databases.connections import Connections
+from quorate.transactions.databases.dialect import Failure, first_line, root, scalar
+from quorate.transactions.outbox.tables import CLAIMS, DEAD_LETTERS, INBOX, OUTBOX, create_statement
+
+PRIVILEGES = {
+    OUTBOX: "SELECT, INSERT, UPDATE, DELETE",
+    DEAD_LETTERS: "SELECT, INSERT, DELETE",
+    CLAIMS: "SELECT, INSERT, UPDATE",
+    INBOX: "SELECT, INSERT, DELETE",
+}
+NO_SCHEMA = "3F000"
+"""PostgreSQL's error for CREATE TABLE when the user may use no schema of the search path."""
+POSTGRESQL_SEQUENCE = f"{OUTBOX.name}_seq_seq"
+POSTGRESQL_SCHEMA_OF = "SELECT CAST(CAST(relnamespace AS regnamespace) AS text) || '.' FROM pg_class WHERE oid = to_regclass(:name)"
+
+
+@asynccontextmanager
+async def advising(connections: Connections, tables: Collection[Table], control: AsyncConnection | None = None) -> AsyncIterator[None]:
+    """Raises BadRequest with advice if the block lacks a privilege. `control` is the caller's control connection, if it has one."""
+    try:
+        yield
+    except SQLAlchemyError as error:
+        is_forbidden = connections.dialect.failure(error) is Failure.FORBIDDEN or getattr(root(error), "sqlstate", "") == NO_SCHEMA
+        if not is_forbidden or connections.dialect.label == "SQLite":
+            raise
+        # The caller's own transaction is of no use here: PostgreSQL refuses every statement after an error.
+        async with connections.control() if control is None else nullcontext(control) as connection:
+            advice = await _advice(connections, connection, tables, first_line(error))
+        raise connections.bad(str(advice)) from None
+
+
+async def _advice(connections: Connections, connection: AsyncConnection, tables: Collection[Table], reason: str) -> BadRequest:
+    own, dialect = await connections.tables(connection), connections.dialect
+    is_postgresql = dialect.label == "PostgreSQL"
+    statements: list[str] = []
+    for table in tables:
+        # A table may exist further down the search path. A new one in the first schema would hide it and its messages.
+        found = await scalar(connection, POSTGRESQL_SCHEMA_OF, name=table.name) if is_postgresql else None
+        schema = str(found or own.schema)
+        statements.append(create_statement(connection, table, schema))
+        statements.extend(dialect.schema_grants(schema, own.grantee))
+        statements.append(f"GRANT {PRIVILEGES[table]} ON {schema}{table.name} TO {own.grantee}")
+        if table is OUTBOX and is_postgresql:
+            statements.append(f"GRANT USAGE ON SEQUENCE {schema}{POSTGRESQL_SEQUENCE} TO {own.grantee}")
+    return own.advice(f"may not create or use the tables of messages ({reason})", list(dict.fromkeys(statements)))
