@@ -136,6 +136,7 @@ def explain(
     - `quorate transactions explain "DELETE FROM item" --database env:SHOP`
     """
     import asyncio
+    import logging
 
     from quorate.cluster.wire.errors import BadRequest
     from quorate.transactions.automatic.explanation import explained
@@ -143,8 +144,9 @@ def explain(
 
     kind, _, where = database.partition(":")
     address = _address(context, kind, where, "the database") if kind in ("env", "file") else database
-    if address == database and "@" in address and ":" in address.rpartition("@")[0].partition("://")[2]:
+    if address == database and (":" in address.rpartition("@")[0].partition("://")[2] or "password=" in address):
         raise UsageError("an address with a password can be read by others on a command line: pass env:VARIABLE or file:PATH")
+    logging.getLogger("sqlglot").setLevel(logging.ERROR)  # Its warnings repeat the statement, with any control characters in it.
     try:
         found = asyncio.run(explained(address, statement))
     except BadRequest as refusal:

@@ -65,8 +65,9 @@ async def _examine(database: SqlDatabase, log: Administration, *, finish: bool) 
     try:
         async with database.connections.control() as connection:
             tables = await database.connections.tables(connection)
-            await tables.check_xa(connection)
+            await database.dialect.check_xa(connection)
             findings.append(Finding(name, "settings", True, f"{database.dialect.product(connection)} prepares transactions"))
+            await tables.check_recovery(connection)
             await tables.rehearse(connection)
             if not await tables.coordinator_id(connection):
                 findings.append(Finding(name, "tables", True, "not used yet; a program that declares this database makes them"))

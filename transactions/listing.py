@@ -45,7 +45,7 @@ def _time_line(each: Unfinished, now_ms: int) -> Iterator[str]:
     transaction = each.transaction
     yield f"{_clock(transaction.began_ms)}  begun{f' by process {printable(transaction.worker)}' if transaction.worker else ''}"
     if transaction.state == State.ACTIVE:
-        yield f"{_clock(now_ms)}  undecided; waits for {each.waits_for}"
+        yield f"{_clock(now_ms)}  undecided; waits for {printable(each.waits_for)}"
         yield f"{_clock(transaction.deadline_ms)}  rolled back, if nobody has decided by then"
     else:
         reason = f": {printable(transaction.reason)}" if transaction.reason else ""

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from errno import ENOENT
 
-from quorate.cluster.cli.output import discard_output, error_line
+from quorate.cluster.cli.output import discard_output, error_line, text_of
 from quorate.cluster.wire.errors import (
     BadRequest,
     ChangeRefused,
@@ -164,7 +164,8 @@ def explain(error: QuorateError, hint: str = "") -> str:
     next_step = hint or known or _NEXT_BY_CODE.get(error.code, "")
     if not next_step and not error.definite:
         next_step = UNCERTAIN_NEXT
-    message = error.message.strip().rstrip(".")
+    # A message may quote text from a user or a database, whose control characters must not reach the terminal.
+    message = "\n".join(text_of(line.encode("utf-8", "surrogatepass")) for line in error.message.strip().rstrip(".").split("\n"))
     head = "uncertain" if not error.definite else "error"
     if next_step and next_step not in message:
         return f"{head}: {message}\n  next: {next_step}"

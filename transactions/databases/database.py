@@ -86,7 +86,8 @@ class SqlDatabase(DecidingResource, LocalResource):
             try:
                 tables = await self.connections.tables(connection)
                 if self.mode == "xa":
-                    await tables.check_xa(connection)
+                    await self.dialect.check_xa(connection)
+                    await tables.check_recovery(connection)
                 self._role_reset = await self.dialect.role_reset(connection)
                 await connection.commit()
                 known = await tables.open(connection, coordinator)

@@ -147,15 +147,14 @@ class Tables:
     def advice(self, problem: str, statements: Sequence[str]) -> BadRequest:
         return BadRequest(f"{self.grantee} {problem}. As an administrator, run: {'; '.join(statements)};")
 
-    async def check_xa(self, connection: AsyncConnection) -> None:
-        """BadRequest if the server cannot prepare branches, or the user could not recover them."""
-        await self._dialect.check_xa(connection)
+    async def check_recovery(self, connection: AsyncConnection) -> None:
+        """BadRequest if the user may not list prepared branches. Its advice covers the tables too."""
         if grants := await self._dialect.missing_xa_grants(connection):
             try:
                 await self.rehearse(connection)
             except BadRequest:
                 raise self.missing_privileges(*grants) from None
-            raise self.advice("may not run XA RECOVER, without which prepared branches cannot be finished after a failure", grants)
+            raise self.advice('may not run XA RECOVER, which mode="xa" needs to finish branches after a failure', grants)
 
     async def _known(self, connection: AsyncConnection) -> str | None:
         found = await scalar(connection, f"SELECT id FROM {self.coordinator}")

@@ -196,6 +196,8 @@ MYSQL_TLS = (
     *("ssl", "usessl", "sslaccept", "sslverifycert", "sslverifyidentity"),
 )
 """In lower case and without hyphens and underscores, because each client spells them differently."""
+CLIENT_SSL = 0x800
+"""The capability flag with which a server offers TLS."""
 NEEDS_TLS = (2061, 3159)
 """Error numbers: caching_sha2_password needs a secure connection, and the server has require_secure_transport."""
 
@@ -205,10 +207,11 @@ def _mysql_engine(url: URL, driver: str) -> AsyncEngine:
     url, taken = _take(url, *spelled)
     tls = {spelled[name]: value for name, value in taken.items()}
     mode = _mysql_ssl_mode(tls)
-    required = {"ssl": _tls_context(mode, tls)} if mode not in (None, "DISABLED", "PREFERRED") else {}
-    engine = create_async_engine(url, connect_args=required, **MARIADB.engine_options(url))
+    engine = create_async_engine(url, **MARIADB.engine_options(url))
     if mode in (None, "PREFERRED"):
         _negotiate_tls(engine, _tls_context("REQUIRED", tls), is_preferred=mode is not None)
+    elif mode != "DISABLED":
+        _require_tls(engine, _tls_context(mode, tls))
     return engine
 
 
@@ -248,6 +251,17 @@ def _tls_context(mode: str | None, tls: Mapping[str, str]) -> ssl.SSLContext:
         files = ", ".join(tls[name] for name in ("sslca", "sslcapath", "sslcert", "sslkey", "sslcipher") if name in tls)
         raise BadRequest(f"the TLS parameters of its URL cannot be loaded ({files}): {error.strerror or error}") from None
     return context
+
+
+def _require_tls(engine: AsyncEngine, context: ssl.SSLContext) -> None:
+    @event.listens_for(engine.sync_engine, "do_connect")
+    def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
+        connection: Any = dialect.connect(*positional, **{**arguments, "ssl": context})
+        # aiomysql carries on in plain text if the server offers no TLS.
+        if dialect.driver == "aiomysql" and not connection.driver_connection.server_capabilities & CLIENT_SSL:
+            connection.close()
+            raise ConnectionError("the URL requires TLS, which the server does not offer")
+        return connection
 
 
 def _negotiate_tls(engine: AsyncEngine, context: ssl.SSLContext, *, is_preferred: bool) -> None:

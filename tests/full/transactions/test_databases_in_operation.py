@@ -23,10 +23,10 @@ from quorate.transactions.records import Branch, Mode
 from quorate.transactions.resources import BranchId
 from tests.full.transactions.live_cluster import Node, World
 from tests.support.cluster.cli.command import Command
-from tests.support.databases import KINDS, mariadb, postgresql
+from tests.support.databases import WITH_MYSQL, mariadb, mysql, mysql8, postgresql
 from tests.support.transactions.databases.account import Account, new_account
 
-__all__ = ["mariadb", "postgresql"]
+__all__ = ["mariadb", "mysql", "mysql8", "postgresql"]
 
 
 class Bank(NamedTuple):
@@ -61,7 +61,7 @@ class Bank(NamedTuple):
         return int(balance)
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=WITH_MYSQL)
 async def bank(request: pytest.FixtureRequest, world: World) -> AsyncIterator[Bank]:
     async with new_account(request.getfixturevalue(request.param)) as account:
         yield Bank(account, world.cluster.endpoints)
