@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.cluster.wire.errors import QuorateError
 from quorate.transactions.databases.connections import CONNECT_S, Connections
+from quorate.transactions.databases.postgresql import PostgreSQL
 from quorate.transactions.databases.transaction import discard
 from quorate.transactions.outbox.tables import OUTBOX
 
@@ -28,20 +29,12 @@ POLL_S = 0.1
 
 
 class _Asyncpg(Protocol):
-    def get_server_pid(self) -> int: ...
-
     def add_listener(self, channel: str, callback: Callable[..., None]) -> Awaitable[None]: ...
 
     def add_termination_listener(self, callback: Callable[..., None]) -> None: ...
 
 
-class _PsycopgInfo(Protocol):
-    backend_pid: int
-
-
 class _Psycopg(Protocol):
-    info: _PsycopgInfo
-
     def notifies(self) -> AsyncIterator[object]: ...
 
 
@@ -75,9 +68,7 @@ async def listen(connections: Connections, wake: Callable[[], None]) -> None:
 async def _listen(driver: str, connection: AsyncConnection, wake: Callable[[], None]) -> None:
     """Until the connection is lost."""
     raw = (await connection.get_raw_connection()).driver_connection
-    # A pooler announces a process id of its own invention when a client connects.
-    announced_pid = cast(_Asyncpg, raw).get_server_pid() if driver == "asyncpg" else cast(_Psycopg, raw).info.backend_pid
-    if announced_pid != await connection.scalar(select(func.pg_backend_pid())):
+    if await PostgreSQL().is_pooled(driver, raw):
         await _poll(connection, wake)
     elif driver == "asyncpg":
         is_lost = asyncio.Event()

@@ -13,12 +13,17 @@ import pytest
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
+from quorate.transactions import Outbox, OutboxMessage
+from quorate.transactions.databases.connections import Connections
 from quorate.transactions.databases.database import SqlDatabase
+from quorate.transactions.outbox.inbox import Inbox
+from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.resources import Finished
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.databases import Server, running
 from tests.support.lock_servers import PlainServer
 from tests.support.transactions.databases.ledger import Ledger, on, spend
+from tests.support.transactions.outbox.backlog import send, until_empty
 from tests.support.waiting import PATIENCE_S, until
 
 SERVER_CONNECTION_COUNT = 4
@@ -113,3 +118,30 @@ async def test_a_direct_connection_keeps_its_prepared_statements(ledger: Ledger)
 
     async with ledger.application("xa") as application:
         await application.commit(work)
+
+
+@pytest.mark.parametrize("ledger", ["postgresql"], indirect=True)
+async def test_a_relay_notices_the_messages_of_other_processes_and_the_inbox_works(pooled: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.transactions.outbox.relay.LOOK_S", 3_600)  # Only being woken makes the relay look.
+    monkeypatch.setattr("quorate.transactions.outbox.notices.PAUSE_S", 3_600)  # An error while polling would end it for good.
+    relaying, billed = Connections("bank", pooled), []
+    sending, inbox = Connections("bank", relaying.engine.url), Inbox(relaying)
+
+    async def bill(topic: str, message: OutboxMessage) -> None:
+        for _ in range(2):
+            async with relaying.engine.begin() as connection:
+                if await inbox.first(connection, "billing", message.id):
+                    billed.append(message.body)
+
+    settings = RelaySettings(attempts=1, lease_s=60, pause_s_max=1)
+    relay, sender = Outbox(relaying, bill, settings), Outbox(sending, None, settings)
+    async with AsyncExitStack() as stack:
+        for connections, outbox in (relaying, relay), (sending, sender):
+            stack.push_async_callback(connections.close)
+            await outbox.start()
+            stack.push_async_callback(outbox.stop)
+        for number in range(8):
+            await send(sender, sending, number)
+            await until_empty(sending)
+
+        assert (list(range(8)), 0) == (billed, (await relay.survey()).dead)
