@@ -16,6 +16,7 @@ from quorate.transactions.log import CoordinatorLog, Taken
 from quorate.transactions.participants import Participants
 from quorate.transactions.records import Branch, Mode, State, pack
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
+from quorate.transactions.responses import PendingResponse
 from quorate.transactions.row_locks import row_named
 from quorate.transactions.topics.branch import MessagesWork
 
@@ -134,6 +135,10 @@ class Participation(ABC):
     def left(self) -> float:
         """Seconds until the deadline."""
         return max(0.001, self.until - asyncio.get_running_loop().time())
+
+    def inner_response(self) -> PendingResponse | None:
+        """Returns where to register a session that the calling task holds across a response, if the end of this block has to end it."""
+        return None
 
     def check_open(self) -> None:
         if self.is_closed:

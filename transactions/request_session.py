@@ -13,7 +13,8 @@ from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
 from quorate.transactions.errors import Closed
-from quorate.transactions.responses import PendingResponse, is_ending, response_that_ends_block
+from quorate.transactions.participation import current
+from quorate.transactions.responses import PendingResponse, is_ending, is_held_across_response, pending_response
 
 S = TypeVar("S", bound=AsyncSession)
 
@@ -28,17 +29,21 @@ class RequestSession(Generic[S]):
 
     def __init__(self, block: AbstractAsyncContextManager[S]) -> None:
         self._block = block
-        self._response: PendingResponse | None = None
+        self._responses: list[PendingResponse] = []
+        """The first of these to start ends the block."""
         self._is_ended = False
         self._last_call: greenlet | None = None
         """SQLAlchemy runs each awaited call in a greenlet of its own, which is dead once the call has returned."""
 
     async def __aenter__(self) -> S:
-        response = response_that_ends_block()
         session = await self._block.__aenter__()
-        if response is not None and not response.has_started:
-            self._response = response
-            response.blocks.append(self._end)
+        transaction = current.get()
+        assert transaction is not None, "the block has been entered"
+        responses = [each for each in (pending_response(), transaction.inner_response()) if each is not None and not each.has_started]
+        if responses and is_held_across_response():
+            self._responses = responses
+            for response in responses:
+                response.blocks.append(self._end)
             event.listen(session.sync_session, "do_orm_execute", self._on_use)
             event.listen(session.sync_session, "before_flush", self._on_use)
             if isinstance(session.bind, AsyncConnection):
@@ -48,21 +53,25 @@ class RequestSession(Generic[S]):
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> bool | None:
         if self._is_ended:
             return None
-        if self._response is not None:
-            self._response.blocks.remove(self._end)
+        self._unregister()
         return await self._block.__aexit__(kind, error, trace)
 
     async def _end(self, error: BaseException | None) -> None:
         self._is_ended = True
+        self._unregister()
         if error is None and self._last_call is not None and not self._last_call.dead:
             closed = Closed(TOO_LATE)
             await self._block.__aexit__(Closed, closed, None)
             raise closed
         await self._block.__aexit__(None if error is None else type(error), error, None)
 
+    def _unregister(self) -> None:
+        for response in self._responses:
+            if self._end in response.blocks:
+                response.blocks.remove(self._end)
+
     def _on_use(self, *_: object) -> None:
-        assert self._response is not None, "only a block of a request listens"
-        if not self._response.has_started:
+        if not any(response.has_started for response in self._responses):
             self._last_call = getcurrent()
         elif not is_ending.get():
             raise Closed(TOO_LATE)

@@ -56,9 +56,11 @@ class PendingResponse:
         A 5xx status rolls them back: it may come from a timeout middleware while the handler is halfway through its work."""
         self.has_started = True
         if self.blocks:
-            await settled(self._end_blocks(RolledBack(f"the response has status {status}") if status >= 500 else None))
+            await settled(self.end_blocks(RolledBack(f"the response has status {status}") if status >= 500 else None))
 
-    async def _end_blocks(self, reason: Exception | None) -> None:
+    async def end_blocks(self, reason: BaseException | None) -> None:
+        """Ends the open blocks as if `reason` had been raised in them. Raises only another error than that."""
+        self.has_started = True
         error = reason
         with ending():
             while self.blocks:
@@ -80,28 +82,31 @@ def ending() -> Iterator[None]:
         is_ending.reset(token)
 
 
-def response_that_ends_block() -> PendingResponse | None:
-    """Returns the pending response if the block being entered may stay open until after it, and None for a block that ends by itself.
+def pending_response() -> PendingResponse | None:
+    """Returns the response of the request that `Join` is serving, unless it has started."""
+    response = _pending.get()
+    return None if response is None or response.has_started else response
+
+
+def is_held_across_response() -> bool:
+    """True if the block being entered may stay open until after the response, and False for a block that ends by itself.
 
     Only the call stack tells the two apart. A dependency's block is entered by the request's own task, through an asynchronous generator
     or an exit stack; a middleware's block is entered directly by an ASGI callable. A block in a handler, in a task that the handler has
     started or in the body of a streaming response must not be cut short, because half of its work would be committed."""
-    response = _pending.get()
-    if response is None or response.has_started:
-        return None
     is_direct, is_suspendable = True, False
     for frame in _callers():
         module, code = frame.f_globals.get("__name__", ""), frame.f_code
         if module == "starlette.responses":
-            return None
+            return False
         if module == "contextlib":
             is_suspendable |= code.co_name == "enter_async_context"
         elif code.co_argcount >= 3 and code.co_varnames[code.co_argcount - 3 : code.co_argcount] == ASGI_ARGUMENTS:
-            return response if is_direct or is_suspendable else None
+            return is_direct or is_suspendable
         elif not module.startswith("quorate."):
             is_direct = False
             is_suspendable |= bool(code.co_flags & inspect.CO_ASYNC_GENERATOR)
-    return None
+    return False
 
 
 def warn_if_response_was_sent() -> None:

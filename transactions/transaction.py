@@ -21,7 +21,7 @@ from quorate.transactions.participants import Participants
 from quorate.transactions.participation import Part, Participation, cannot_follow, current, described, together
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, DecidingResource
-from quorate.transactions.responses import PendingResponse, response_that_ends_block, warn_if_response_was_sent
+from quorate.transactions.responses import PendingResponse, is_ending, is_held_across_response, pending_response, warn_if_response_was_sent
 from quorate.transactions.topics.branch import MessagesWork
 from quorate.transactions.verdicts import Verdict, verdict_of, wait_for_verdict
 
@@ -52,6 +52,9 @@ class Transaction(Participation):
         self._response: PendingResponse | None = None
         """The HTTP response before which the block must end, if a dependency or a middleware holds it."""
         self._is_ended_by_response = False
+        self._holder: asyncio.Task[object] | None = None
+        """The task that entered the block, until the block ends."""
+        self._inner_response: PendingResponse | None = None
         self._is_announced = False
         """Whether other services may have joined."""
         self._results: dict[str, Branch] = {}
@@ -70,8 +73,9 @@ class Transaction(Participation):
         self.until = asyncio.get_running_loop().time() + self._timeout
         self._timer = asyncio.timeout(self._timeout)
         await self._timer.__aenter__()
-        self._response = response_that_ends_block()
-        if self._response is not None:
+        self._holder = asyncio.current_task()
+        if (response := pending_response()) is not None and is_held_across_response():
+            self._response = response
             self._response.blocks.append(self._end_before_response)
         if self._is_joined:
             return around if isinstance(around, Transaction) else self
@@ -96,6 +100,13 @@ class Transaction(Participation):
             if current.get() is self:  # a generator may be closed in another context
                 current.set(self._around)
 
+    def inner_response(self) -> PendingResponse | None:
+        """An `@app.middleware("http")` that begins the transaction leaves its block while the endpoint's task is still responding."""
+        if self._holder is asyncio.current_task() or self.is_closed:
+            return None
+        self._inner_response = self._inner_response or PendingResponse()
+        return self._inner_response
+
     async def _end_before_response(self, error: BaseException | None) -> None:
         """Leaves the block on behalf of the task that holds it."""
         self._is_ended_by_response = True
@@ -107,6 +118,7 @@ class Transaction(Participation):
         try:
             await self._leave_timer_and_end(kind, error, trace)
         finally:
+            self._holder = None  # The task's context refers to this transaction, so both would be left to the garbage collector.
             if not self._is_joined:
                 self.log.gathering.open_count -= 1
 
@@ -209,7 +221,16 @@ class Transaction(Participation):
     def _asks_for_decision(self, branch: Branch) -> bool:
         return branch.mode == Mode.XA and self.participants.resources[branch.resource].asks_for_decisions
 
+    async def _end_inner_sessions(self, reason: BaseException | None) -> None:
+        if self._inner_response is not None:
+            is_ending.set(True)  # The caller is a task of its own, so this lasts until the transaction has ended.
+            try:
+                await self._inner_response.end_blocks(reason)
+            except Exception as error:
+                self.fail(error)
+
     async def _commit(self) -> None:
+        await self._end_inner_sessions(self.failure)
         if self.failure is not None:
             await self._roll_back(f"{type(self.failure).__name__}: {self.failure}")
             raise self._rolled_back(f"a part of it failed: {described(self.failure)}") from self.failure
@@ -256,6 +277,7 @@ class Transaction(Participation):
 
     async def _roll_back(self, why: str) -> None:
         self.outcome = Outcome.ROLLING_BACK
+        await self._end_inner_sessions(RolledBack(why))
         await self.abandon()
         if self._is_begun:
             try:

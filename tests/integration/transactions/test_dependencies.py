@@ -19,7 +19,8 @@ from starlette.routing import Route
 
 from quorate.transactions import Join, responses
 from tests.support.databases import Server, postgresql
-from tests.support.transactions.web_shop import TIMEOUT_S, WebShop, check_scenarios
+from tests.support.transactions.web_shop import TIMEOUT_S, Order, WebShop, check_scenarios
+from tests.support.waiting import PATIENCE_S
 
 __all__ = ["postgresql"]
 
@@ -163,3 +164,28 @@ async def test_the_response_does_not_cut_short_a_block_that_ends_by_itself(shop:
         await asyncio.gather(*tasks)
 
     assert [1, 2] == await shop.ids()
+
+
+@pytest.mark.parametrize(("mode", "has_join"), [("xa", True), ("at", False)])
+async def test_an_http_middleware_may_begin_the_transaction_whose_session_a_dependency_holds(shop: WebShop, has_join: bool) -> None:
+    app = FastAPI()
+
+    async def open_session() -> AsyncIterator[AsyncSession]:
+        async with shop.database.session() as session:
+            yield session
+
+    @app.get("/{code}")
+    async def order(code: int, session: Annotated[AsyncSession, Depends(open_session)]) -> None:
+        await session.execute(INSERT)
+        session.add(Order(id=2, code=code))
+
+    @app.middleware("http")
+    async def transactional(request, call_next):
+        async with shop.tx.begin(timeout=TIMEOUT_S):
+            return await call_next(request)
+
+    if has_join:
+        app.add_middleware(Join, coordinator=shop.tx)
+    async with shop.in_process(app), asyncio.timeout(PATIENCE_S):
+        assert (500, []) == ((await shop.client.get("/1")).status_code, await shop.ids())
+        assert (200, [1, 2]) == ((await shop.client.get("/2")).status_code, await shop.ids())
