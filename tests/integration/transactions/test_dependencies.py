@@ -157,6 +157,7 @@ async def test_the_response_does_not_cut_short_a_block_that_ends_by_itself(shop:
             responded.set()
             await send(message)
 
+        scope["asgi"]["spec_version"] = "2.4"  # From this version on, Starlette streams in the task of the request.
         await Join(app, shop.tx)(scope, receive, observe)
 
     async with shop.in_process(server):
