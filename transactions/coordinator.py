@@ -187,8 +187,8 @@ class Coordinator:
         except DirectoryInUse as error:
             # The node's advice, another directory, is wrong here: a database accepts only one coordinator.
             raise DirectoryInUse(
-                f"{error.details['path']} is in use by process {error.details['pid']}, and an embedded coordinator serves only one "
-                "process. Several worker processes need a cluster: start one with `quorate up` and pass its endpoints to Coordinator(...)",
+                f"{error.details['path']!s} is in use by process {error.details['pid']!s}, and an embedded coordinator serves only "
+                "one process. Several worker processes need a cluster: start one with `quorate up`, and pass its endpoints to Coordinator",
                 **error.details,
             ) from None
 

@@ -34,5 +34,5 @@ def _on_checkout(connection: object, entry: ConnectionPoolEntry, proxy: PoolProx
         _of_parent.append(connection)
     elif not loop.is_closed():
         return
-    entry.dbapi_connection = proxy.dbapi_connection = None  # The pool must not try to close it.
+    entry.dbapi_connection = proxy.dbapi_connection = None  # type: ignore[misc]  # The pool must not try to close it.
     raise DisconnectionError("this connection was opened by another process or event loop")

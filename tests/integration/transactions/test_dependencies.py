@@ -39,9 +39,9 @@ async def shop(postgresql: Server, tmp_path: Path, mode: str) -> AsyncIterator[W
 @pytest.mark.parametrize(
     ("mode", "middleware", "joins"),
     [
-        ("xa", "none", False),
+        pytest.param("xa", "none", False, marks=pytest.mark.full),
         ("at", "inside", False),
-        ("local", "outside", False),
+        pytest.param("local", "outside", False, marks=pytest.mark.full),
         pytest.param("xa", "inside", True, marks=pytest.mark.full),
         pytest.param("at", "none", True, marks=pytest.mark.full),
     ],
