@@ -1,7 +1,7 @@
 """Recognises SQL statements that would end the open transaction, so that they can be refused before they run.
 
-The check is lexical. What it cannot see, such as dynamic SQL, is detected afterwards by OpenTransaction. Source: "Statements That Cause an
-Implicit Commit" in the manuals of MySQL and MariaDB.
+The check is lexical. What it cannot see, such as SQL built at run time, is detected afterwards by OpenTransaction.
+Source: "Statements That Cause an Implicit Commit" in the manuals of MySQL and MariaDB.
 """
 
 import re
@@ -22,7 +22,10 @@ _FUNCTION_BODY = re.compile(r"\bBEGIN\s+ATOMIC\b.*?;\s*END\b", _FLAGS)
 
 # The server executes the text of a comment that starts with /*! or /*M!, so only its delimiters are removed.
 _MYSQL_QUOTED = re.compile(
-    r"""(`[^`]*`) | --\s[^\n]* | \#[^\n]* | /\*M?!\d* | /\*.*?\*/ | \*/ | '(?:[^'\\]|\\.)*' | "(?:[^"\\]|\\.)*" """, _FLAGS
+    r"""(?P<name>`[^`]*`) | --\s[^\n]* | \#[^\n]* | /\*M?!\d* | /\*.*?\*/ | \*/
+    | (?P<dynamic>\b(?:EXECUTE\s+IMMEDIATE|PREPARE\s+\w+\s+FROM)\s+(?:CONCAT\s*\(\s*)?)?
+      (?P<literal>'(?:[^'\\]|\\.)*' | "(?:[^"\\]|\\.)*")""",
+    _FLAGS,
 )
 _MYSQL_VERBS = rf"""(
     COMMIT\b | {_ROLLBACK} | BEGIN(?=\s*(?:WORK\s*)?(?:;|$)) | START\s+TRANSACTION\b | XA\s+(?!RECOVER\b)\w+
@@ -66,8 +69,12 @@ def mysql_ending(sql: str, definition_of: Callable[[Routine], str]) -> str | Non
 
 
 def _mysql_code(sql: str) -> str:
-    """`sql` without comments and string literals."""
-    return _MYSQL_QUOTED.sub(lambda found: (found[1] or " ").replace(";", " "), sql)
+    """`sql` without comments and string literals. A literal that is executed as dynamic SQL becomes a statement."""
+
+    def replacement(found: re.Match[str]) -> str:
+        return f"; {found['literal'][1:-1]} " if found["dynamic"] else (found["name"] or " ").replace(";", " ")
+
+    return _MYSQL_QUOTED.sub(replacement, sql)
 
 
 def _called(code: str, default_schema: str | None) -> list[Routine]:

@@ -40,7 +40,7 @@ async def run(code: str, names: dict[str, object]) -> str:
     return printed.getvalue()
 
 
-EMBEDDED = tuple(f"docs/transactions{mode}.md" for mode in ("", "-at", "-tcc", "-saga", "-messages", "-outbox"))
+EMBEDDED = tuple(f"docs/transactions{mode}.md" for mode in ("", "-at", "-tcc", "-saga", "-messages", "-outbox", "-databases"))
 """Their programs need no server."""
 ON_A_CLUSTER = ("docs/transactions-xa.md", "docs/transactions-keys.md")
 SERVICES = "docs/transactions-services.md"

@@ -32,7 +32,7 @@ async def lose_a_deadlock(ledger: Ledger, session: AsyncSession) -> None:
         await waiting
 
 
-@on("mariadb:action,xa", f"mariadb:local,at mariadb-aiomysql:action,xa {MYSQL}")
+@on("mariadb:action", f"mariadb:xa,local,at mariadb-aiomysql:action,xa {MYSQL}")
 @pytest.mark.parametrize("retries", [True, pytest.param(False, marks=pytest.mark.full)])
 async def test_a_caught_deadlock_rolls_the_transaction_back(ledger: Ledger, way: str, retries: bool) -> None:
     """With autocommit on, a retried statement would even commit by itself."""
@@ -77,7 +77,7 @@ async def test_a_caught_lock_timeout_ends_the_transaction_only_if_the_server_say
             assert (not rolls_back, 100 if rolls_back else 90) == (has_committed, await ledger.balance())
 
 
-@on("sqlite:local,action,at")
+@on("sqlite:action,at", "sqlite:local")
 async def test_a_caught_error_after_which_sqlite_rolls_back_ends_the_transaction(ledger: Ledger, way: str) -> None:
     await ledger.execute("CREATE TABLE receipt (id INTEGER PRIMARY KEY, total INT NOT NULL ON CONFLICT ROLLBACK)")
 

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from quorate.cluster.wire.errors import QuorateError, Refused, Unavailable
 from quorate.transactions.resources import BranchId, Finished, Operation
 from tests.contracts.resource_manager import COORDINATOR, new_branch, waiting
-from tests.support.databases import KINDS, Server, running
+from tests.support.databases import KINDS, MySQL, Server, running
 from tests.support.relay import Lost, Relay, relay
 from tests.support.transactions.databases.account import Account, add, new_account
 from tests.support.waiting import PATIENCE_S
@@ -213,7 +213,7 @@ async def test_a_function_whose_commit_is_lost_tells_what_happened(lossy: tuple[
 class TestRestart:
     """Of a server that other tests do not use."""
 
-    @pytest.fixture(params=KINDS.values(), ids=KINDS.keys())
+    @pytest.fixture(params=[*KINDS.values(), pytest.param(MySQL, marks=pytest.mark.full)], ids=[*KINDS, "mysql"])
     def server(self, request: pytest.FixtureRequest) -> Iterator[Server]:
         with running(request.param, uuid.uuid4().hex) as server:
             yield server

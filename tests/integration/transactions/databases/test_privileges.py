@@ -116,7 +116,7 @@ async def user_with_a_tenant_role(ledger: Ledger) -> tuple[str, str]:
     return user, tenant
 
 
-@on("postgresql:xa,action", "postgresql:local postgresql-psycopg:xa,local,action")
+@on("postgresql:xa", "postgresql:local,action postgresql-psycopg:xa,local,action")
 @pytest.mark.parametrize(
     "change",
     [

@@ -28,7 +28,7 @@ class OwnSession(AsyncSession):
         (await self.get_one(Account, 1)).balance -= 10
 
 
-@on("postgresql:xa sqlite:local,action,at", "postgresql:local,action,at mariadb")
+@on("postgresql:xa sqlite:action,at", "postgresql:local,action,at mariadb sqlite:local")
 async def test_sessions_have_the_class_options_and_listeners_of_the_sessionmaker(ledger: Ledger, way: str) -> None:
     class Audited(Session):
         pass
