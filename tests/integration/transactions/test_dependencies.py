@@ -52,7 +52,7 @@ async def test_the_caller_is_told_of_success_exactly_if_the_work_is_committed(sh
         await check_scenarios(shop)
 
 
-@pytest.mark.parametrize(("mode", "middleware"), [("xa", "inside"), ("at", "none")])
+@pytest.mark.parametrize(("mode", "middleware"), [("xa", "inside"), pytest.param("at", "none", marks=pytest.mark.full)])
 async def test_a_joined_service_votes_while_a_dependency_holds_its_session_and_votes_no_with_a_5xx(shop: WebShop, middleware: str) -> None:
     shop.joins = True
     async with shop.in_process(shop.application(middleware=middleware)):
@@ -72,6 +72,7 @@ async def test_a_transaction_that_commits_after_the_response_is_reported(shop: W
         assert has_join != ("app.add_middleware(Join, coordinator=tx)" in caplog.text)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mode", ["at"])
 async def test_a_starlette_middleware_may_hold_the_transaction(shop: WebShop) -> None:
     def transactional(app):
@@ -93,6 +94,7 @@ async def test_a_starlette_middleware_may_hold_the_transaction(shop: WebShop) ->
         assert (200, [0, 1]) == ((await shop.client.get("/?code=2")).status_code, await shop.ids())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mode", ["at"])
 async def test_a_statement_in_flight_when_the_response_starts_rolls_the_transaction_back(shop: WebShop) -> None:
     app, in_flight = FastAPI(), asyncio.Event()
@@ -126,6 +128,7 @@ async def test_a_statement_in_flight_when_the_response_starts_rolls_the_transact
         assert (500, []) == ((await shop.client.get("/")).status_code, await shop.ids())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mode", ["xa"])
 @pytest.mark.parametrize("place", ["task", "stream"])
 async def test_the_response_does_not_cut_short_a_block_that_ends_by_itself(shop: WebShop, place: str) -> None:
@@ -167,7 +170,7 @@ async def test_the_response_does_not_cut_short_a_block_that_ends_by_itself(shop:
     assert [1, 2] == await shop.ids()
 
 
-@pytest.mark.parametrize(("mode", "has_join"), [("xa", True), ("at", False)])
+@pytest.mark.parametrize(("mode", "has_join"), [pytest.param("xa", True, marks=pytest.mark.full), ("at", False)])
 async def test_an_http_middleware_may_begin_the_transaction_whose_session_a_dependency_holds(shop: WebShop, has_join: bool) -> None:
     app = FastAPI()
 

@@ -45,7 +45,7 @@ async def unreachable(branch: object) -> str:
     raise Unavailable("database shop cannot be reached")
 
 
-@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("is_remote", [False, pytest.param(True, marks=pytest.mark.full)])
 async def test_a_mixed_rollback_is_reported_with_its_difference_although_the_block_raised(shop: Shop, is_remote: bool, caplog) -> None:
     async with shop.tx:
         with pytest.raises(Stop) as stop:
@@ -71,7 +71,7 @@ async def test_rolled_back_is_reported_only_after_a_joined_service_has_undone_it
         assert (Outcome.ROLLED_BACK, START) == (deal.outcome, await shop.rows(ALL))
 
 
-@pytest.mark.parametrize("final", [Outcome.ROLLED_BACK, Outcome.MIXED])
+@pytest.mark.parametrize("final", [pytest.param(Outcome.ROLLED_BACK, marks=pytest.mark.full), Outcome.MIXED])
 async def test_a_pending_undo_is_reported_as_rolling_back(shop: Shop, final: Outcome, monkeypatch: pytest.MonkeyPatch) -> None:
     async with shop.tx:
         with monkeypatch.context() as patch:
