@@ -1,26 +1,29 @@
-"""A database in the AT mode: local transactions that commit at once, and what undoes them."""
+"""A database in AT mode: its local transactions commit at once, each with a record that undoes it."""
 
 import asyncio
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from sqlalchemy.engine import URL, Connection
-from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.util import await_only
 
 from quorate.cluster.runtime.clock import unix_ms
-from quorate.cluster.wire.errors import Unavailable, Uncertain
+from quorate.cluster.wire.errors import Refused, Uncertain
 from quorate.transactions.automatic.catalogue import Table
-from quorate.transactions.automatic.dialects import IMAGES
-from quorate.transactions.automatic.images import Record, Row
-from quorate.transactions.automatic.recorder import Recorder, install
-from quorate.transactions.automatic.rows import Rows
-from quorate.transactions.automatic.statement import Kind, Statement, refused
-from quorate.transactions.automatic.undo import Rules, described, undo
+from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.interception import install
+from quorate.transactions.automatic.mariadb import MariaDBImages
+from quorate.transactions.automatic.postgresql import PostgreSQLImages
+from quorate.transactions.automatic.record import Step, pack
+from quorate.transactions.automatic.recorder import Recorder
+from quorate.transactions.automatic.rollback import BranchRollback
+from quorate.transactions.automatic.rows import Identity
+from quorate.transactions.automatic.sql import Sql
+from quorate.transactions.automatic.sqlite import SQLiteImages
+from quorate.transactions.automatic.undo import Rules
 from quorate.transactions.automatic.undo_table import UndoTable
 from quorate.transactions.databases.database import RUN_S, SqlDatabase
 from quorate.transactions.databases.tables import Mark, row
@@ -30,10 +33,13 @@ from quorate.transactions.row_locks import row_key
 
 T = TypeVar("T")
 
-KNOWN_S = 60.0
-"""How long what the catalogue says of a table is believed."""
-KNOWN_MAX = 2_000
-"""Statements whose tables are known."""
+IMAGES: Mapping[str, type[Images]] = {
+    "sqlite": SQLiteImages,
+    "postgresql": PostgreSQLImages,
+    "mariadb": MariaDBImages,
+    "mysql": MariaDBImages,
+}
+"""The dialects by SQLAlchemy's name."""
 FORGET_S = 0.05
 """How long an undo record that is not needed any more waits for others, to be removed in one transaction."""
 FORGOTTEN_MAX = 200
@@ -41,6 +47,11 @@ FORGOTTEN_MAX = 200
 
 Lock = Callable[[list[bytes]], Awaitable[int]]
 """Takes the global locks of rows, and registers the branch; its place."""
+
+
+class CheckFree(Protocol):
+    async def __call__(self, keys: Sequence[bytes], *, wait_s: float) -> None:
+        """Waits until no other transaction holds these global locks, and raises Refused after `wait_s`."""
 
 
 class AutomaticDatabase(SqlDatabase, UndoingResource):
@@ -55,7 +66,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         self._only_finishes = self.settles = only_finishes
         self.images = IMAGES[self.engine.dialect.name]()
         self._undo: UndoTable | None = None
-        self._known: dict[Statement, tuple[float, Table]] = {}
+        self._undo_isolation: str | None = None
         self._forgotten: dict[BranchId, asyncio.Future[None]] = {}
         self._forgetting: asyncio.Task[None] | None = None
         if not only_finishes:
@@ -65,6 +76,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
     async def open(self, coordinator: str) -> None:
         async with self.connections.control() as connection:
             tables = await self.connections.tables(connection)
+            self._undo_isolation = await connection.run_sync(lambda connection: self.images.undo_isolation(Sql(connection)))
             await connection.commit()
             undo_table = UndoTable(self.dialect, self.images, tables)
             if not self._only_finishes:
@@ -81,81 +93,37 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
             raise self.connections.bad("it is not open yet")
         return self._undo
 
-    def table(self, connection: Connection, statement: Statement) -> Table:
-        """What the statement writes. BadRequest if that could not be undone."""
-        now = time.monotonic()
-        known = self._known.get(statement)
-        if known is not None and now < known[0]:
-            return known[1]
-        if statement.table.casefold().startswith("quorate_") and statement.kind is not Kind.LOCKING_READ:
-            raise refused(
-                statement.table, "an outbox publishes after the local commit, before the transaction is decided; send to a topic instead"
-            )
-        if len(self._known) >= KNOWN_MAX:
-            self._known.clear()
-        table = self.images.table(connection, statement.schema, statement.table, is_exact=statement.is_quoted)
-        self.images.check(connection, table, statement)
-        self._known[statement] = now + KNOWN_S, table
-        return table
+    def lock_keys(self, rows: Iterable[tuple[Table, Identity]]) -> list[bytes]:
+        """Returns the global locks of these rows."""
+        return list(dict.fromkeys(row_key(self.name, table.name, [image for _, image in identity]) for table, identity in rows))
 
     # Phase one
 
-    async def work(self, branch: BranchId, *, timeout: float, check_free: Callable[[list[bytes]], Awaitable[None]]) -> "LocalWork":
-        """A local transaction. `check_free` waits until no other transaction has these rows."""
+    async def work(self, branch: BranchId, *, timeout: float, check_free: CheckFree) -> "LocalWork":
+        """Begins a local transaction."""
         row(branch, Mark.TRY)
         transaction = await self.begin_for_application(None, timeout)
+        assert transaction.connection.sync_connection is not None, "it has connected"
 
-        def check(keys: list[Row], table: Table) -> None:
-            await_only(check_free([row_key(self.name, table.name, key) for key in keys]))
+        def check(rows: list[tuple[Table, Identity]], wait_s: float) -> None:
+            if rows:
+                await_only(check_free(self.lock_keys(rows), wait_s=wait_s))
 
-        transaction.recorder = recorder = Recorder(self.images, self.table, check)
+        transaction.recorder = recorder = Recorder(self.images, transaction.connection.sync_connection, check)
         return LocalWork(self, branch, transaction, recorder)
 
     # Phase two
 
     async def undo(self, branch: BranchId) -> str:
         row(branch, Mark.TRY)
+        rollback = BranchRollback(self.images, self.undo_table, self.rules, branch)
         try:
-            return await self._locally(lambda connection: self._undo_in(connection, branch))
-        except IntegrityError as error:
-            # What others have written since needs what the branch has written: it cannot be taken back as it is.
-            await self._locally(lambda connection: self._park(connection, branch))
-            return f"not undone: {self.connections.explained(error)}"
-
-    async def _undo_in(self, connection: AsyncConnection, branch: BranchId) -> str:
-        table = self.undo_table
-        if self.rules.leaves_tombstones() and await table.bury(connection, branch):
-            return ""
-        found = await table.find(connection, branch)
-        if found is None or not found.changes:
-            return ""
-        record = Record.unpack(found.changes)
-
-        def take_back(connection: Connection) -> str:
-            with self.images.as_written(connection, found.settings):
-                return described(undo(self.images, connection, record, self.rules))
-
-        difference = await connection.run_sync(take_back)
-        if difference:
-            await self._park(connection, branch)
-        else:
-            await self._check_latest(connection, branch, found.place)
-            await table.remove(connection, [branch])
-        return difference
-
-    async def _check_latest(self, connection: AsyncConnection, branch: BranchId, place: int) -> None:
-        """Unavailable if a later branch of the transaction is to be undone first. Another process may have that one, and rows that look as
-        this branch has left them, or found them, may still be what the other was built on. Asked once the rows are locked."""
-        if (later := await self.undo_table.later(connection, branch, place)) is not None:
-            raise Unavailable(
-                f"{later} is undone first; if an operator has resolved it, delete its row in {self.undo_table.name} (gid {branch.gid})"
-            )
-
-    async def _park(self, connection: AsyncConnection, branch: BranchId) -> None:
-        found = await self.undo_table.find(connection, branch)
-        if found is not None:
-            await self._check_latest(connection, branch, found.place)
-            await self.undo_table.park(connection, branch)
+            return await self._locally(rollback.run)
+        except Refused as error:
+            if "FOREIGN KEY constraint failed" not in str(error):
+                raise
+            await self._locally(rollback.give_up)  # SQLite checks a deferred foreign key only at the commit.
+            return f"not undone: {error}"
 
     async def forget(self, branch: BranchId) -> None:
         done = self._forgotten.setdefault(branch, asyncio.get_running_loop().create_future())
@@ -184,12 +152,12 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
 
     async def _locally(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
         """In a transaction of ours. May be repeated, also after its commit."""
-        transaction = await self.connections.begin(None, isolation=self._isolation, timeout=RUN_S)
+        transaction = await self.connections.begin(None, isolation=self._undo_isolation, timeout=RUN_S)
         try:
             result = await work(await transaction.session.connection())
         except BaseException as error:
             await asyncio.shield(self.spawn(transaction.rollback()))
-            if isinstance(error, Exception) and not isinstance(error, IntegrityError):
+            if isinstance(error, Exception):
                 raise self.connections.explained(error) from error
             raise
 
@@ -198,10 +166,6 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
 
         await asyncio.shield(self.spawn(self.commit(transaction, has_committed)))
         return result
-
-
-def _read_nothing(table: Table, columns: tuple[str, ...], keys: Sequence[Row]) -> list[Row]:
-    raise AssertionError(f"{table.name}: the statements have returned all images")
 
 
 class LocalWork:
@@ -219,7 +183,7 @@ class LocalWork:
 
     @property
     def has_written(self) -> bool:
-        return bool(self._recorder.changes.made)
+        return bool(self._recorder.recorded)
 
     async def commit(self, lock: Lock) -> None:
         """Take the global locks, then commit. After an error nothing of it is done; Uncertain if that is not known."""
@@ -227,25 +191,27 @@ class LocalWork:
         last = ""
         try:
             transaction.check()
+            if self._recorder.refusal is None:
+                await transaction.flush()
             if self._recorder.refusal is not None:
                 raise self._recorder.refusal
-            await transaction.flush()
-            if self._recorder.needs_reading:
-                record = await transaction.connection.run_sync(self._record)
-            else:
-                record = self._recorder.changes.record(_read_nothing)
-            if record.steps:
-                place = await lock(self._recorder.changes.keys(database.name))
-                last = database.undo_table.adding(self.branch, place, record.pack())
+            steps = self._recorder.steps()
+            if self._recorder.needs_finishing:
+                await transaction.connection.run_sync(self._finish, steps)
+            if self.has_written:
+                place = await lock(database.lock_keys(self._recorder.locked_rows()))
+                last = database.in_own_role(database.undo_table.adding(self.branch, place, pack(steps)))
             transaction.check()
         except BaseException:
             await self.abandon()
             raise
         await asyncio.shield(database.spawn(database.commit(transaction, self._has_committed, last)))
 
-    def _record(self, connection: Connection) -> Record:
-        self._recorder.finish(connection)
-        return self._recorder.changes.record(Rows(self._database.images, connection).read)
+    def _finish(self, connection: Connection, steps: Sequence[Step]) -> None:
+        try:
+            self._recorder.finish(steps)
+        except connection.dialect.loaded_dbapi.Error as error:
+            raise self._database.connections.explained(error) from error
 
     async def _has_committed(self) -> bool:
         """After the answer was lost."""

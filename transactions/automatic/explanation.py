@@ -1,17 +1,20 @@
-"""What the AT mode would do with a statement, for people who write one."""
+"""Explains what AT mode would do with a statement, without running it."""
 
 import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from sqlalchemy import text as written
 from sqlalchemy.engine import Connection
 
+from quorate.transactions.automatic.analysis import analyse
+from quorate.transactions.automatic.capture import Capture
+from quorate.transactions.automatic.catalogue import Action, Table
 from quorate.transactions.automatic.database import AutomaticDatabase
-from quorate.transactions.automatic.statement import Kind, analyse, check_key
+from quorate.transactions.automatic.modifications import targets_of
+from quorate.transactions.automatic.statement import Insert, Kind, LockingRead, Modification, OnConflict
 
 ROWS_MAX = 5
-"""Of those that it finds now."""
+"""The number of selected rows whose keys are shown."""
 PARAMETER = re.compile(r"(?<![:\w]):[A-Za-z_]\w*|\?|%s|\$\d")
 
 UNDONE = {
@@ -32,7 +35,9 @@ class Explanation(NamedTuple):
     rows: tuple[str, ...] | None = None
     """Keys of the first rows that it finds now; None for new rows, and where it has parameters."""
     counts_writes: bool = False
-    """Triggers, cascades or functions may write more: then it is refused before the commit."""
+    """True if a trigger or a function may write other rows, in which case the session is refused before its commit."""
+    cascades: tuple[str, ...] = ()
+    """The tables whose rows foreign keys change directly. Those rows are locked and restored too."""
 
     def lines(self) -> Iterator[str]:
         if not self.table:
@@ -44,8 +49,10 @@ class Explanation(NamedTuple):
         if self.rows is not None:
             found = ", ".join(self.rows[:ROWS_MAX]) + (", ..." if len(self.rows) > ROWS_MAX else "")
             yield f"finds  {found or 'no row'}"
+        if self.cascades:
+            yield f"also   restores the rows of {', '.join(self.cascades)} that foreign keys change"
         if self.counts_writes:
-            yield "counts rows: it is rolled back if a trigger, a cascade or a function writes others"
+            yield "checks that no trigger or function writes other rows, and otherwise refuses the session"
 
 
 async def explained(address: str, text: str) -> Explanation:
@@ -59,26 +66,38 @@ async def explained(address: str, text: str) -> Explanation:
 
 
 def _explain(database: AutomaticDatabase, connection: Connection, text: str) -> Explanation:
-    images = database.images
-    statement = analyse(text, images.parser)
-    may_write = images.may_write(connection, statement.functions)
-    if statement.kind not in (*UNDONE, Kind.LOCKING_READ):
+    capture = Capture(database.images, connection)
+    statement = analyse(text, database.images.language).statement
+    may_write = database.images.has_hidden_writes and not statement.is_plain
+    assigned: dict[str, str] | None = None
+    if isinstance(statement, Modification):
+        source, table, assigned = targets_of(capture, statement, is_written=False)[0]
+        search = statement.with_clause, statement.search
+    elif isinstance(statement, Insert):
+        source, table = statement.target, capture.catalogue.table(statement.target[:2], is_written=False)
+    elif isinstance(statement, LockingRead) and statement.sources:
+        source, table = statement.sources[0], capture.catalogue.table(statement.sources[0][:2], is_written=False)
+        search = "", f"FROM {statement.tables} {statement.where and f'WHERE {statement.where}'}"
+    else:
         return Explanation(statement.kind.value, counts_writes=may_write)
-    table = database.table(connection, statement)
-    check_key(table, statement)
-    key = tuple(column.name for column in table.key)
-    columns = table.changed_by(statement.written) if statement.kind is Kind.UPDATE else table.columns
+    key = table.key or table.stored
     rows = None
-    if statement.kind is not Kind.INSERT and not PARAMETER.search(text):
-        names = ", ".join(f"{statement.alias}.{images.quoted(name)}" for name in key)
-        select = f"SELECT {names} FROM {statement.target} {statement.part('WHERE').text} LIMIT {ROWS_MAX + 1}"
-        rows = tuple(" ".join(map(str, row)) for row in connection.execute(written(select)))
-    return Explanation(
-        statement.kind.value,
-        table.name,
-        key,
-        tuple(column.name for column in columns[len(key) :]) if statement.kind in UNDONE else (),
-        UNDONE.get(statement.kind, ""),
-        rows,
-        table.writes_more or may_write,
-    )
+    if not isinstance(statement, Insert) and not PARAMETER.search(text):
+        names = ", ".join(capture.rows.column(name, source.qualifier) for name in key)
+        rows = tuple(" ".join(map(str, row)) for row in capture.sql.rows(f"{search[0]} SELECT {names} {search[1]} LIMIT {ROWS_MAX + 1}"))
+    undo = UNDONE.get(statement.kind, "")
+    if isinstance(statement, Insert) and statement.on_conflict in (OnConflict.UPDATE, OnConflict.REPLACE):
+        undo = "deletes the new rows and writes the old values back, unless others have changed them"
+    kept = tuple(name for name in table.stored if (name not in table.key if assigned is None else name in assigned))
+    cascades = _cascades(capture, table, assigned) if isinstance(statement, Modification) else ()
+    counts_writes = may_write or table.may_write_elsewhere
+    return Explanation(statement.kind.value, table.name, key, kept if undo else (), undo, rows, counts_writes, cascades)
+
+
+def _cascades(capture: Capture, table: Table, assigned: dict[str, str] | None) -> tuple[str, ...]:
+    if assigned is None:
+        found = [each for each in capture.catalogue.references(table) if each.on_delete is not Action.NONE]
+    else:
+        references = capture.catalogue.references(table) if table.referenced & assigned.keys() else []
+        found = [each for each in references if each.on_update is not Action.NONE and assigned.keys() & set(each.referenced)]
+    return tuple(dict.fromkeys(each.table[1] for each in found))

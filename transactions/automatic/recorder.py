@@ -1,342 +1,226 @@
-"""Runs the statements of an application in its local transaction, and keeps the images that undo them.
+"""Runs an application's statements in its local transaction, and records what undoes them.
 
-SQLAlchemy hands over each statement as the driver would get it. What changes rows is run so that the rows are known before and after:
-
-    INSERT            with the keys, or all columns, in RETURNING
-    UPDATE, DELETE    the rows are read and locked first, and the statement then changes just these; or, where the database returns both
-                      images, one statement does all
-
-The application's result is as if its own statement had run.
+The application gets the same results as from a plain transaction. The local transaction may commit only if every write is recorded and the
+record is known to be usable.
 """
 
-from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import lru_cache
-from typing import Any, Protocol, cast
+import re
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
-from sqlalchemy import event
 from sqlalchemy.engine import Connection
-from sqlalchemy.ext.asyncio import AsyncEngine
 
-from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.automatic.catalogue import Column, Table
-from quorate.transactions.automatic.dialects import Images
-from quorate.transactions.automatic.images import Change, Changes, Row
-from quorate.transactions.automatic.statement import Kind, Statement, analyse, check_key, refused
-from quorate.transactions.databases.transaction import transaction_of
+from quorate.cluster.wire.errors import BadRequest, Refused
+from quorate.transactions.automatic.analysis import analyse
+from quorate.transactions.automatic.capture import Capture, Written
+from quorate.transactions.automatic.catalogue import Settings, Table, refused
+from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.inserts import insert
+from quorate.transactions.automatic.locking_reads import CheckFree, read_locking
+from quorate.transactions.automatic.modifications import modify
+from quorate.transactions.automatic.record import Change, Step, TableChanges
+from quorate.transactions.automatic.rows import Identity, batches, identity
+from quorate.transactions.automatic.sql import Result
+from quorate.transactions.automatic.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
+from quorate.transactions.automatic.undo import rehearse
 
-REWRITTEN_MAX = 2_000
-"""Statements whose rewritten text is kept."""
-
-
-class Cursor(Protocol):
-    """What SQLAlchemy gives us: a driver's cursor with synchronous methods."""
-
-    description: Sequence[Sequence[Any]] | None
-    rowcount: int
-
-    def execute(self, text: str, parameters: Any) -> object: ...
-
-    def fetchall(self) -> Sequence[Sequence[Any]]: ...
-
-    def close(self) -> None: ...
+_ROW_OF_PLACEHOLDERS = re.compile(r"\bVALUES?\s*(\(\s*%s\s*(?:,\s*%s\s*)*\))(?!\s*,)", re.IGNORECASE)
 
 
-class Context(Protocol):
-    """SQLAlchemy's execution context."""
+class Recorded(NamedTuple):
+    """The effect of one statement."""
 
-    cursor: Any
-    root_connection: Connection
-
-
-class Answer:
-    """A cursor whose statement has run: it gives the application its own result."""
-
-    arraysize = 1
-    server_side = False
-
-    def __init__(self, rowcount: int, lastrowid: object, description: Sequence[Any] | None = None, rows: Sequence[Row] = ()) -> None:
-        self.rowcount = rowcount
-        self.lastrowid = lastrowid
-        self.description = description
-        self._rows = deque(rows)
-
-    def fetchone(self) -> Row | None:
-        return self._rows.popleft() if self._rows else None
-
-    def fetchmany(self, size: int | None = None) -> list[Row]:
-        return [self._rows.popleft() for _ in range(min(size or self.arraysize, len(self._rows)))]
-
-    def fetchall(self) -> list[Row]:
-        found = list(self._rows)
-        self._rows.clear()
-        return found
-
-    def close(self) -> None:
-        self._rows.clear()
-
-    async def _async_soft_close(self) -> None:
-        """SQLAlchemy calls it before it hands the result over."""
+    settings: Settings
+    written: list[Written]
 
 
 class Recorder:
-    """Of one local transaction."""
+    """The recorder of one local transaction."""
 
-    def __init__(
-        self, images: Images, tables: "Callable[[Connection, Statement], Table]", check_free: Callable[[list[Row], Table], None]
-    ) -> None:
-        """`tables` knows them. `check_free` waits until no other transaction has these rows."""
-        self.changes = Changes()
-        self._images = images
-        self._tables = tables
+    def __init__(self, images: Images, connection: Connection, check_free: CheckFree) -> None:
+        self.recorded: list[Recorded] = []
+        self.refusal: Exception | None = None
+        """An error after a statement had written. Only a rollback to a savepoint clears it, even if the application catches it."""
+        self._capture = Capture(images, connection)
         self._check_free = check_free
-        self._savepoints: dict[str, int] = {}
-        """How many changes there were."""
-        self._is_aside = False
-        self._count: Counter[tuple[str, str]] = Counter()
-        """Rows written by all statements, also those that a savepoint has taken back."""
-        self._counted_from: Counter[tuple[str, str]] | None = None
-        """What the database had counted before, once that matters."""
-        self.refusal: BadRequest | None = None
-        """Of a statement that had run already: the transaction must not commit, also if the application has caught this."""
+        self._savepoints: list[tuple[str, int]] = []
+        """The name of each open savepoint, and the length of `recorded` when it was set."""
 
-    @contextmanager
-    def aside(self) -> Iterator[None]:
-        """For statements of our own."""
-        before, self._is_aside = self._is_aside, True
+    def run(self, text: str, parameters: Any) -> Result | None:
+        """Runs a statement, or returns None if the caller is to run it unchanged."""
+        capture = self._capture
+        statement = self._analysed(text, parameters)
+        if isinstance(statement, Insert | Modification):
+            return self._write(statement)
+        if isinstance(statement, Savepoint):
+            self._on_savepoint(statement)
+            return None
+        capture.audit.start(is_plain=False)  # Even a plain query can call a function through a view.
+        if not statement.is_plain and capture.images.language == "postgres":
+            capture.catalogue.reset()
+        if isinstance(statement, LockingRead) and capture.images.locks:
+            return read_locking(capture, statement, self._check_free)
+        return None
+
+    def run_many(self, text: str, many: Sequence[Any]) -> Result | None:
+        """Runs the statement once for each set of parameters, because drivers return no rows from a batch."""
+        statement = self._analysed(text, many[0])
+        if not isinstance(statement, Insert | Modification):
+            self._capture.audit.start(is_plain=False)
+            return None
+        runs = [(text, parameters) for parameters in many]
+        row = _ROW_OF_PLACEHOLDERS.search(text) if isinstance(statement, Insert) and self._capture.images.language == "mysql" else None
+        if row is not None and row[1].count("%s") == len(many[0]):  # These drivers send all rows in one INSERT.
+            runs = [
+                (text[: row.start(1)] + ", ".join([row[1]] * len(batch)) + text[row.end(1) :], [value for each in batch for value in each])
+                for batch in batches(many, len(many[0]))
+            ]
+        return Result(None, [], sum(max(0, self._write(self._analysed(*run)).rowcount) for run in runs))
+
+    def _analysed(self, text: str, parameters: Any) -> Statement:
+        """Analyses the statement, and makes its parameters the values of its markers."""
+        sql = self._capture.sql
+        statement, keys = analyse(text, self._capture.images.language, "" if parameters is None else sql.connection.dialect.paramstyle)
+        if self.refusal is not None and statement.kind is not Kind.ROLLBACK_TO:
+            raise self.refusal
+        if statement.kind is not Kind.READ:
+            try:
+                sql.values = [
+                    parameters[key if isinstance(parameters, Mapping) or isinstance(key, int) else index] for index, key in enumerate(keys)
+                ]
+            except LookupError as missing:
+                raise BadRequest(f"the statement has {len(keys)} parameters, and a value is missing: {missing}") from None
+        return statement
+
+    def _write(self, statement: Statement) -> Result:
+        assert isinstance(statement, Insert | Modification), statement
+        capture = self._capture
+        if capture.audit.has_unchecked:
+            self._check_audit()
+        write_count = capture.write_count
         try:
-            yield
-        finally:
-            self._is_aside = before
+            result, written = insert(capture, statement) if isinstance(statement, Insert) else modify(capture, statement)
+            self._check_audit()
+            if written := [each for each in written if each.changes]:
+                settings = {name: value for each in written for name, value in capture.catalogue.settings(each.table).items()}
+                self.recorded.append(Recorded(settings, written))
+        except BaseException as error:
+            capture.audit.stop()
+            if capture.write_count != write_count:
+                self.refusal = error if isinstance(error, BadRequest) else Refused(f"a statement could not be recorded: {error!r}")
+            raise
+        return result
 
-    def run(self, cursor: Cursor, text: str, parameters: Any, context: Context) -> bool:
-        """False if the statement is to be run as it is."""
-        if self._is_aside:
-            return False
-        with self.aside():
-            statement = analyse(text, self._images.parser)
-            connection = context.root_connection
-            match statement.kind:
-                case Kind.READ:
-                    self._count_if(connection, is_needed=self._images.may_write(connection, statement.functions))
-                case Kind.SAVEPOINT:
-                    self._savepoints[statement.table] = len(self.changes.made)
-                case Kind.ROLLBACK_TO:
-                    del self.changes.made[self._savepoints[statement.table] :]
-                case Kind.LOCKING_READ:
-                    self._read_free_rows(connection, statement, parameters)
-                case _:
-                    table = self._tables(connection, statement)
-                    check_key(table, statement)
-                    self._count_if(connection, is_needed=table.writes_more or self._images.may_write(connection, statement.functions))
-                    write = self._insert if statement.kind is Kind.INSERT else self._change
-                    try:
-                        write(cursor, statement, table, text, parameters, context)
-                    except BadRequest as refusal:
-                        self.refusal = refusal
-                        raise
-                    return True
-        return False
+    def _check_audit(self) -> None:
+        if hidden := self._capture.audit.check():
+            self.refusal = BadRequest(f"AT mode cannot undo this session, so it does not commit: {hidden}")
+            raise self.refusal
 
-    def run_many(self, cursor: Cursor, text: str, many: Sequence[Any], context: Context) -> bool:
-        """One after the other: drivers return nothing of a batch."""
-        if self._is_aside:
-            return False
-        count = 0
-        for parameters in many:
-            context.cursor = own = cast(Cursor, context.root_connection.connection.cursor())
-            if not self.run(own, text, parameters, context):
-                own.execute(text, parameters)
-            count += max(0, context.cursor.rowcount)
-            context.cursor.close()
-        cursor.close()
-        context.cursor = Answer(count, None)
-        return True
+    def _on_savepoint(self, statement: Savepoint) -> None:
+        if statement.kind is Kind.SAVEPOINT:
+            self._check_audit()
+            self._savepoints.append((statement.name, len(self.recorded)))
+            return
+        names = [name for name, _ in self._savepoints]
+        if statement.name not in names:
+            return  # The database reports the error.
+        index = len(names) - 1 - names[::-1].index(statement.name)
+        if statement.kind is Kind.ROLLBACK_TO:
+            del self.recorded[self._savepoints[index][1] :]
+            self.refusal = None
+            self._capture.audit.stop()
+            self._capture.catalogue.reset()
+        del self._savepoints[index + (statement.kind is Kind.ROLLBACK_TO) :]
 
-    def _add(self, change: Change) -> None:
-        self.changes.made.append(change)
-        rows = change.before if change.after is None else change.after
-        self._count[change.table.place] += len(rows or change.before)
+    # The end of the local transaction
 
-    # Writes that no statement shows
+    def locked_rows(self) -> Iterator[tuple[Table, Identity]]:
+        """Yields the rows that need a global lock."""
+        for table, _, changes in self._written():
+            yield from ((table, identity(table, row)) for change in changes for row in change if row is not None)
 
-    def _count_if(self, connection: Connection, *, is_needed: bool) -> None:
-        """Triggers, cascades and functions may write more: what the database counts from here on must be what is recorded."""
-        if is_needed and self._counted_from is None:
-            self._counted_from = Counter(self._images.count(connection)) - self._count
+    def steps(self) -> list[Step]:
+        """Returns the undo record. Consecutive statements of the same form on different rows become one step, which is faster to undo."""
+        steps: list[Step] = []
+        seen: set[Identity] = set()
+        last_form: object = None
+        for settings, written in self.recorded:
+            tables = [each for each in map(_reduced, written) if each.changes]
+            if not tables:
+                continue
+            table, _, changes = written[0]
+            rows = {identity(table, row) for change in changes for row in change if row is not None}
+            form = (settings, tables[0][:-1], _forms(written[0])) if len(written) == 1 else None
+            if form is not None and form == last_form and seen.isdisjoint(rows):
+                steps[-1].tables[0].changes.extend(tables[0].changes)
+                seen |= rows
+            else:
+                steps.append(Step(settings, tables))
+                seen, last_form = rows, form
+        return steps
 
     @property
-    def needs_reading(self) -> bool:
-        """Whether `finish` and the record have something to ask the database."""
-        return self._counted_from is not None or any(each.after is None and each.kind is not Kind.DELETE for each in self.changes.made)
+    def needs_finishing(self) -> bool:
+        """Whether `finish` has to query the database."""
+        return self._capture.audit.has_unchecked or self._has_deferred_work() or any(map(_needs_rehearsal, self._written()))
 
-    def finish(self, connection: Connection) -> None:
-        """No statement of the application comes any more. BadRequest if more was written than can be undone."""
-        self._is_aside = True
-        if self._counted_from is None:
+    def finish(self, steps: Sequence[Step]) -> None:
+        """Runs after the application's last statement. Raises BadRequest if the session cannot be undone."""
+        capture = self._capture
+        unproven = [each for each in self._written() if _needs_rehearsal(each)]
+        if unproven or self._has_deferred_work():
+            if self._has_deferred_work():
+                capture.audit.start(is_plain=False)
+            capture.images.defer_constraints(capture.sql, deferred=False)
+        self._check_audit()
+        if not unproven:
             return
-        self._images.run_deferred(connection)
-        counted = Counter(self._images.count(connection))
-        for place in counted | self._count:
-            more = counted[place] - self._counted_from[place] - self._count[place]
-            if more:
-                raise refused(place[1], f"a trigger, a cascade or a function has written {more} of its rows, which no statement shows")
+        searched = {each.table.place for each in self._written() if _needs_table_scan(each.table)}
+        if problem := rehearse(
+            capture, [Step(settings, [each for each in tables if each.place not in searched]) for settings, tables in steps]
+        ):
+            raise refused(unproven[0].table.name, f"the session does not commit, because a trial of its undo failed: {problem}")
+        for each in unproven:
+            each.table.rehearsed.update(_forms(each))
 
-    # Rows that are added
+    def _has_deferred_work(self) -> bool:
+        return self._capture.images.language == "postgres" and any(each.table.has_triggers for each in self._written())
 
-    def _insert(self, cursor: Cursor, statement: Statement, table: Table, text: str, parameters: Any, context: Context) -> None:
-        if _is_batch(context):
-            cursor.execute(text, parameters)
-            keys = self._returned_keys(cursor, table)
-        else:
-            columns = table.columns if self._images.returns_images else table.key
-            rows = self._run_returning(cursor, statement, columns, "", parameters, context)
-            if self._images.returns_images:
-                keys = [row[: table.key_count] for row in rows]
-                self._add(Change(Kind.INSERT, table, table.names, tuple(keys), tuple(rows)))
-                return
-            keys = rows
-        if any(value is None for key in keys for value in key):
-            raise refused(table.name, "a new row has no primary key, or one that is not understood")
-        self._add(Change(Kind.INSERT, table, tuple(column.name for column in table.key), tuple(keys), None))
-
-    def _run_returning(
-        self, cursor: Cursor, statement: Statement, columns: Sequence[Column], of: str, parameters: Any, context: Context
-    ) -> list[Row]:
-        """Run the statement with these images behind what it returns."""
-        wanted = ", ".join(self._images.read(column, of) for column in columns)
-        returning = statement.part("RETURNING").text
-        cursor.execute(f"{statement.text}{',' if returning else ' RETURNING'} {wanted}", parameters)
-        return self._answer(cursor, context, len(columns), is_returning=bool(returning))
-
-    def _answer(self, cursor: Cursor, context: Context, own_count: int, *, is_returning: bool) -> list[Row]:
-        """Give the application its columns of what the statement has returned; the last ones are ours."""
-        rows = [tuple(row) for row in cursor.fetchall()]
-        description = list(cursor.description or ())[:-own_count]
-        lastrowid = getattr(cursor, "lastrowid", None) or (rows[0][-own_count] if rows and own_count else None)
-        cursor.close()
-        context.cursor = Answer(
-            len(rows), lastrowid, description if is_returning else None, [row[:-own_count] for row in rows] if is_returning else ()
-        )
-        return [row[-own_count:] for row in rows]
-
-    def _returned_keys(self, cursor: Cursor, table: Table) -> list[Row]:
-        """From a batch whose rows SQLAlchemy takes itself from this cursor, where they stay."""
-        names = [str(each[0]).casefold() for each in cursor.description or ()]
-        rows = getattr(cursor, "_rows", None)
-        if rows is None or any(column.name.casefold() not in names for column in table.key):
-            raise refused(table.name, "of several new rows the primary keys are not returned; add them one by one")
-        places = [names.index(column.name.casefold()) for column in table.key]
-        return [tuple(self._images.returned(column, row[place]) for column, place in zip(table.key, places)) for row in rows]
-
-    # Rows that are changed
-
-    def _change(self, cursor: Cursor, statement: Statement, table: Table, text: str, parameters: Any, context: Context) -> None:
-        columns = table.columns if statement.kind is Kind.DELETE else table.changed_by(statement.written)
-        names = tuple(column.name for column in columns)
-        if self._images.returns_images:
-            before, after = self._change_and_return(cursor, statement, table, columns, parameters, context)
-            self._add(Change(statement.kind, table, names, before, after))
-            return
-        before = tuple(self._read_first(context.root_connection, statement, columns, parameters))
-        if before:
-            text, parameters = self._by_key(statement, table, before, parameters)
-        cursor.execute(text, parameters)
-        if cursor.rowcount not in (-1, len(before)):
-            raise refused(table.name, f"{len(before)} rows were found, and {cursor.rowcount} changed")
-        self._add(Change(statement.kind, table, names, before, None))
-
-    def _by_key(self, statement: Statement, table: Table, rows: Sequence[Row], parameters: Any) -> tuple[str, Any]:
-        """The same change, of just these rows, which are locked."""
-        set_to = statement.part("SET")
-        verb = f"UPDATE {statement.target} {set_to.text}" if statement.kind is Kind.UPDATE else f"DELETE FROM {statement.target}"
-        names = ", ".join(f"{statement.alias}.{self._images.quoted(column.name)}" for column in table.key)
-        values = ", ".join([f"({', '.join([self._images.placeholder] * table.key_count)})"] * len(rows))
-        given = [*parameters[set_to.before : set_to.before + set_to.inside], *(value for row in rows for value in row[: table.key_count])]
-        return f"{verb} WHERE ({names}) IN ({self._images.before_rows}{values}) {statement.part('RETURNING').text}", tuple(given)
-
-    def _change_and_return(
-        self, cursor: Cursor, statement: Statement, table: Table, columns: Sequence[Column], parameters: Any, context: Context
-    ) -> tuple[tuple[Row, ...], tuple[Row, ...] | None]:
-        """One statement: between two, other transactions could change what it finds."""
-        if statement.kind is Kind.DELETE:
-            return tuple(self._run_returning(cursor, statement, columns, f"{statement.alias}.", parameters, context)), None
-        cursor.execute(_update_with_images(self._images, statement, table), parameters)
-        rows = self._answer(cursor, context, 2 * len(columns), is_returning=bool(statement.part("RETURNING").text))
-        return tuple(row[: len(columns)] for row in rows), tuple(row[len(columns) :] for row in rows)
-
-    def _read_first(self, connection: Connection, statement: Statement, columns: Sequence[Column], parameters: Any) -> list[Row]:
-        """The rows that the statement is about to change, locked."""
-        clauses = [statement.part(name) for name in ("WHERE", "ORDER", "LIMIT")]
-        used = parameters
-        if not self._images.has_numbered_parameters:
-            used = tuple(value for part in clauses for value in parameters[part.before : part.before + part.inside])
-        expressions = ", ".join(self._images.read(column, f"{statement.alias}.") for column in columns)
-        select = f"SELECT {expressions} FROM {statement.target} {' '.join(part.text for part in clauses)}{self._images.locks}"
-        return [tuple(row) for row in connection.exec_driver_sql(select, used)]
-
-    def _read_free_rows(self, connection: Connection, statement: Statement, parameters: Any) -> None:
-        """Wait until nobody has uncommitted changes in the rows that are to be read."""
-        if self._images.checks_reads:
-            table = self._tables(connection, statement)
-            self._check_free(self._read_first(connection, statement, table.key, parameters), table)
+    def _written(self) -> Iterator[Written]:
+        return (each for recorded in self.recorded for each in recorded.written)
 
 
-@lru_cache(REWRITTEN_MAX)
-def _update_with_images(images: Images, statement: Statement, table: Table) -> str:
-    """The UPDATE that returns, behind what the application has asked for, the changed columns before and after."""
-    alias, columns = statement.alias, table.changed_by(statement.written)
-    read = [f"{images.read(column, f'{alias}.')} AS quorate_{place}" for place, column in enumerate(columns)]
-    keys = [f"{alias}.{images.quoted(column.name)} AS quorate_key_{place}" for place, column in enumerate(table.key)]
-    same = [f"{alias}.{images.quoted(column.name)} = quorate_before.quorate_key_{place}" for place, column in enumerate(table.key)]
-    returning = statement.part("RETURNING").text[len("RETURNING") :].strip()
-    wanted = [f"{alias}.*" if returning == "*" else returning] if returning else []
-    wanted += [f"quorate_before.quorate_{place}" for place in range(len(columns))]
-    wanted += [images.read(column, f"{alias}.") for column in columns]
-    return (
-        f"WITH quorate_before AS MATERIALIZED (SELECT {', '.join(read + keys)} FROM {statement.target} {statement.part('WHERE').text} "
-        f"FOR UPDATE) UPDATE {statement.target} {statement.part('SET').text} FROM quorate_before WHERE {' AND '.join(same)} "
-        f"RETURNING {', '.join(wanted)}"
-    )
+def _reduced(written: Written) -> TableChanges:
+    """Keeps only the key and the changed columns of an updated row, and omits rows that did not change."""
+    table = written.table
+    changes = []
+    for before, after in written.changes:
+        names: Sequence[str] = table.stored
+        if before is not None and after is not None:
+            if before == after:
+                continue
+            names = [name for name in names if name in before and (name in table.key or before[name] != after[name])]
+        changes.append(Change(*(row and {name: row[name] for name in names} for row in (before, after))))
+    return TableChanges(table.place, table.stored, table.key, tuple(name for name in table.stored if name in written.columns), changes)
 
 
-def _is_batch(context: Context) -> bool:
-    """SQLAlchemy's "insertmanyvalues"."""
-    return getattr(getattr(context, "execute_style", None), "name", "") == "INSERTMANYVALUES"
+def _forms(written: Written) -> set[Hashable]:
+    """Returns the kinds of statement that undo the changes. An UPDATE is represented by its columns."""
+    columns = frozenset(written.columns)
+    return {
+        Kind.DELETE if before is None else Kind.INSERT if after is None else columns for before, after in written.changes if before != after
+    }
 
 
-def install(engine: AsyncEngine) -> None:
-    """Pass the engine's statements to their recorder, if the connection has one. A second call for the same engine changes nothing."""
-    # `listen` ignores a duplicate. `event.contains` must not guard it: that function goes by `id(engine)`, and still finds the listeners of
-    # a collected engine with the same id while the ORM's statement cache keeps its dialect alive. Writes would then commit unrecorded.
-    for name, listener in _LISTENERS.items():
-        event.listen(engine.sync_engine, name, listener)
+def _needs_rehearsal(written: Written) -> bool:
+    """An undo can fail for lack of a privilege, or fire triggers that the statement did not fire. One success for each form of change
+    rules this out, except where the result depends on the rows."""
+    table, forms = written.table, _forms(written)
+    if not forms or _needs_table_scan(table):
+        return False
+    return table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.rehearsed
 
 
-def _of(context: Context) -> Recorder | None:
-    transaction = transaction_of(context.root_connection)
-    found = transaction.recorder if transaction is not None else None
-    return found if isinstance(found, Recorder) else None
-
-
-def _on_execute(cursor: Cursor, text: str, parameters: Any, context: Context) -> bool:
-    recorder = _of(context)
-    return recorder is not None and recorder.run(cursor, text, parameters, context)
-
-
-def _on_execute_many(cursor: Cursor, text: str, parameters: Sequence[Any], context: Context) -> bool:
-    recorder = _of(context)
-    return recorder is not None and recorder.run_many(cursor, text, parameters, context)
-
-
-def _on_execute_without_parameters(cursor: Cursor, text: str, context: Context) -> bool:
-    recorder = _of(context)
-    return recorder is not None and recorder.run(cursor, text, (), context)
-
-
-_LISTENERS: dict[str, Callable[..., bool]] = {
-    "do_execute": _on_execute,
-    "do_executemany": _on_execute_many,
-    "do_execute_no_params": _on_execute_without_parameters,
-}
+def _needs_table_scan(table: Table) -> bool:
+    """Whether the table is a plain log, in which a rehearsal would have to search all rows."""
+    return not (table.key or table.indexed or table.foreign or table.triggered or table.has_row_security)

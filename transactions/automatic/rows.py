@@ -1,67 +1,124 @@
-"""Reading and writing rows by their keys: for images at the end of a transaction, and for the undo."""
+"""Reads and writes rows by their identity.
 
-from collections.abc import Iterator, Sequence
+A row is identified by its key. A row without a key, or with a NULL in it, is *anonymous*: it is identified by all its values, and identical
+anonymous rows are interchangeable.
+"""
 
-from sqlalchemy import text
-from sqlalchemy.engine import Connection
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, TypeVar
 
-from quorate.transactions.automatic.catalogue import Column, Table
-from quorate.transactions.automatic.dialects import Images
-from quorate.transactions.automatic.images import Row
+from quorate.transactions.automatic.catalogue import Table
+from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.sql import Sql
 
-ROWS_MAX = 100
-"""Of one statement: databases limit the depth of expressions, and the number of parameters."""
+T = TypeVar("T")
+
+BATCH_ROWS_MAX = 500
+BATCH_VALUES_MAX = 10_000
+"""Drivers allow about 32,000 parameters in a statement."""
+
+Row = dict[str, Any]
+"""Images by column name."""
+Identity = tuple[tuple[str, Any], ...]
+"""The columns that identify a row, with their images."""
+
+
+def is_anonymous(key: Sequence[str], row: Row) -> bool:
+    return not key or any(row[name] is None for name in key)
+
+
+def identity(table: Table, row: Row) -> Identity:
+    return tuple((name, row[name]) for name in (table.stored if is_anonymous(table.key, row) else table.key) if name in row)
+
+
+def batches(items: Sequence[T], values_each: int) -> Iterator[Sequence[T]]:
+    size = max(1, min(BATCH_ROWS_MAX, BATCH_VALUES_MAX // max(1, values_each)))
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+def any_of(conditions: Sequence[str]) -> str:
+    """Joins conditions with OR as a balanced tree, because databases limit the depth of an expression."""
+    if len(conditions) <= 1:
+        return f"({conditions[0]})" if conditions else "1 = 0"
+    middle = len(conditions) // 2
+    return f"({any_of(conditions[:middle])} OR {any_of(conditions[middle:])})"
 
 
 class Rows:
-    """Of one connection."""
+    """Generates and runs the statements on one connection."""
 
-    def __init__(self, images: Images, connection: Connection) -> None:
-        self._images = images
-        self._connection = connection
+    def __init__(self, images: Images, sql: Sql) -> None:
+        self.images = images
+        self.sql = sql
 
-    def read(self, table: Table, columns: tuple[str, ...], keys: Sequence[Row]) -> list[Row]:
-        """Those that are there, locked."""
-        images = self._images
-        expressions = ", ".join(images.read(column) for column in table.named(columns))
-        found: list[Row] = []
-        for start in range(0, len(keys), ROWS_MAX):
-            where, values = self._where(table, keys[start : start + ROWS_MAX])
-            rows = self._connection.execute(text(f"SELECT {expressions} FROM {table.sql} WHERE {where}{images.locks}"), values)
-            found += map(tuple, rows)
-        return found
+    def column(self, name: str, qualifier: str = "") -> str:
+        return f"{qualifier}.{self.images.quoted(name)}" if qualifier else self.images.quoted(name)
 
-    def delete(self, table: Table, key: Row) -> None:
-        where, values = self._where(table, [key])
-        self._connection.execute(text(f"DELETE FROM {table.sql} WHERE {where}"), values)
+    def expressions(self, table: Table, names: Iterable[str], qualifier: str = "") -> list[str]:
+        """Returns the SQL that reads these columns for `decoded`."""
+        return [self.images.read(table.columns[name], self.column(name, qualifier)) for name in names]
 
-    def update(self, table: Table, columns: tuple[str, ...], row: Row) -> None:
-        """`row` and `columns` begin with the key."""
-        where, values = self._where(table, [row[: table.key_count]])
-        written = [(column, value) for column, value in list(zip(table.named(columns), row))[table.key_count :] if not column.is_computed]
-        if written:
-            set_to = ", ".join(f"{self._images.quoted(column.name)} = {expression}" for column, expression in self._placed(written, values))
-            self._connection.execute(text(f"UPDATE {table.sql} SET {set_to} WHERE {where}"), values)
+    def decoded(self, table: Table, names: Sequence[str], values: Sequence[Any]) -> Row:
+        return {name: self.images.decoded(table.columns[name], value) for name, value in zip(names, values)}
 
-    def insert(self, table: Table, columns: tuple[str, ...], row: Row) -> None:
-        values: dict[str, object] = {}
-        written = [(column, value) for column, value in zip(table.named(columns), row) if not column.is_computed]
-        placed = list(self._placed(written, values))
-        names = ", ".join(self._images.quoted(column.name) for column, _ in placed)
-        expressions = ", ".join(expression for _, expression in placed)
-        self._connection.execute(text(f"INSERT INTO {table.sql} ({names}) {self._images.overriding}VALUES ({expressions})"), values)
+    def value(self, table: Table, name: str, image: Any) -> str:
+        return "NULL" if image is None else self.images.value(self.sql, table.columns[name], image)
 
-    def _where(self, table: Table, keys: Sequence[Row]) -> tuple[str, dict[str, object]]:
-        values: dict[str, object] = {}
-        found = []
-        for key in keys:
-            equal = (f"{self._images.quoted(column.name)} = {value}" for column, value in self._placed(list(zip(table.key, key)), values))
-            found.append(f"({' AND '.join(equal)})")
-        return " OR ".join(found), values
+    def matching(self, table: Table, identities: Iterable[Identity], qualifier: str = "") -> str:
+        """Returns a condition that selects the rows with these identities."""
+        distinct = list(dict.fromkeys(identities))
+        if len(table.key) == 1 and distinct and all(len(each) == 1 and each[0][1] is not None for each in distinct):
+            values = ", ".join(self.value(table, *each[0]) for each in distinct)
+            return f"{self.column(table.key[0], qualifier)} IN ({values})"
+        return any_of([" AND ".join(self._conditions(table, each, qualifier)) for each in distinct])
 
-    def _placed(self, written: Sequence[tuple[Column, object]], values: dict[str, object]) -> Iterator[tuple[Column, str]]:
-        """Each column with a placeholder for its value, which is added to `values`."""
-        for column, value in written:
-            name = f"v{len(values)}"
-            values[name] = value
-            yield column, self._images.written(column, f":{name}")
+    def _conditions(self, table: Table, identity: Identity, qualifier: str) -> Iterator[str]:
+        is_exact = is_anonymous(table.key, dict(identity))
+        for name, image in identity:
+            column = self.column(name, qualifier)
+            if image is None:
+                yield f"{column} IS NULL"
+                continue
+            if not is_exact or name in table.indexed:
+                yield f"{column} = {self.value(table, name, image)}"
+            if is_exact:
+                yield self.images.is_exactly(self.sql, table.columns[name], column, image)
+
+    def select(self, table: Table, condition: str, suffix: str) -> list[Row]:
+        """Returns the complete images of the rows that satisfy a condition. `suffix` is the locking clause."""
+        columns = labelled(self.expressions(table, table.imaged))
+        return [
+            self.decoded(table, table.imaged, row)
+            for row in self.sql.rows(f"SELECT {columns} FROM {table.sql} WHERE {condition}{suffix}{table.comment}")
+        ]
+
+    def read(self, table: Table, identities: Iterable[Identity], locks: str) -> list[Row]:
+        """Returns the complete images of the rows with these identities."""
+        distinct = list(dict.fromkeys(identities))
+        width = 2 * max(map(len, distinct), default=0)
+        return [row for batch in batches(distinct, width) for row in self.select(table, self.matching(table, batch), locks)]
+
+    def insert(self, table: Table, rows: Sequence[Row]) -> list[int]:
+        """Inserts rows that have the same columns. Returns the number of affected rows for each statement."""
+        names = [name for name in rows[0] if not table.columns[name].is_computed]
+        head = f"INSERT INTO {table.sql} ({', '.join(map(self.column, names))}) {self.images.insert_override}VALUES "
+        tuples = [f"({', '.join(self.value(table, name, row[name]) for name in names)})" for row in rows]
+        return [self.sql.execute(head + ", ".join(batch)).rowcount for batch in batches(tuples, len(names))]
+
+    def update(self, table: Table, identity: Identity, values: Row) -> int:
+        """Sets these values. ON UPDATE CURRENT_TIMESTAMP columns that are not among them keep theirs."""
+        assigned = {name: self.column(name) for name, column in table.columns.items() if column.is_stamped}
+        assigned |= {name: self.value(table, name, image) for name, image in values.items() if not table.columns[name].is_computed}
+        assignments = ", ".join(f"{self.column(name)} = {value}" for name, value in assigned.items())
+        return self.sql.execute(f"UPDATE {table.sql} SET {assignments} WHERE {self.matching(table, [identity])}").rowcount
+
+    def delete(self, table: Table, identity: Identity) -> int:
+        condition = self.matching(table, [identity])
+        if is_anonymous(table.key, dict(identity)):
+            return self.sql.execute(self.images.delete_one(table, condition)).rowcount
+        return self.sql.execute(f"DELETE FROM {table.sql} WHERE {condition}").rowcount
+
+
+def labelled(expressions: Iterable[str]) -> str:
+    """Joins result columns under names that cannot be mistaken for the application's in ORDER BY."""
+    return ", ".join(f"{expression} AS quorate_{index}" for index, expression in enumerate(expressions))

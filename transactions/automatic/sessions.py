@@ -29,11 +29,8 @@ class AutomaticSessions:
             transaction.check_open()  # nothing is awaited between this and at_work, for which the end of the block waits
             branch = transaction.next_branch(self._database.name)
 
-            async def check_free(keys: list[bytes]) -> None:
-                await transaction.check_free(keys, wait_s=self._database.images.wait_s)
-
             async with transaction.at_work():
-                work = self._open[key] = await self._database.work(branch, timeout=transaction.left, check_free=check_free)
+                work = self._open[key] = await self._database.work(branch, timeout=transaction.left, check_free=transaction.check_free)
                 try:
                     yield work.session
                 except GeneratorExit:  # a generator that was left early has not failed, unless it has written something

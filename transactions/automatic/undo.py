@@ -1,32 +1,31 @@
-"""Taking a local transaction back after it has committed.
+"""Undoes the steps of a local transaction that has committed, the latest first.
 
-The rule: a row is written only if it is as the branch has left it. One that is as it was before the branch needs nothing; every other was
-changed by somebody else, and stays as it is: an operator decides about it.
+A row is written only if it is as the transaction left it, and the write stands only if `restoring` has verified it. Every other row stays
+as it is and is reported, so that the outcome is `mixed`.
 """
 
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
 
-from sqlalchemy.engine import Connection
+from quorate.cluster.wire.errors import BadRequest
+from quorate.transactions.automatic.capture import Capture
+from quorate.transactions.automatic.catalogue import Place, Table
+from quorate.transactions.automatic.dependents import by_identity
+from quorate.transactions.automatic.differences import Difference, changed_by_others, described, not_restored
+from quorate.transactions.automatic.record import Change, Step, TableChanges
+from quorate.transactions.automatic.restoring import NotRestored, Overridden, Restoration, restore
+from quorate.transactions.automatic.rows import Identity, Row, identity, is_anonymous
 
-from quorate.transactions.automatic.catalogue import Table
-from quorate.transactions.automatic.dialects import Images
-from quorate.transactions.automatic.images import Record, Row
-from quorate.transactions.automatic.rows import Rows
-from quorate.transactions.automatic.statement import Kind
+FAILED_ATTEMPTS_MAX = 5_000
+"""Bounds the search for an order of rows that the constraints accept, and for the rows that the database rejects."""
 
-SHOWN_MAX = 5
-"""Rows whose difference is told."""
-VALUE_LENGTH_MAX = 40
-
-Values = dict[str, Any] | None
-"""Of a row by column; None if there is none."""
-Place = tuple[tuple[str, str], Row]
-"""A table, and a row's key."""
+Failure = tuple[Restoration, str]
 
 
 class Rules:
-    """What keeps other people's changes. Tests take one out at a time."""
+    """The safeguards that preserve other writers' changes. Tests disable one at a time."""
 
     def compares(self) -> bool:
         return True
@@ -35,108 +34,226 @@ class Rules:
         return True
 
 
-class Difference(NamedTuple):
-    """A row that somebody else has changed."""
+def undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[Step] = ()) -> "Undo":
+    """Undoes the steps within the connection's transaction. Errors that a retry can cure propagate.
 
-    table: str
-    key: Row
-    is_now: Values
-    was_left: Values
-    was_before: Values
-
-    def __str__(self) -> str:
-        row = f"{self.table} {', '.join(map(_shown, self.key))}"
-        if self.is_now is None or self.was_left is None:
-            return f"{row} {_presence(self.is_now)}, and this transaction left it {_presence(self.was_left)}"
-        before = self.was_before or {}
-        changed = [
-            f"{name} is {_shown(value)}, and this transaction wrote {_shown(self.was_left[name])}"
-            + (f" over {_shown(before[name])}" if name in before else "")
-            for name, value in self.is_now.items()
-            if value != self.was_left[name]
-        ]
-        return f"{row}: {'; '.join(changed)}"
-
-
-def _presence(values: Values) -> str:
-    return "is not there" if values is None else f"is there: {', '.join(f'{name}={_shown(value)}' for name, value in values.items())}"
+    `later` are the changes of later branches that were not undone."""
+    capture.sql.execute("SAVEPOINT quorate_undo")
+    # The statements may have relied on deferred constraints. If one fails at the end, only an immediate check shows which row causes it.
+    capture.images.defer_constraints(capture.sql, deferred=True)
+    done = Undo(capture, rules, steps, later)
+    if capture.images.language != "postgres":
+        return done
+    try:
+        with attempt(capture):
+            capture.audit.stop()
+            capture.audit.start(is_plain=not done.has_fired_triggers)
+            capture.images.defer_constraints(capture.sql, deferred=False)
+            if hidden := capture.audit.check():
+                raise NotRestored(hidden)
+    except NotRestored:
+        capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
+        capture.catalogue.reset()
+        capture.images.defer_constraints(capture.sql, deferred=False)
+        return Undo(capture, rules, steps, later)
+    return done
 
 
-def _shown(value: object) -> str:
-    text = str(value)
-    return text if len(text) <= VALUE_LENGTH_MAX else f"{text[:VALUE_LENGTH_MAX]}..."
+def rehearse(capture: Capture, steps: Sequence[Step]) -> str:
+    """Undoes the steps before they are committed, and then rolls the undo back. Returns what it could not restore, if anything."""
+    done = undo(capture, steps, Rules())
+    capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
+    return done.differences[0].text if done.differences else ""
 
 
-def described(differences: list[Difference]) -> str:
-    """What an operator has to know."""
-    if not differences:
-        return ""
-    more = f"; and {len(differences) - SHOWN_MAX} more rows" if len(differences) > SHOWN_MAX else ""
-    return f"changed by others since, so not undone: {'; '.join(map(str, differences[:SHOWN_MAX]))}{more}"
+@contextmanager
+def attempt(capture: Capture) -> Iterator[None]:
+    """Runs the block in a savepoint. Any failure that would recur on a retry is rolled back and raised as NotRestored."""
+    sql = capture.sql
+    sql.execute("SAVEPOINT quorate_attempt")
+    try:
+        yield
+    except (NotRestored, BadRequest, sql.connection.dialect.loaded_dbapi.Error) as error:
+        if not isinstance(error, NotRestored | BadRequest) and capture.images.is_transient(error):
+            raise
+        sql.execute("ROLLBACK TO SAVEPOINT quorate_attempt")
+        sql.execute("RELEASE SAVEPOINT quorate_attempt")
+        raise NotRestored(message_of(error)) from None
+    finally:
+        sql.values = []
+    sql.execute("RELEASE SAVEPOINT quorate_attempt")
 
 
-def undo(images: Images, connection: Connection, record: Record, rules: Rules) -> list[Difference]:
-    """Within a transaction. What it could not take back."""
-    rows = Rows(images, connection)
-    places = dict.fromkeys([*(written.table for written in record.written), *(step.table for step in record.steps)])
-    tables = {place: images.table(connection, *place, is_exact=True) for place in places}
-    left = dict(_left(record, tables))
-    before = _before(record, tables, left)
-    now = dict(_now(record, tables, rows))
-    differences = []
-    settled: set[Place] = set()
-    for place, was_left in left.items():
-        is_now = now.get(place)
-        if is_now == was_left or not rules.compares():
-            continue
-        settled.add(place)
-        if is_now != before[place]:
-            differences.append(Difference(tables[place[0]].name, place[1], is_now, was_left, before[place]))
-    for step in record.steps:
-        table = tables[step.table]
-        for row in reversed(step.rows):
-            key = row[: table.key_count]
-            if (step.table, key) in settled:
+class Undo:
+    """One pass over the steps of a record, which runs when the object is created."""
+
+    def __init__(self, capture: Capture, rules: Rules, steps: Sequence[Step], later: Sequence[Step]) -> None:
+        self.differences: list[Difference] = []
+        self.remaining: list[Step] = []
+        """The changes that were not undone."""
+        self.has_fired_triggers = False
+        self._capture = capture
+        self._rules = rules
+        self._stuck: set[tuple[Place, Identity]] = {
+            (table.place, _key(table, row)) for step in later for table in step.tables for change in table.changes for row in change if row
+        }
+        """Rows with a change that was not undone. Their earlier changes must stay too."""
+        self._overridden: dict[tuple[Place, Identity], dict[str, Overridden]] = {}
+        self._failed_count = 0
+        for step in reversed(steps):
+            with capture.images.using(capture.sql, step.settings):
+                self._undo_step(self.adjusted(step))
+
+    @property
+    def description(self) -> str:
+        return described(self.differences)
+
+    @property
+    def has_overridden(self) -> bool:
+        return any(self._overridden.values())
+
+    def adjusted(self, step: Step) -> Step:
+        """Returns an earlier step with the values that triggers set during this undo, so that they are not taken for another writer's."""
+        if not self.has_overridden:
+            return step
+
+        def adjust(table: TableChanges, before: Row | None, after: Row | None) -> Change:
+            if after is None or not (columns := self._overridden.get((table.place, _key(table, after)))):
+                return Change(before, after)
+            used = [columns.pop(name) for name in after if name in columns]
+            return Change(before, after | {each.column: each.actual for each in used if after[each.column] == each.wanted})
+
+        return Step(step.settings, [table._replace(changes=[adjust(table, *each) for each in table.changes]) for table in step.tables])
+
+    def _undo_step(self, step: Step) -> None:
+        kept = [table._replace(changes=[]) for table in step.tables]
+        pending: list[Restoration] = []
+        origins: dict[int, TableChanges] = {}
+        for recorded, rest in zip(step.tables, kept):
+            try:
+                with attempt(self._capture):
+                    table = self._table(recorded)
+                    changes = [Change(*(row and _known(table, row) for row in change)) for change in recorded.changes]
+                    now = self._lock(table, changes, recorded.written)
+            except NotRestored as reason:
+                rest.changes.extend(recorded.changes)
+                self.differences.append(Difference(f"{len(recorded.changes)} rows of {recorded.place[1]}: {reason}", False))
                 continue
-            match step.kind:
-                case Kind.INSERT:
-                    rows.delete(table, key)
-                case Kind.UPDATE:
-                    rows.update(table, step.columns, row)
-                case _:
-                    rows.insert(table, step.columns, row)
-    return differences
+            for change in changes:
+                current = now.get(identity(table, change.after or change.before or {}), [])
+                outcome = self._compare(table, change, current, recorded.written)
+                if isinstance(outcome, Restoration):
+                    pending.append(outcome)
+                    origins[id(outcome)] = rest
+                elif outcome is not None:
+                    self._keep(rest, table, change, outcome)
+        for restoration, why in self._restore_in_any_order(pending):
+            table, change = restoration[:2]
+            self._keep(origins[id(restoration)], table, change, not_restored(table, change, why))
+        if kept := [table for table in kept if table.changes]:
+            self.remaining.insert(0, Step(step.settings, kept))
+
+    def _keep(self, rest: TableChanges, table: Table, change: Change, difference: Difference) -> None:
+        rest.changes.append(change)
+        if difference.text or not self.differences:
+            self.differences.append(difference if difference.text else not_restored(table, change, "a later change of it was not undone"))
+        self._stuck.update((table.place, identity(table, row)) for row in change if row is not None)
+
+    def _table(self, recorded: TableChanges) -> Table:
+        """Returns the current definition, limited to what the record knows. Columns that were dropped since then need no value."""
+        table = self._capture.catalogue.table(recorded.place)
+        if table.stored == recorded.columns and table.key == recorded.key:
+            return table
+        dropped, added = set(recorded.columns) - table.columns.keys(), set(table.stored) - set(recorded.columns)
+        needed = {name for change in recorded.changes for name in change.before or () if added}.union(recorded.key)
+        if missing := dropped & needed:
+            raise NotRestored(f"the column {', '.join(sorted(missing))} was dropped or renamed")
+        columns = {name: column for name, column in table.columns.items() if name not in added or name in table.referenced}
+        return replace(table, key=recorded.key, columns=columns, foreign=table.foreign - added)
+
+    def _lock(self, table: Table, changes: Sequence[Change], written: Sequence[str]) -> dict[Identity, list[Row]]:
+        """Reads the current rows. The stronger lock prevents new references to them."""
+        images = self._capture.images
+        is_referenced = any(change.before is None for change in changes) or not table.referenced.isdisjoint(written)
+        wanted = [
+            identity(table, row) for before, after in changes if (row := after or before) and (after or not is_anonymous(table.key, row))
+        ]
+        return by_identity(table, self._capture.rows.read(table, wanted, images.locks if is_referenced else images.update_locks))
+
+    def _compare(self, table: Table, change: Change, current: list[Row], written: Sequence[str]) -> Restoration | Difference | None:
+        """Returns what to write, or why the row must stay, or None if there is nothing to do."""
+        before, after = change
+        row = after or before or {}
+        anonymous = is_anonymous(table.key, row)
+        if not anonymous and (table.place, identity(table, row)) in self._stuck:
+            return Difference("", True)
+        if len(current) > 1 and not anonymous:
+            return not_restored(table, change, "several rows have its key now")
+        now = current[0] if current else None
+        if after is None:
+            if now is None or anonymous:
+                return Restoration(table, change, None, row, _exact(table, row))
+            return changed_by_others(table, change, now)
+        if now is None:
+            return changed_by_others(table, change, None)
+        different = [name for name, image in after.items() if now[name] != image] if self._rules.compares() else []
+        if own := [name for name in different if before is None or name in written]:
+            return changed_by_others(table, change, now, own)
+        if before is None:
+            return Restoration(table, change, now, None, frozenset())
+        values = {name: image for name, image in before.items() if image != after[name] and name not in different}
+        return Restoration(table, change, now, values, _exact(table, values).intersection(written)) if values else None
+
+    def _restore_in_any_order(self, pending: list[Restoration]) -> list[Failure]:
+        """Constraints decide in which order rows can be written. Rows that fail are tried again in reverse for as long as that helps."""
+        if not pending or not self._restore(pending):
+            return []
+        while True:
+            failures = self._restore_parts(pending[::-1])
+            if not failures:
+                return []
+            if len(failures) == len(pending):
+                return failures if self._restore(pending, breaks_cycles=True) else []
+            pending = [restoration for restoration, _ in failures]
+
+    def _restore_parts(self, group: list[Restoration]) -> list[Failure]:
+        """Halves a group that fails, down to single rows."""
+        if not (why := self._restore(group)):
+            return []
+        if len(group) == 1 or self._failed_count > FAILED_ATTEMPTS_MAX:
+            return [(restoration, why) for restoration in group]
+        return self._restore_parts(group[: len(group) // 2]) + self._restore_parts(group[len(group) // 2 :])
+
+    def _restore(self, group: Sequence[Restoration], *, breaks_cycles: bool = False) -> str:
+        """Returns the reason if the group was not restored."""
+        try:
+            with attempt(self._capture):
+                overridden = restore(self._capture, group, breaks_cycles=breaks_cycles)
+        except NotRestored as reason:
+            self._failed_count += 1
+            return str(reason)
+        self.has_fired_triggers |= any(each.table.has_triggers for each in group)
+        for each in overridden:
+            columns = self._overridden.setdefault((each.place, each.row), {})
+            earlier = columns.get(each.column)
+            columns[each.column] = each._replace(wanted=earlier.wanted) if earlier and earlier.actual == each.wanted else each
+        return ""
 
 
-def _left(record: Record, tables: dict[tuple[str, str], Table]) -> Iterator[tuple[Place, Values]]:
-    """The rows as the branch has left them."""
-    for written in record.written:
-        count = tables[written.table].key_count
-        yield from (((written.table, key), None) for key in written.absent)
-        for row in written.rows:
-            yield (written.table, row[:count]), dict(zip(written.columns[count:], row[count:]))
+def _key(table: TableChanges, row: Row) -> Identity:
+    return tuple((name, row[name]) for name in table.key)
 
 
-def _now(record: Record, tables: dict[tuple[str, str], Table], rows: Rows) -> Iterator[tuple[Place, Values]]:
-    """Those that are there, locked, with the same columns."""
-    for written in record.written:
-        table = tables[written.table]
-        count = table.key_count
-        keys = written.absent or [row[:count] for row in written.rows]
-        columns = table.names if written.absent else written.columns
-        for row in rows.read(table, columns, keys):
-            yield (written.table, row[:count]), dict(zip(columns[count:], row[count:]))
+def _known(table: Table, row: Row) -> Row:
+    return {name: image for name, image in row.items() if name in table.columns}
 
 
-def _before(record: Record, tables: dict[tuple[str, str], Table], left: dict[Place, Values]) -> dict[Place, Values]:
-    """The rows as they were before the branch: what the steps make of what it has left."""
-    found = dict(left)
-    for step in record.steps:
-        count = tables[step.table].key_count
-        for row in step.rows:
-            place, values = (step.table, row[:count]), dict(zip(step.columns[count:], row[count:]))
-            if step.kind is Kind.INSERT:
-                found[place] = None
-            else:
-                found[place] = (found[place] or {}) | values if step.kind is Kind.UPDATE else values
-    return found
+def _exact(table: Table, values: Row) -> frozenset[str]:
+    """A trigger may replace a timestamp that the undo writes."""
+    return frozenset(name for name in values if not (table.has_triggers and table.columns[name].is_timestamp))
+
+
+def message_of(error: Any) -> str:
+    """Returns the first line of a driver's error, without the error number."""
+    error = error.__cause__ or error
+    return str(error.args[1] if len(error.args) == 2 else error).strip().partition("\n")[0] or type(error).__name__

@@ -10,7 +10,7 @@ from sqlalchemy import bindparam, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.transactions.automatic.dialects import Images
+from quorate.transactions.automatic.dialect import Images
 from quorate.transactions.databases.dialect import Dialect, Failure, verbatim
 from quorate.transactions.databases.tables import REMOVED_MAX, RETENTION_MS, Tables
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
@@ -23,6 +23,7 @@ class Found(NamedTuple):
     place: int
     """Among the branches of its transaction, as the coordinator has registered them."""
     settings: str
+    """Used only by records of format 1."""
     changes: bytes
     """Empty for a tombstone."""
 
@@ -58,7 +59,7 @@ class UndoTable:
         """The last statement of the transaction that it undoes. Fails if there is a tombstone."""
         return (
             f"INSERT INTO {self.name} (gid, branch, place, settings, changes) "
-            f"VALUES ('{branch.gid}', '{branch.branch}', {place}, {self._images.settings}, {self._images.literal(changes)})"
+            f"VALUES ('{branch.gid}', '{branch.branch}', {place}, '', {self._images.blob_literal(changes)})"
         )
 
     async def bury(self, connection: AsyncConnection, branch: BranchId) -> bool:
@@ -72,18 +73,14 @@ class UndoTable:
         row = (await connection.execute(text(select), {"gid": branch.gid, "branch": branch.branch})).one_or_none()
         return Found(row[0], row[1], bytes(row[2])) if row is not None else None
 
-    async def later(self, connection: AsyncConnection, branch: BranchId, place: int) -> str | None:
-        """A later branch of the same transaction that is still to be undone, perhaps by another process."""
-        if place == PARKED:
-            return None
-        select = f"SELECT branch FROM {self.name} WHERE gid = :gid AND place > :place{self._locks}"
-        found = (await connection.execute(text(select), {"gid": branch.gid, "place": place})).first()
-        return str(found[0]) if found is not None else None
+    async def branches(self, connection: AsyncConnection, gid: str, *, after: int, locked: bool = False) -> list[tuple[str, int]]:
+        """Returns the transaction's branches with a place above `after`, and their places, the latest first."""
+        select = f"SELECT branch, place FROM {self.name} WHERE gid = :gid AND place > :after ORDER BY place DESC{self._locks * locked}"
+        return [(branch, place) for branch, place in await connection.execute(text(select), {"gid": gid, "after": after})]
 
-    async def park(self, connection: AsyncConnection, branch: BranchId) -> None:
-        """What could be undone is; the record stays, for whoever looks into it."""
-        update = f"UPDATE {self.name} SET place = {PARKED} WHERE gid = :gid AND branch = :branch"
-        await connection.execute(text(update), {"gid": branch.gid, "branch": branch.branch})
+    async def rewrite(self, connection: AsyncConnection, branch: BranchId, place: int, changes: bytes) -> None:
+        update = f"UPDATE {self.name} SET place = :place, changes = :changes WHERE gid = :gid AND branch = :branch"
+        await connection.execute(text(update), {"gid": branch.gid, "branch": branch.branch, "place": place, "changes": changes})
 
     async def remove(self, connection: AsyncConnection, branches: Sequence[BranchId]) -> None:
         chosen = " OR ".join(f"(gid = '{each.gid}' AND branch = '{each.branch}')" for each in branches)

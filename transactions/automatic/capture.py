@@ -1,0 +1,73 @@
+"""What the code that captures an INSERT, UPDATE or DELETE has in common."""
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from sqlalchemy.engine import Connection
+
+from quorate.transactions.automatic.audit import Audit
+from quorate.transactions.automatic.catalogue import Catalogue, Table
+from quorate.transactions.automatic.dependents import Dependents, by_identity
+from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.record import Change
+from quorate.transactions.automatic.rows import Row, Rows, is_anonymous
+from quorate.transactions.automatic.sql import Result, Sql
+
+
+class Written(NamedTuple):
+    """The rows that a statement wrote in one table, including those whose values stayed the same."""
+
+    table: Table
+    columns: Collection[str]
+    """The columns that the statement assigned."""
+    changes: list[Change]
+
+
+class Captured(NamedTuple):
+    result: Result
+    """What the application's statement would have returned by itself."""
+    written: list[Written]
+
+
+class Capture:
+    """The tools for one local transaction."""
+
+    def __init__(self, images: Images, connection: Connection) -> None:
+        self.images = images
+        self.sql = Sql(connection)
+        self.rows = Rows(images, self.sql)
+        self.catalogue = Catalogue(images, self.sql)
+        self.audit = Audit(images, self.sql)
+        self.write_count = 0
+        """The number of the application's writing statements that have run."""
+
+    def write(self, table: Table, text: str, *, row_count: int = 0) -> Result:
+        """Runs the application's statement. `row_count` is used if the driver does not report the number of written rows."""
+        result = self.sql.execute(text + table.comment)
+        self.write_count += 1
+        self.audit.expect(table, result.rowcount if result.rowcount >= 0 else row_count)
+        return result
+
+    def read_back(self, dependents: dict[Table, Dependents]) -> list[Written]:
+        """Finds out what the statement has done to the rows that foreign keys reach."""
+        found = []
+        for table, reached in dependents.items():
+            before = [row for rows in reached.rows.values() for row in rows]
+            after = self.rows.read(table, reached.rows, self.images.update_locks)
+            changes = [change for change in differences(table, before, after) if change.before != change.after]
+            repeated_count = reached.reached.total() - len(before)
+            self.audit.expect(table, len(changes) + repeated_count, statement_count=0)
+            found.append(Written(table, reached.written, changes))
+        return found
+
+
+def differences(table: Table, before: Sequence[Row], after: Sequence[Row]) -> list[Change]:
+    """Pairs rows by identity. A row without a partner was deleted or inserted."""
+    unpaired = by_identity(table, after)
+    changes = []
+    for each, rows in by_identity(table, before).items():
+        for row in rows:
+            partner = unpaired[each].pop() if unpaired.get(each) else None
+            if partner is None or not is_anonymous(table.key, row):
+                changes.append(Change(row, partner))
+    return changes + [Change(None, row) for rows in unpaired.values() for row in rows]

@@ -1,0 +1,82 @@
+"""Runs SQL text on the driver's cursor, independently of the driver's parameter style.
+
+In the text that this package handles, every bound parameter is a *marker*: an identifier that contains the index of its value. Fragments
+of a statement can therefore be repeated, omitted and reordered as plain strings. `Sql.execute` converts the markers back to placeholders.
+"""
+
+import re
+import secrets
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from sqlalchemy.engine import Connection
+
+_PREFIX = f"quorate{secrets.token_hex(6)}_"
+"""Random, so that no string literal of an application contains it."""
+MARKER = re.compile(rf"{_PREFIX}(\d+)")
+
+
+def marker(index: int) -> str:
+    """Returns the marker of the parameter with this index."""
+    return f"{_PREFIX}{index}"
+
+
+class Result(NamedTuple):
+    """The complete result of one statement."""
+
+    description: Sequence[Any] | None
+    rows: list[tuple[Any, ...]]
+    rowcount: int
+    lastrowid: int | None = None
+
+    def without_last(self, column_count: int) -> "Result":
+        """Returns the result that the statement would have had without the columns that AT mode appended to it."""
+        description = list(self.description or ())[:-column_count]
+        rows = [row[:-column_count] for row in self.rows] if description else []
+        return Result(description or None, rows, len(self.rows), self.lastrowid)
+
+
+class Sql:
+    """Runs statements on one connection. It bypasses SQLAlchemy's events, so errors are the driver's own."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.values: list[Any] = []
+        """The value of each marker. While an application's statement runs, its parameters come first."""
+        self._style = connection.dialect.paramstyle
+
+    def bind(self, value: object) -> str:
+        """Returns a marker that stands for the value."""
+        self.values.append(value)
+        return marker(len(self.values) - 1)
+
+    def execute(self, text: str) -> Result:
+        cursor: Any = self.connection.connection.cursor()
+        try:
+            cursor.execute(*self._for_driver(text))
+            description = cursor.description
+            if not description:
+                return Result(None, [], cursor.rowcount, getattr(cursor, "lastrowid", None))
+            rows = [tuple(row) for row in cursor.fetchall()]
+            return Result(description, rows, len(rows))
+        finally:
+            cursor.close()
+
+    def rows(self, text: str, *values: object) -> list[tuple[Any, ...]]:
+        """Runs a query in which `{0}`, `{1}` and so on stand for the values, if there are any."""
+        return self.execute(text.format(*map(self.bind, values)) if values else text).rows
+
+    def _for_driver(self, text: str) -> tuple[str, object]:
+        indexes = [int(index) for index in MARKER.findall(text)]
+        if self._style == "numeric_dollar":
+            numbers = {index: number for number, index in enumerate(dict.fromkeys(indexes), 1)}
+            return MARKER.sub(lambda found: f"${numbers[int(found[1])]}", text), self._values_at(numbers)
+        if self._style == "qmark":
+            return MARKER.sub("?", text), self._values_at(indexes)
+        text = text.replace("%", "%%")
+        if self._style == "format":
+            return MARKER.sub("%s", text), self._values_at(indexes)
+        return MARKER.sub(r"%(p\1)s", text), {f"p{index}": self.values[index] for index in indexes}
+
+    def _values_at(self, indexes: Iterable[int]) -> tuple[Any, ...]:
+        return tuple(self.values[index] for index in indexes)
