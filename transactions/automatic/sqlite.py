@@ -33,6 +33,7 @@ SELECT child.name, key.id, key.on_delete, key.on_update, key."from", key."to"
 FROM sqlite_master AS child, pragma_foreign_key_list(child.name) AS key
 WHERE child.type = 'table' AND key."table" = {0} COLLATE NOCASE AND (SELECT foreign_keys FROM pragma_foreign_keys) ORDER BY 1, 2, key.seq
 """
+_REAL_AFFINITY = re.compile(r"(?!.*INT).*(REAL|FLOA|DOUB)", re.IGNORECASE)
 _KEEPS_PARTIAL_WORK = re.compile(r"ON\s+CONFLICT\s+(REPLACE|FAIL)|RAISE\s*\(\s*FAIL", re.IGNORECASE)
 
 
@@ -92,8 +93,14 @@ class SQLiteImages(Images):
                 )
         return found
 
+    def read(self, column: Column, expression: str) -> str:
+        """Without the operator, RETURNING in SQLite 3.40 converts all integers to floats if the table's first column is REAL."""
+        return f"+{expression}"
+
     def decoded(self, column: Column, value: Any) -> Any:
         """A column without affinity distinguishes 1.0 from 1, which are equal in Python. There a float's image is a tuple."""
+        if isinstance(value, int) and _REAL_AFFINITY.match(column.type):
+            return float(value)  # RETURNING shows a whole number as it is stored.
         return (value,) if isinstance(value, float) and not column.is_in_key and column.type.upper() in NO_AFFINITY else value
 
     def value(self, sql: Sql, column: Column, image: Any) -> str:

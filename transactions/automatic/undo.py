@@ -149,6 +149,7 @@ class Undo:
                     self._keep(rest, table, change, outcome)
         for restoration, why in self._restore_in_any_order(pending):
             table, change = restoration[:2]
+            table.rehearsed.clear()  # Something that no version covers has changed, such as a privilege.
             self._keep(origins[id(restoration)], table, change, not_restored(table, change, why))
         if kept := [table for table in kept if table.changes]:
             self.remaining.insert(0, Step(step.settings, kept))

@@ -23,7 +23,7 @@ async def test_generated_transactions_commit_and_roll_back_like_plain_ones(twins
     verdicts = [await check(twins, generate_case(twins.kind, first_seed + offset)) for offset in range(SEED_COUNT)]
 
     assert not failures(verdicts), failures(verdicts)
-    assert accepted_share(verdicts) > 0.75, "refusing statements must not be a way to pass"
+    assert accepted_share(verdicts) > 0.8, "refusing statements must not be a way to pass"
 
 
 @pytest.mark.parametrize("twins", DATABASES, indirect=True)

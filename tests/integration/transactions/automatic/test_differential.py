@@ -19,4 +19,4 @@ async def test_generated_transactions_commit_and_roll_back_like_plain_ones(twins
     verdicts = [await check(twins, generate_case(twins.kind, seed)) for seed in SEEDS]
 
     assert not failures(verdicts), failures(verdicts)
-    assert accepted_share(verdicts) > 0.5, "refusing statements must not be a way to pass"
+    assert accepted_share(verdicts) > 0.6, "refusing statements must not be a way to pass"

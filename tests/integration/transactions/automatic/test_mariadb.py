@@ -1,13 +1,14 @@
-"""What only MariaDB has: its types and its own timestamps, and writes that it does not count."""
+"""AT mode on MariaDB and MySQL: their types and character sets, and what they hide from an ordinary user."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from sqlalchemy import make_url, text
 
 from quorate.cluster.wire.errors import BadRequest
-from tests.support.databases import Server
-from tests.support.transactions.automatic.shop import Shop, Stop, run
+from tests.support.databases import Server, as_administrator, new_user
+from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
 
 TYPES = {
     "a DECIMAL(30, 10)": "12345678901234567890.0123456789",
@@ -30,9 +31,19 @@ TYPES = {
 }
 
 
-@pytest.fixture(params=["asyncmy", "aiomysql"])
-async def shop(request: pytest.FixtureRequest, mariadb: Server, tmp_path: Path) -> AsyncIterator[Shop]:
-    shop = Shop("mariadb", mariadb.url(await mariadb.new_database(), request.param), tmp_path / "log")
+@pytest.fixture(params=["mariadb-asyncmy", *(pytest.param(name, marks=pytest.mark.full) for name in ("mariadb-aiomysql", "mysql-asyncmy"))])
+def driver(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def server(request: pytest.FixtureRequest, driver: str) -> Server:
+    return request.getfixturevalue(driver.partition("-")[0])
+
+
+@pytest.fixture
+async def shop(server: Server, driver: str, tmp_path: Path) -> AsyncIterator[Shop]:
+    shop = Shop(server.kind, server.url(await server.new_database(), driver.partition("-")[2]), tmp_path / "log")
     yield shop
     await shop.close()
 
@@ -40,7 +51,7 @@ async def shop(request: pytest.FixtureRequest, mariadb: Server, tmp_path: Path) 
 async def test_every_type_comes_back_as_it_was(shop: Shop) -> None:
     names = ", ".join(column.split()[0] for column in TYPES)
     await shop.execute(
-        f"CREATE TABLE item (id INT AUTO_INCREMENT PRIMARY KEY, {', '.join(TYPES)}, twice INT AS (id * 2))",
+        f"CREATE TABLE item (id INT AUTO_INCREMENT PRIMARY KEY, {', '.join(TYPES)}, twice INT AS (p * 2))",
         f"INSERT INTO item ({names}) VALUES ({', '.join(TYPES.values())})",
         "INSERT INTO item (a) VALUES (NULL)",
         "SET sql_mode = 'NO_AUTO_VALUE_ON_ZERO'",
@@ -67,9 +78,8 @@ async def test_every_type_comes_back_as_it_was(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("statement", "why"),
     [
-        ("SELECT spend()", "stored function spend"),
-        ("UPDATE logged SET n = 1", "trigger log"),
-        ("DELETE FROM item", "part refers to it"),
+        ("SELECT spend()", "1 writing statement, which no statement shows"),
+        ("UPDATE logged SET n = 1", "1 writing statement, which no statement shows"),
         ("UPDATE old SET n = 1", "MyISAM"),
     ],
 )
@@ -80,9 +90,10 @@ async def test_what_would_write_unseen_is_refused(shop: Shop, statement: str, wh
         "CREATE TABLE part (id INT PRIMARY KEY, item INT, FOREIGN KEY (item) REFERENCES item (id) ON DELETE CASCADE)",
         "INSERT INTO part VALUES (1, 1)",
         "CREATE TABLE logged (id INT PRIMARY KEY, n INT)",
+        "INSERT INTO logged VALUES (1, 0)",
         "CREATE TRIGGER log AFTER UPDATE ON logged FOR EACH ROW UPDATE item SET n = n + 1",
         "CREATE TABLE old (id INT PRIMARY KEY, n INT) ENGINE = MyISAM",
-        "CREATE FUNCTION spend() RETURNS INT BEGIN UPDATE item SET n = 0; RETURN 1; END",
+        "CREATE FUNCTION spend() RETURNS INT DETERMINISTIC BEGIN UPDATE item SET n = 0; RETURN 1; END",
     )
     async with shop.tx:
         with pytest.raises(BadRequest, match=why):
@@ -90,3 +101,73 @@ async def test_what_would_write_unseen_is_refused(shop: Shop, statement: str, wh
                 await run(session, statement)
 
     assert [(10, 1)] == await shop.rows("SELECT item.n, part.id FROM item, part")
+
+
+async def test_a_trigger_or_foreign_key_that_the_user_cannot_see_is_not_missed(server: Server, tmp_path: Path) -> None:
+    name = await server.new_database()
+    await as_administrator(
+        server,
+        ITEM,
+        ITEMS,
+        "CREATE TABLE history (n INT)",
+        "CREATE TRIGGER noted AFTER UPDATE ON item FOR EACH ROW INSERT INTO history VALUES (NEW.n)",
+        "CREATE TABLE part (id INT PRIMARY KEY, item INT, FOREIGN KEY (item) REFERENCES item (id) ON DELETE CASCADE)",
+        "INSERT INTO part VALUES (1, 1)",
+        database=name,
+    )
+    async with (owner := Shop(server.kind, server.url(name, "asyncmy"), tmp_path / "log")).tx:  # This creates Quorate's tables.
+        pass
+    tables = "item", "part", "quorate_undo", "quorate_branches", "quorate_coordinator"
+    user = await new_user(server, *(f"SELECT, INSERT, UPDATE, DELETE ON {table}" for table in tables), database=name)
+    shop = Shop(server.kind, server.url(name, "asyncmy", user), tmp_path / "log")
+    async with shop.tx:
+        await shop.assert_refused("no statement shows", "UPDATE item SET n = 1")
+        await shop.assert_refused("GRANT REFERENCES", "INSERT INTO item (id) VALUES (4)")
+        with pytest.raises(BadRequest, match="hides") as refusal:
+            await shop.rolled_back("DELETE FROM item")
+    await as_administrator(server, str(refusal.value).partition("run: ")[2])
+    async with shop.tx:
+        await shop.assert_undone("item, part", "DELETE FROM item")
+
+    assert (START, []) == (await owner.rows(ALL), await owner.rows("SELECT n FROM history"))
+    await shop.close()
+    await owner.close()
+
+
+async def test_images_do_not_depend_on_the_connections_character_set_or_time_zone(shop: Shop, tmp_path: Path) -> None:
+    await shop.execute(
+        "CREATE TABLE note (name VARCHAR(9) PRIMARY KEY, body TEXT, at TIMESTAMP NULL, raw VARBINARY(2) DEFAULT x'd8ff') CHARSET utf8mb4",
+        "INSERT INTO note (name, body, at) VALUES ('🐎', '日本', '2021-10-31 00:30:00')",
+    )
+    narrow = Shop(shop.kind, make_url(shop.url).update_query_dict({"charset": "latin1"}).render_as_string(False), tmp_path / "log")
+    before = await shop.rows("SELECT * FROM note")
+    async with narrow.tx:
+        await narrow.rolled_back(["SET time_zone = '+09:00'", "UPDATE note SET at = NULL", "SET time_zone = '-03:00'", "DELETE FROM note"])
+    await narrow.close()
+
+    assert before == await shop.rows("SELECT * FROM note")
+
+
+async def test_the_statements_of_this_dialect_are_undone(shop: Shop) -> None:
+    await shop.execute(ITEM, ITEMS, "CREATE TABLE tag (id INT AUTO_INCREMENT PRIMARY KEY, name VARCHAR(9) UNIQUE, n INT)")
+    await shop.execute("INSERT INTO tag VALUES (1, 'a', 1), (2, 'b', 2)")
+    async with shop.tx:
+        for statement in (
+            "REPLACE INTO tag VALUES (1, 'b', 7)",
+            "INSERT IGNORE INTO tag (id, name) VALUES (1, 'x'), (9, 'y')",
+            "INSERT INTO tag SET name = 'c'",
+            "INSERT INTO tag (name, n) VALUES ('a', 1), ('d', 1), ('a', 5) ON DUPLICATE KEY UPDATE n = n + 1",
+            "UPDATE item LEFT JOIN tag ON tag.id = item.id SET item.n = 0, tag.n = 0",
+            "DELETE item, tag FROM item JOIN tag USING (id)",
+        ):
+            await shop.assert_undone("item, tag", statement)
+
+
+async def test_a_subquery_of_a_write_reads_the_latest_rows_as_in_a_plain_transaction(shop: Shop) -> None:
+    await shop.execute(ITEM, ITEMS, "CREATE TABLE sold (id INT PRIMARY KEY)")
+    async with shop.tx, shop.tx.begin(), shop.database.session() as session:
+        await run(session, "SELECT * FROM sold")  # This takes the snapshot.
+        await shop.execute("INSERT INTO sold VALUES (2)")
+        result = await session.execute(text("DELETE FROM item WHERE id IN (SELECT id FROM sold)"))
+
+    assert 1 == result.rowcount

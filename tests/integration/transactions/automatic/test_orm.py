@@ -68,6 +68,8 @@ async def remove(session: AsyncSession) -> None:
 async def in_bulk(session: AsyncSession) -> None:
     assert 4 == (await session.execute(update(Line).values(pieces=func.coalesce(Line.pieces, 0) + 1))).rowcount  # type: ignore[attr-defined]
     await session.execute(insert(Line), [{"order_id": 1, "number": number, "goods": "x"} for number in range(3, 9)])
+    if not session.bind.dialect.insert_returning:  # MySQL
+        return
     added = await session.scalars(insert(Order).returning(Order), [{"customer": name, "version": 1} for name in "abc"])
     assert ["a", "b", "c"] == [order.customer for order in added]
     await session.execute(update(Line), [{"order_id": 1, "number": number, "goods": "y"} for number in (1, 2)])

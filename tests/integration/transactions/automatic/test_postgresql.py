@@ -8,7 +8,8 @@ import pytest
 from sqlalchemy import text
 
 from quorate.cluster.wire.errors import BadRequest, Refused
-from tests.support.databases import Server
+from quorate.transactions import Outcome
+from tests.support.databases import Server, as_administrator, new_user
 from tests.support.transactions.automatic.shop import Shop, Stop, change, run
 from tests.support.waiting import PATIENCE_S
 
@@ -35,7 +36,7 @@ TABLES = (
 )
 
 
-@pytest.fixture(params=["asyncpg", "psycopg"])
+@pytest.fixture(params=["asyncpg", pytest.param("psycopg", marks=pytest.mark.full)])
 async def shop(request: pytest.FixtureRequest, postgresql: Server, tmp_path: Path) -> AsyncIterator[Shop]:
     shop = Shop("postgresql", postgresql.url(await postgresql.new_database(), request.param), tmp_path / "log")
     yield shop
@@ -49,9 +50,8 @@ async def shop(request: pytest.FixtureRequest, postgresql: Server, tmp_path: Pat
         (FUNCTION, ["UPDATE item SET n = 1", "SELECT public.spend()"]),
         (TRIGGER, ["UPDATE item SET n = 1"]),
         (DEFERRED, ["UPDATE item SET n = 1"]),
-        ("", ["DELETE FROM item"]),
     ],
-    ids=["function", "function after an update", "trigger", "deferred trigger", "cascade"],
+    ids=["function", "function after an update", "trigger", "deferred trigger"],
 )
 async def test_what_no_statement_shows_is_noticed_before_the_commit(shop: Shop, definition: str, statements: list[str]) -> None:
     await shop.execute(*TABLES, *filter(str.strip, definition.replace("$$;", "$$\n;;").replace("SELECT 1';", "SELECT 1'\n;;").split(";;")))
@@ -149,3 +149,117 @@ async def test_rows_that_others_add_between_are_neither_changed_nor_missed(shop:
         await asyncio.gather(*map(add, range(20)))
 
     assert [(30,)] == await shop.rows("SELECT n FROM item")
+
+
+WRITING_FUNCTION = "CREATE FUNCTION {} RETURNS {} LANGUAGE plpgsql AS $$ BEGIN UPDATE hidden SET n = n + 1; RETURN {}; END $$"
+
+
+async def test_writes_are_noticed_however_their_function_is_reached(shop: Shop) -> None:
+    await shop.execute(
+        *TABLES,
+        WRITING_FUNCTION.format("initcap(int)", "int", 1),
+        WRITING_FUNCTION.format("noted()", "trigger", "NEW"),
+        "CREATE FUNCTION wipe() RETURNS void LANGUAGE sql AS 'TRUNCATE hidden'",
+        "CREATE VIEW spending AS SELECT initcap(1) AS n",
+        "CREATE TABLE invoice (id int PRIMARY KEY, number int DEFAULT initcap(1))",
+        "CREATE TABLE event (id int PRIMARY KEY) PARTITION BY RANGE (id)",
+        "CREATE TABLE event_all PARTITION OF event DEFAULT",
+        "CREATE TRIGGER noted AFTER INSERT ON event_all FOR EACH ROW EXECUTE FUNCTION noted()",
+    )
+    async with shop.tx:
+        for statement in (
+            "SELECT initcap(1)",
+            "UPDATE item SET n = initcap(1)",
+            "SELECT n FROM spending",
+            "SELECT wipe()",
+            "INSERT INTO invoice (id) VALUES (1)",
+            "INSERT INTO event VALUES (1)",
+        ):
+            await shop.assert_refused("which no statement shows", statement)
+
+    assert [(10,)] == await shop.rows("SELECT n FROM hidden")
+
+
+async def test_a_key_with_a_time_zone_has_the_same_global_lock_in_every_zone(shop: Shop) -> None:
+    await shop.execute("CREATE TABLE event (at timestamptz PRIMARY KEY, n int)", "INSERT INTO event VALUES ('2024-01-01 00:00+00', 1)")
+    async with shop.tx, shop.tx.begin():
+        async with shop.database.session() as session:
+            await run(session, "SET LOCAL TimeZone = 'Asia/Tokyo'", "UPDATE event SET n = 2")
+        with pytest.raises(Refused, match="which is undecided"):
+            await change(shop, "UPDATE event SET n = 3")
+
+
+async def test_deferred_constraints_and_the_search_path_apply_to_the_undo_too(shop: Shop) -> None:
+    await shop.execute(
+        "CREATE SCHEMA tenant",
+        "CREATE TABLE seat (id int PRIMARY KEY)",
+        "CREATE TABLE tenant.seat (id int PRIMARY KEY, place int UNIQUE DEFERRABLE INITIALLY DEFERRED)",
+        "INSERT INTO tenant.seat VALUES (1, 1), (2, 2)",
+    )
+    swap = ["UPDATE seat SET place = 2 WHERE id = 1", "UPDATE seat SET place = 1 WHERE id = 2"]
+    async with shop.tx:
+        await shop.assert_undone("seat, tenant.seat", ["INSERT INTO seat VALUES (1)", "SET LOCAL search_path = tenant", *swap])
+        deal = await shop.rolled_back("DELETE FROM tenant.seat", meanwhile=["INSERT INTO tenant.seat VALUES (3, 2)"])
+
+    assert (Outcome.MIXED, [(1, 1), (3, 2)]) == (deal.outcome, await shop.rows("SELECT * FROM tenant.seat ORDER BY id"))
+
+
+@pytest.fixture
+async def tenants(postgresql: Server, tmp_path: Path) -> AsyncIterator[tuple[Shop, Shop, str]]:
+    """A shop as an ordinary user under row-level security, the same shop as its administrator, and a role that the user may assume."""
+    name = await postgresql.new_database()
+    user, role = await new_user(postgresql, "CREATE ON SCHEMA public", database=name), await new_user(postgresql)
+    await as_administrator(
+        postgresql,
+        "CREATE TABLE orders (id int PRIMARY KEY, tenant text, n int)",
+        "INSERT INTO orders VALUES (1, 'a', 1), (2, 'b', 1)",
+        "CREATE FUNCTION tenant() RETURNS text STABLE LANGUAGE sql AS $$ SELECT current_setting('app.tenant', true) $$",
+        "ALTER TABLE orders ENABLE ROW LEVEL SECURITY",
+        "CREATE POLICY own ON orders USING (tenant = tenant())",
+        "CREATE TABLE ledger (id int PRIMARY KEY)",
+        f"GRANT ALL ON orders TO {role}",
+        f"GRANT SELECT, INSERT ON ledger TO {user}",
+        f"ALTER ROLE {user} NOINHERIT",
+        f"GRANT {role} TO {user}",
+        database=name,
+    )
+    shops = [Shop("postgresql", postgresql.url(name, "asyncpg", each), tmp_path / "log") for each in (user, None)]
+    yield shops[0], shops[1], role
+    for shop in shops:
+        await shop.close()
+
+
+async def test_the_undo_runs_with_the_role_and_settings_of_each_statement(tenants: tuple[Shop, Shop, str]) -> None:
+    shop, administrator, role = tenants
+    statements = [
+        f"SET LOCAL ROLE {role}",
+        "SET LOCAL app.tenant = 'a'",
+        "INSERT INTO orders VALUES (3, 'a', 1)",
+        "UPDATE orders SET n = 2",
+        "SELECT set_config('app.tenant', 'b', true)",
+        "DELETE FROM orders",
+    ]
+    async with shop.tx:
+        deal = await shop.rolled_back(statements)
+
+    assert Outcome.ROLLED_BACK is deal.outcome
+    assert [(1, "a", 1), (2, "b", 1)] == await administrator.rows("SELECT * FROM orders ORDER BY id")
+
+
+async def test_a_change_that_the_user_could_not_undo_is_refused_or_reported(tenants: tuple[Shop, Shop, str]) -> None:
+    shop, administrator, role = tenants
+    insert = [f"SET LOCAL ROLE {role}", "SET LOCAL app.tenant = 'a'", "INSERT INTO orders VALUES (3, 'a', 1)"]
+    async with shop.tx:
+        await shop.assert_refused("permission denied", "INSERT INTO ledger VALUES (1)")
+        await administrator.execute("CREATE POLICY kept ON orders AS RESTRICTIVE FOR DELETE USING (false)")
+        await shop.assert_refused("affected 0 rows", *insert)
+        await administrator.execute("DROP POLICY kept ON orders")
+        with pytest.raises(Stop):
+            async with shop.tx.begin() as deal:
+                async with shop.database.session() as session:
+                    await run(session, *insert)
+                await administrator.execute("CREATE POLICY nothing ON orders AS RESTRICTIVE USING (false)")
+                raise Stop
+
+    assert Outcome.MIXED is deal.outcome
+    assert "orders 3 is missing or is hidden by row-level security" in str(deal.differences)

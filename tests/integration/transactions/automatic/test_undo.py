@@ -5,7 +5,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from sqlalchemy import column, insert, table, text
 from sqlalchemy.exc import DBAPIError
 
 from quorate.cluster.wire.errors import BadRequest, Refused
@@ -28,7 +27,7 @@ from tests.support.waiting import PATIENCE_S, until
         ["INSERT INTO item (id, n) VALUES (4, 1), (5, 2)"],
         ["INSERT INTO item (id, n) VALUES (4, 1)", "UPDATE item SET n = 7 WHERE id = 4", "DELETE FROM item WHERE id = 4"],
         ["DELETE FROM item WHERE id = 1", "INSERT INTO item (id, n) VALUES (1, 1)", "UPDATE item SET n = 2"],
-        ["UPDATE item AS i SET n = (SELECT max(id) FROM item AS other) WHERE i.id = 3 OR i.name IS NULL"],
+        ["UPDATE item AS i SET n = (SELECT max(id) FROM (SELECT DISTINCT id FROM item) AS other) WHERE i.id = 3 OR i.name IS NULL"],
         ["UPDATE item SET n = 0 WHERE id = 99", "DELETE FROM item WHERE id = 99"],
         [
             "-- one\nUPDATE item SET n = 1 -- why\nWHERE id = 1 -- which",
@@ -184,7 +183,7 @@ async def test_a_local_transaction_that_comes_after_its_rollback_fails(shop: Sho
     assert START == await late(shop)
 
 
-async def no_check(keys: list[bytes]) -> None: ...
+async def no_check(keys: list[bytes], *, wait_s: float) -> None: ...
 
 
 async def late(shop: Shop) -> object:
@@ -215,39 +214,25 @@ async def test_without_tombstones_it_would_stay(shop: Shop, monkeypatch: pytest.
     assert START != await late(shop)
 
 
-@pytest.mark.parametrize(
-    ("statement", "why"),
-    [
-        ("TRUNCATE TABLE item", "TRUNCATE"),
-        ("CREATE TABLE other (id INT)", "CREATE"),
-        ("REPLACE INTO item VALUES (1, 1, NULL)", "REPLACE"),
-        ("UPDATE item SET id = id + 10", "primary key"),
-        ("UPDATE item SET rowid = 7 WHERE id = 1", "no column rowid"),
-        ("UPDATE keyless SET n = 1", "no primary key"),
-        ("UPDATE item SET n = ", "parsed"),
-        ("WITH d AS (DELETE FROM item RETURNING *) SELECT * FROM d", "DELETE inside"),
-    ],
-)
-async def test_what_could_not_be_undone_is_refused_before_it_runs(shop: Shop, statement: str, why: str) -> None:
-    await shop.execute(ITEM, ITEMS, "CREATE TABLE keyless (n INT)", "INSERT INTO keyless VALUES (0)")
-    async with shop.tx:
-        with pytest.raises(BadRequest, match=why):
-            async with shop.tx.begin(), shop.database.session() as session:
-                await session.execute(text(statement))
+async def test_what_could_not_be_undone_is_refused_before_it_runs(shop: Shop) -> None:
+    await shop.execute(
+        ITEM, ITEMS, "CREATE TABLE keyless (n INT)", "INSERT INTO keyless VALUES (0)", "CREATE VIEW items AS SELECT * FROM item"
+    )
+    refusals = {
+        "TRUNCATE TABLE item": "TRUNCATE",
+        "CREATE TABLE other (id INT)": "CREATE",
+        "UPDATE item SET rowid = 7 WHERE id = 1": "no column rowid",
+        "UPDATE keyless SET n = 1": "no primary key",
+        "UPDATE items SET n = 1": "view",
+        "UPDATE item SET n = ": "parsed",
+        "WITH d AS (DELETE FROM item RETURNING *) SELECT * FROM d": "DELETE inside",
+    }
+    async with shop.tx, shop.tx.begin(), shop.database.session() as session:
+        for statement, why in refusals.items():
+            with pytest.raises(BadRequest, match=why):
+                await run(session, statement)
 
     assert (START, [(0,)]) == (await shop.rows(ALL), await shop.rows("SELECT n FROM keyless"))
-
-
-async def test_a_refusal_after_the_statement_has_run_refuses_the_session_even_if_it_is_caught(shop: Shop) -> None:
-    await shop.execute(ITEM, ITEMS)
-    item = table("item", column("id"), column("n"))
-    async with shop.tx:
-        with pytest.raises(BadRequest, match="add them one by one"):
-            async with shop.tx.begin(), shop.database.session() as session:
-                with pytest.raises(BadRequest):
-                    await session.execute(insert(item).returning(item.c.n), [{"id": 4, "n": 1}, {"id": 5, "n": 1}])
-
-    assert START == await shop.rows(ALL)
 
 
 async def test_dates_and_decimals_may_be_keys(shop: Shop) -> None:

@@ -1,19 +1,22 @@
 """A shop database in AT mode on each kind of server, with an embedded coordinator."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextvars import Context
 from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from quorate.transactions import Coordinator
+from quorate.cluster.wire.errors import BadRequest
+from quorate.transactions import Coordinator, Outcome, Transaction
 from tests.support.databases import Server
+from tests.support.waiting import PATIENCE_S
 
-KINDS = ["sqlite", "postgresql", "mariadb"]
+KINDS = ["sqlite", "postgresql", "mariadb", pytest.param("mysql", marks=pytest.mark.full)]
+SERVERS = KINDS[1:]
 
 
 class Shop:
@@ -27,6 +30,9 @@ class Shop:
         self._engine = create_async_engine(url)
         self.tx = Coordinator(data=data)
         self.database = self.tx.database("shop", self.url, mode="at")
+        if kind == "sqlite":
+            for engine in self._engine, self.database.engine:
+                event.listen(engine.sync_engine, "connect", lambda connection, _: connection.execute("PRAGMA foreign_keys = ON"))
 
     async def execute(self, *statements: str, **values: object) -> None:
         """Past every transaction of ours."""
@@ -37,6 +43,38 @@ class Shop:
     async def rows(self, select: str) -> list[tuple[Any, ...]]:
         async with self._engine.connect() as connection:
             return [tuple(row) for row in await connection.execute(text(select))]
+
+    async def rolled_back(self, *sessions: str | Sequence[str], meanwhile: Sequence[str] = ()) -> Transaction:
+        """Runs each statement or list of statements in its own session, then `meanwhile` as another writer, and rolls back."""
+        with pytest.raises(Stop):
+            async with self.tx.begin(timeout=PATIENCE_S) as deal:
+                for statements in sessions:
+                    async with self.database.session() as session:
+                        await run(session, *([statements] if isinstance(statements, str) else statements))
+                await self.execute(*meanwhile)
+                raise Stop
+        return deal
+
+    async def assert_undone(self, tables: str, *sessions: str | Sequence[str]) -> None:
+        """Checks that the statements change these tables, and that a rollback restores them exactly."""
+
+        async def dump() -> list[list[str]]:
+            return [sorted(map(repr, await self.rows(f"SELECT * FROM {table}"))) for table in tables.split(", ")]
+
+        before = await dump()
+        with pytest.raises(Stop):
+            async with self.tx.begin(timeout=PATIENCE_S) as deal:
+                for statements in sessions:
+                    async with self.database.session() as session:
+                        await run(session, *([statements] if isinstance(statements, str) else statements))
+                assert before != await dump(), sessions
+                raise Stop
+        assert (Outcome.ROLLED_BACK, before) == (deal.outcome, await dump()), (sessions, deal.differences)
+
+    async def assert_refused(self, why: str, *statements: str) -> None:
+        with pytest.raises(BadRequest, match=why):
+            async with self.tx.begin(timeout=PATIENCE_S), self.database.session() as session:
+                await run(session, *statements)
 
     async def records(self) -> int:
         """What is left of undo records."""
