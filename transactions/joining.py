@@ -83,9 +83,18 @@ class Joined(Participation):
     async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
         return await self.log.lock(self.gid, branch, keys, lasts=None, phases=self.phases, timeout=self.left)
 
+    async def abandon(self) -> None:
+        await super().abandon()
+        for leftover in self.leftovers():
+            program_logger().error("a rollback is incomplete", gid=self.gid, difference=leftover)
+
     async def vote(self) -> str:
-        """Prepare everything; the header of the answer."""
+        """Prepares this service's branches, and returns the value for the `Quorate-Transaction` header of the response.
+
+        Raises BadRequest inside an action or an AT session, which has to end before the vote."""
         if not self._answer:
+            if asyncio.current_task() in self.working_tasks:
+                raise BadRequest("vote() was called inside an action or an AT session, and would wait for it; call it after that block")
             self.ended_by = asyncio.current_task()
             if self.failure is None:
                 try:

@@ -125,6 +125,8 @@ class Participation(ABC):
         self.ended_by: asyncio.Task[object] | None = None
         self._at_work: dict[asyncio.Timeout, asyncio.Event] = {}
         """What interrupts each function that runs now, and tells that it has ended."""
+        self.working_tasks: list[asyncio.Task[object] | None] = []
+        """The tasks that are inside `at_work`."""
         self._last = ""
         """The action that cannot be taken back, once it was done: nothing may follow it."""
         self._counts: dict[str, int] = {}
@@ -227,14 +229,16 @@ class Participation(ABC):
     async def at_work(self) -> AsyncIterator[None]:
         """Around a function whose effect no database rolls back. It has to end before it is taken back, so the end of a block that fails
         interrupts it where it runs in another task."""
-        ended = asyncio.Event()
+        ended, task = asyncio.Event(), asyncio.current_task()
         try:
             async with asyncio.timeout(None) as interruption:
                 self._at_work[interruption] = ended
+                self.working_tasks.append(task)
                 try:
                     yield
                 finally:
                     del self._at_work[interruption]
+                    self.working_tasks.remove(task)
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError):
                 self.fail(error)  # nobody knows how far it came
@@ -352,6 +356,10 @@ class Participation(ABC):
         if missing := [self._branch_in(part.resource) for part in self.parts.values() if part.id not in self.branches]:
             await self._register(missing)
         await together([part.prepare(self.ended_by) for part in self.parts.values()])
+
+    def leftovers(self) -> list[str]:
+        """After a rollback, one line for each branch of this process whose changes were not all undone."""
+        return [f"{part.id}: {part.work.leftover}" for part in self.parts.values() if part.work.leftover]
 
     async def abandon(self) -> None:
         """Interrupt what is at work, and roll back what is not being prepared: that needs no decision."""

@@ -64,6 +64,11 @@ class Work(ABC):
     def session(self) -> object:
         """What the application works with: an AsyncSession for a database."""
 
+    @property
+    def leftover(self) -> str:
+        """After a rollback in this process, describes the changes that it did not undo. Empty if there are none."""
+        return ""
+
     @abstractmethod
     async def prepare(self) -> None:
         """Vote yes: durable, and committed or rolled back only by `finish`. Any error is a no, and the branch is rolled back.

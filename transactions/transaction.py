@@ -300,8 +300,11 @@ class Transaction(Participation):
             else:
                 in_turn.setdefault(branch.undone_in_turn, []).append(branch)
         await together([*others, *map(self._take_back, in_turn.values())])
+        leftovers = self.leftovers()
         self.parts.clear()  # their tasks know this transaction: sessions would be left to the garbage collector
         self.outcome, self.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
+        if leftovers:
+            self.outcome, self.differences = Outcome.MIXED, (*leftovers, *self.differences)
         if self.outcome is Outcome.MIXED:
             # The application may be handling an exception of its own, and never look at the outcome.
             program_logger().error("a transaction ended mixed", gid=self.gid, difference="; ".join(self.differences))

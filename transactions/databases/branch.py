@@ -37,6 +37,10 @@ class SqlWork(Work):
     def session(self) -> AsyncSession:
         return self._transaction.session
 
+    @property
+    def leftover(self) -> str:
+        return self._transaction.leftover
+
     async def prepare(self) -> None:
         """Uncertain if the answer was lost and the database cannot be asked. To repeat it then asks again."""
         if self._preparing is None:
@@ -113,7 +117,7 @@ class SqlWork(Work):
             await transaction.revoke()
             return False
         try:
-            await dialect.finish(transaction.send, self._branch, commit=commit, is_own=True)
+            transaction.leftover = await dialect.finish(transaction.send, self._branch, commit=commit, is_own=True)
         except BaseException as error:
             await discard(transaction.connection)
             if not isinstance(error, Exception):

@@ -26,7 +26,7 @@ ENDED_UNSEEN = (
 )
 
 Send = Callable[[str], Awaitable[str]]
-"""Runs statements, separated by semicolons, in one round trip. Gives the last one's command tag, where the driver tells it."""
+"""Runs statements, separated by semicolons, in one round trip. Returns the last command tag, or on MariaDB and MySQL the last rows."""
 
 
 class Failure(Enum):
@@ -139,15 +139,16 @@ class Dialect(ABC):
         """A local transaction, after this statement, if there is one: both in one round trip where the driver can."""
 
     @abstractmethod
-    async def rollback(self, send: Send, branch: BranchId | None) -> None:
-        """What is not prepared."""
+    async def rollback(self, send: Send, branch: BranchId | None) -> str:
+        """Rolls back a transaction that is not prepared. Returns a description of the changes that the server kept, if there are any."""
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
         """Run the statement `marker`, then prepare. Refused if the database has rolled back instead."""
         raise NotImplementedError(self.label)
 
-    async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> None:
-        """A prepared branch, on its own connection or on another. Fails with UNKNOWN_BRANCH if there is none."""
+    async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
+        """Finishes a prepared branch, on its own connection or on another. Fails with UNKNOWN_BRANCH if there is none. Returns the same
+        as `rollback`."""
         raise NotImplementedError(self.label)
 
     async def free(self, connection: AsyncConnection, details: Mapping[str, str | int]) -> None:  # noqa: B027

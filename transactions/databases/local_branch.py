@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.cluster.wire.errors import QuorateError, Refused, Uncertain
-from quorate.transactions.databases.dialect import Failure
+from quorate.transactions.databases.dialect import ENDED_UNSEEN, Failure
 from quorate.transactions.databases.tables import Mark, is_tombstone
 from quorate.transactions.databases.transaction import OpenTransaction, Stage
 from quorate.transactions.resources import BranchId, Work
@@ -30,6 +30,10 @@ class LocalWork(Work):
     @property
     def session(self) -> AsyncSession:
         return self._transaction.session
+
+    @property
+    def leftover(self) -> str:
+        return self._transaction.leftover
 
     async def prepare(self) -> None:
         """Everything but the COMMIT."""
@@ -58,6 +62,8 @@ class LocalWork(Work):
             explained = database.connections.explained(error)
             if database.dialect.failure(error) is not Failure.LOST:
                 await transaction.rollback()
+                if explained.message == ENDED_UNSEEN:
+                    transaction.leftover = ENDED_UNSEEN
                 raise explained from None
             await transaction.lose()
             try:

@@ -7,7 +7,7 @@ time. So the connection's number is kept with the branch, and whoever finishes t
 import asyncio
 import math
 import uuid
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, closing, suppress
 from typing import Protocol, cast
 
@@ -40,6 +40,8 @@ CLIENT_ERRORS = range(2000, 3000)
 ROLLED_BACK = (1399, 1402, 1613, 1614)
 """The errors of XA END after the server has rolled the branch back, for example after a deadlock. XA ROLLBACK is still needed."""
 NO_SAVEPOINT = 1305
+INCOMPLETE_ROLLBACK = "Warning 1196 "
+"""How the row of SHOW WARNINGS begins after a rollback that could not undo every change."""
 RECOVER_FAILED = 1401
 """MySQL's error for XA RECOVER without the privilege XA_RECOVER_ADMIN."""
 XA_VERSIONS_MIN = {"MariaDB": (10, 5, 2), "MySQL": (5, 7, 7)}
@@ -65,6 +67,10 @@ silently begun another."""
 
 
 class _Cursor(Protocol):
+    description: object
+
+    def fetchall(self) -> Awaitable[Sequence[Sequence[object]]]: ...
+
     def execute(self, query: str) -> Awaitable[object]: ...
 
     def nextset(self) -> Awaitable[bool | None]: ...
@@ -89,6 +95,16 @@ def _number(error: BaseException) -> object:
     return error.args[0] if error.args else None
 
 
+def _is_witness_missing(error: BaseException) -> bool:
+    return _number(error) == NO_SAVEPOINT and WITNESS in str(error)
+
+
+async def _roll_back(send: Send, statements: str) -> str:
+    if INCOMPLETE_ROLLBACK in await send(f"{statements}; SHOW WARNINGS; {RESTORE}"):
+        return "its writes to non-transactional tables, such as MyISAM, Aria or MEMORY tables, could not be rolled back"
+    return ""
+
+
 class MariaDB(Dialect):
     label = "MariaDB"
     drivers = {"asyncmy": "asyncmy", "aiomysql": "aiomysql"}
@@ -101,9 +117,11 @@ class MariaDB(Dialect):
         async def send(statements: str) -> str:
             async with cast(_Connection, connection).cursor() as cursor:
                 await cursor.execute(statements)
+                rows = ""
                 while await cursor.nextset():
-                    pass
-            return ""
+                    if cursor.description:
+                        rows = "\n".join(" ".join(map(str, row)) for row in await cursor.fetchall())
+            return rows
 
         return send
 
@@ -198,26 +216,34 @@ class MariaDB(Dialect):
         try:
             await send(f"RELEASE SAVEPOINT {WITNESS}; {f'{last}; ' if last else ''}COMMIT; {RESTORE}")
         except Exception as error:
-            if _number(error) == NO_SAVEPOINT and WITNESS in str(error):
+            if _is_witness_missing(error):
                 raise Refused(ENDED_UNSEEN) from None
             raise
 
-    async def rollback(self, send: Send, branch: BranchId | None) -> None:
+    async def rollback(self, send: Send, branch: BranchId | None) -> str:
         if branch is None:
-            await send(f"ROLLBACK; {RESTORE}")
-            return
+            try:
+                return await _roll_back(send, f"RELEASE SAVEPOINT {WITNESS}; ROLLBACK")
+            except Exception as error:
+                if not _is_witness_missing(error):
+                    raise
+            await _roll_back(send, "ROLLBACK")
+            return ENDED_UNSEEN
         try:
             await send(f"XA END {_xid(branch)}")
         except Exception as error:
             if _number(error) not in ROLLED_BACK:
                 raise
-        await send(f"XA ROLLBACK {_xid(branch)}; {RESTORE}")
+        return await _roll_back(send, f"XA ROLLBACK {_xid(branch)}")
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
         await send(f"{marker}; XA END {_xid(branch)}; XA PREPARE {_xid(branch)}")
 
-    async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> None:
+    async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
+        if is_own and not commit:
+            return await _roll_back(send, f"XA ROLLBACK {_xid(branch)}")
         await send(f"XA {'COMMIT' if commit else 'ROLLBACK'} {_xid(branch)}" + (f"; {RESTORE}" if is_own else ""))
+        return ""
 
     async def free(self, connection: AsyncConnection, details: Mapping[str, str | int]) -> None:
         number = details.get("connection")

@@ -172,16 +172,18 @@ class PostgreSQL(Dialect):
         if (tag := await send(f"{last}; COMMIT" if last else "COMMIT")) != "COMMIT":
             raise Refused(f"a statement had failed, so the transaction is rolled back ({tag})")
 
-    async def rollback(self, send: Send, branch: BranchId | None) -> None:
+    async def rollback(self, send: Send, branch: BranchId | None) -> str:
         await send("ROLLBACK")
+        return ""
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
         # After a failed statement the answer is ROLLBACK, and no error.
         if (tag := await send(f"{marker}; PREPARE TRANSACTION '{branch}'")) != "PREPARE TRANSACTION":
             raise Refused(f"a statement had failed, so the branch is rolled back ({tag})")
 
-    async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> None:
+    async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
         await send(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{branch}'")
+        return ""
 
     async def prepared(self, connection: AsyncConnection) -> list[str]:
         names = await scalar(connection, "SELECT array_agg(gid) FROM pg_prepared_xacts WHERE database = current_database()")

@@ -67,6 +67,9 @@ class OpenTransaction:
         self._has_begun = False
         self._ended_because = ""
         """Why the server no longer has the transaction. The stage stays OPEN, because the connection still needs our rollback."""
+        self._is_flushed = False
+        self.leftover = ""
+        """After the rollback, describes the changes that it did not undo. Empty if there are none."""
 
     @classmethod
     async def begin(
@@ -110,13 +113,22 @@ class OpenTransaction:
         try:
             async with asyncio.timeout(ANSWER_S):
                 if was_open:
-                    await self._dialect.rollback(self.send, self._branch)
+                    await self._roll_back(self.send)
                 await self.release()
         except Exception:
             await discard(self.connection)
         except BaseException:
             await discard(self.connection)
             raise
+
+    async def _roll_back(self, send: Send) -> None:
+        # A failed COMMIT or PREPARE ends the transaction too, as does an error that `on_error` has seen. Neither commits anything.
+        is_end_explained = self._is_flushed or self._ended_because not in ("", ENDED_UNSEEN)
+        if not is_end_explained and (self._ended_because or self._dialect.has_left_transaction(*self._driver)):
+            self.leftover = ENDED_UNSEEN
+        kept = await self._dialect.rollback(send, self._branch)
+        if kept and not (kept == ENDED_UNSEEN and is_end_explained):
+            self.leftover = kept
 
     async def release(self) -> None:
         """Nothing of the application is open on the connection any more: it goes back to its pool."""
@@ -157,6 +169,7 @@ class OpenTransaction:
         if self.session.in_transaction():
             await self.session.run_sync(_flush, closes)
             self.check()
+        self._is_flushed = True
 
     # What SQLAlchemy tells of the connection
 
@@ -168,7 +181,7 @@ class OpenTransaction:
         if self.stage is Stage.OPEN:
             self.stage = Stage.GIVEN_UP
             if not connection.invalidated:
-                self._now(connection, lambda send: self._dialect.rollback(send, self._branch))
+                self._now(connection, self._roll_back)
 
     def on_options(self, connection: Connection, options: dict[str, object]) -> None:
         """An isolation level for the session: begin again with it."""

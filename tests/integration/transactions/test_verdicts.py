@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.wire.errors import Unavailable
+from quorate.cluster.wire.errors import BadRequest, Unavailable
 from quorate.transactions import Mixed, Outcome, RollingBack, transaction
 from quorate.transactions.joining import invite
 from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
@@ -112,3 +112,10 @@ async def test_a_step_without_a_compensation_is_named_in_the_error(shop: Shop) -
                 with suppress(Stop):
                     async with shop.tx.begin():
                         raise Stop
+
+
+async def test_a_vote_inside_an_at_session_is_refused_instead_of_waiting_for_the_deadline(shop: Shop) -> None:
+    async with shop.tx:
+        with pytest.raises(BadRequest, match="call it after that block"):
+            async with shop.tx.begin() as deal, shop.tx.join(invite(deal)) as joined, shop.database.session():
+                await joined.vote()

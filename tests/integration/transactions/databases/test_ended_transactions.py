@@ -10,9 +10,10 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.cluster.wire.errors import BadRequest, QuorateError, Refused
+from quorate.transactions import Coordinator, Mixed, Outcome
 from tests.support.databases import MariaDB, running
-from tests.support.transactions.databases.ledger import SPEND, Ledger, new_ledger, on, spend
+from tests.support.transactions.databases.ledger import SPEND, Application, Ledger, Work, new_ledger, on, spend
 from tests.support.transactions.databases.lock_waits import has_lock_wait
 from tests.support.waiting import until
 
@@ -44,7 +45,7 @@ async def test_a_caught_deadlock_rolls_the_transaction_back(ledger: Ledger, way:
 
     engine = create_async_engine(ledger.url, isolation_level="AUTOCOMMIT")
     async with ledger.application(way, engine) as application:
-        with pytest.raises(QuorateError, match="rolled back the whole transaction after this error: Deadlock"):
+        with pytest.raises(Refused, match="rolled back the whole transaction after this error: Deadlock"):
             await application.commit(work)
         await application.commit(spend)
     await engine.dispose()
@@ -77,7 +78,7 @@ async def test_a_caught_lock_timeout_ends_the_transaction_only_if_the_server_say
             assert (not rolls_back, 100 if rolls_back else 90) == (has_committed, await ledger.balance())
 
 
-@on("sqlite:action,at", "sqlite:local")
+@on("sqlite:action", "sqlite:local,at")
 async def test_a_caught_error_after_which_sqlite_rolls_back_ends_the_transaction(ledger: Ledger, way: str) -> None:
     await ledger.execute("CREATE TABLE receipt (id INTEGER PRIMARY KEY, total INT NOT NULL ON CONFLICT ROLLBACK)")
 
@@ -144,7 +145,7 @@ async def test_a_rollback_on_the_drivers_own_connection_is_detected(ledger: Ledg
         await spend(session)
 
     async with ledger.application(way) as application:
-        with pytest.raises(QuorateError, match="could not be checked beforehand"):
+        with pytest.raises(QuorateError, match=r"could not be checked beforehand|a trial of its undo failed"):
             await application.commit(work)
 
     assert 100 == await ledger.balance()
@@ -160,3 +161,67 @@ async def test_a_savepoint_that_is_left_open_commits_with_the_transaction(ledger
         await application.commit(work)
 
     assert 90 == await ledger.balance()
+
+
+async def outcome_after_failure(application: Application, work: Work) -> tuple[Outcome, str]:
+    with pytest.raises(LookupError):
+        async with application.tx.begin() as deal:
+            await application.work(work)
+            raise LookupError
+    return deal.outcome, "; ".join(deal.differences)
+
+
+@on("mariadb:xa", "mariadb:local mariadb-aiomysql:xa,local mysql8:xa,local")
+async def test_a_rollback_that_leaves_a_write_to_a_myisam_table_is_mixed(ledger: Ledger, way: str) -> None:
+    await ledger.execute("CREATE TABLE audit (n INT) ENGINE = MyISAM")
+
+    async def audited(session: AsyncSession) -> None:
+        await spend(session)
+        await session.execute(text("INSERT INTO audit VALUES (1)"))
+
+    async def with_temporary_table(session: AsyncSession) -> None:
+        await session.execute(text("CREATE TEMPORARY TABLE scratch (n INT)"))
+        await session.execute(text("INSERT INTO scratch VALUES (1)"))
+        await session.execute(text("DROP TEMPORARY TABLE scratch"))
+
+    async with ledger.application(way) as application:
+        outcome, differences = await outcome_after_failure(application, audited)
+        assert (Outcome.ROLLED_BACK, "") == await outcome_after_failure(application, spend)
+        if (ledger.engine.name, way) != ("mysql", "xa"):  # MySQL refuses temporary tables there.
+            assert (Outcome.ROLLED_BACK, "") == await outcome_after_failure(application, with_temporary_table)
+
+    assert (Outcome.MIXED, 100, 1) == (outcome, await ledger.balance(), await ledger.scalar("SELECT count(*) FROM audit"))
+    assert differences.startswith("bank: its writes to non-transactional tables")
+
+
+@on("", "mariadb:xa mysql:xa")
+async def test_a_prepared_branch_that_has_written_to_a_myisam_table_is_mixed(ledger: Ledger, way: str) -> None:
+    await ledger.execute("CREATE TABLE audit (n INT) ENGINE = MyISAM")
+    application = Application(Coordinator(data=ledger.data), way, ledger.url)
+    other = application.tx.database("other", ledger.url, mode="xa")
+    async with application.tx:
+        with pytest.raises(Mixed, match="non-transactional"):
+            async with application.tx.begin(), other.session() as failing:
+                await application.work(lambda session: session.execute(text("INSERT INTO audit VALUES (1)")))
+                await failing.execute(SECOND)
+                await failing.invalidate()  # This branch votes no while the first one is prepared.
+
+
+@on("mariadb:local", "postgresql:xa,local postgresql-psycopg:local mysql:local sqlite:local")
+async def test_a_rollback_after_a_commit_that_could_not_be_refused_is_mixed(ledger: Ledger, way: str) -> None:
+    is_mysql = ledger.engine.name in ("mariadb", "mysql")
+
+    async def work(session: AsyncSession) -> None:
+        await spend(session)
+        driver = (await (await session.connection()).get_raw_connection()).driver_connection
+        await (driver.commit() if is_mysql else driver.execute("COMMIT"))
+        if is_mysql:
+            await driver.begin()
+
+    async with ledger.application(way) as application:
+        outcome, differences = await outcome_after_failure(application, work)
+        with pytest.raises(Mixed, match="could not be checked beforehand"):
+            await application.commit(work)
+
+    assert (Outcome.MIXED, 80) == (outcome, await ledger.balance())
+    assert "could not be checked beforehand" in differences
