@@ -24,6 +24,10 @@ THREAD_COUNT_MAX = 32
 event loop's default executor, which resolves host names."""
 NO_LOOP_MESSAGES = ("no running event loop", "There is no current event loop")
 """How asyncio's RuntimeError begins when a task or a future is created in a worker thread."""
+LOOP_NAMES = frozenset({"create_task", "ensure_future", "gather", "get_event_loop", "get_running_loop", "shield", "wrap_future"})
+"""Functions of asyncio that work only in the thread of the event loop."""
+BLOCKING_NAMES = frozenset({"run", "run_coroutine_threadsafe", "run_until_complete"})
+"""Functions of asyncio that show that their caller is meant for another thread."""
 PLAIN_VALUE_OPERATIONS = ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "BINARY_OP", "UNARY_", "BUILD_", "FORMAT_")
 """Prefixes of the bytecode operations whose result is not awaitable."""
 
@@ -31,8 +35,9 @@ PLAIN_VALUE_OPERATIONS = ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAIN
 class Function(Generic[T]):
     """An application's callable, wrapped so that it can always be awaited.
 
-    An `async def` runs on the event loop. Any other callable runs in a worker thread, with a copy of the caller's context variables. If it
-    returns an awaitable, as `lambda: send(message)` does, that is awaited, and later calls skip the thread.
+    An `async def` runs on the event loop, as does a function that creates tasks or futures, such as `lambda: asyncio.gather(...)`. Any
+    other callable runs in a worker thread, with a copy of the caller's context variables. If it returns an awaitable, as
+    `lambda: send(message)` does, that is awaited, and later calls skip the thread.
 
     `role` names the callable in errors, for example "the cancel handler of book". With `takes_session` the callable receives an
     AsyncSession, which a thread cannot use. Raises BadRequest for a value that is not callable, for a generator function, and for a
@@ -53,7 +58,7 @@ class Function(Generic[T]):
         is_async = inspect.iscoroutinefunction(_target(inspect.unwrap(target, stop=inspect.iscoroutinefunction)))
         if takes_session and not is_async and _returns_only_plain_values(target):
             raise BadRequest(self._session_message())
-        self._runs_on_loop = is_async or takes_session
+        self._runs_on_loop = is_async or takes_session or _uses_event_loop(target)
         self._threads = ThreadPoolExecutor(THREAD_COUNT_MAX, f"quorate-{self.name}")  # Threads start on demand, so this survives a fork.
 
     @property
@@ -108,10 +113,9 @@ class Function(Generic[T]):
         try:
             return future.result()
         except RuntimeError as error:
-            if not str(error).startswith(NO_LOOP_MESSAGES):
-                raise
-        self._runs_on_loop = True  # For example `lambda: asyncio.gather(...)`, which can only build its awaitable on the event loop.
-        return call()
+            if str(error).startswith(NO_LOOP_MESSAGES):  # The attempt has failed like any other, but the caller's retry can succeed.
+                self._runs_on_loop = True
+            raise
 
     def _generator_message(self) -> str:
         return f"{self._role} is a generator, so calling {self.name} does not run its body; remove the `yield`"
@@ -136,6 +140,12 @@ def _target(function: Callable[..., object]) -> Callable[..., Any]:
         function = function.func
     method = type(function).__call__
     return method if inspect.isfunction(method) and not inspect.iscoroutinefunction(function) else function
+
+
+def _uses_event_loop(function: Callable[..., object]) -> bool:
+    """True if the function's own code names something that needs the running event loop."""
+    names = set(getattr(getattr(function, "__code__", None), "co_names", ()))
+    return bool("run_in_executor" in names or ("asyncio" in names and names & LOOP_NAMES)) and not names & BLOCKING_NAMES
 
 
 def _returns_only_plain_values(function: Callable[..., object]) -> bool:

@@ -104,6 +104,33 @@ def test_a_synchronous_function_that_would_receive_a_session_is_refused_when_dec
         declare(plain)
 
 
+async def test_a_function_that_uses_the_event_loop_after_its_effect_runs_once() -> None:
+    calls = []
+
+    def charge():
+        calls.append("charged")
+        return asyncio.gather(double(1), double(2))
+
+    assert ([2, 4], ["charged"]) == (await Function(charge, role="the handler")(), calls)
+
+
+async def test_a_function_that_runs_its_own_event_loop_gets_a_thread() -> None:
+    def charge():
+        with pytest.raises(RuntimeError):
+            asyncio.get_running_loop()
+        return asyncio.run(double(3))
+
+    assert 6 == await Function(charge, role="the handler")()
+
+
+async def test_a_call_that_fails_for_lack_of_an_event_loop_is_left_to_the_callers_retry() -> None:
+    function = Function(decorated(ASYNCHRONOUS["lambda that needs the loop"]), role="the handler")
+    with pytest.raises(RuntimeError, match="no running event loop"):
+        await function(3)
+
+    assert 6 == await function(3)
+
+
 async def test_a_function_that_turns_out_to_be_synchronous_with_a_session_is_not_called_again() -> None:
     calls = []
     function = Function(lambda session: calls.append(session), role="the handler", takes_session=True)
@@ -168,7 +195,7 @@ async def test_synchronous_steps_and_handlers_run_once_in_a_thread_with_the_cont
     assert 2 == len(keys)
 
 
-@pytest.mark.parametrize("ending", ["deadline", "cancellation", "the leader's order"])
+@pytest.mark.parametrize("ending", ["deadline", pytest.param("cancellation", marks=pytest.mark.full), "the leader's order"])
 async def test_a_compensation_waits_for_the_thread_of_its_step(tmp_path: Path, ending: str) -> None:
     tx, events, release = Coordinator(data=tmp_path), [], threading.Event()
 
