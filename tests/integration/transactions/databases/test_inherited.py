@@ -3,22 +3,34 @@
 import asyncio
 from pathlib import Path
 
+import pytest
 from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.transactions import Coordinator
 from tests.support.databases import Server
 
 
-def test_a_connection_of_a_closed_event_loop_is_replaced(postgresql: Server, tmp_path: Path, caplog) -> None:
+@pytest.mark.parametrize("is_declared_first", [pytest.param(True, marks=pytest.mark.full), False])
+def test_a_connection_of_a_closed_event_loop_is_replaced(postgresql: Server, tmp_path: Path, caplog, is_declared_first: bool) -> None:
     tx = Coordinator(data=tmp_path)
-    shop = tx.database("shop", postgresql.url(asyncio.run(postgresql.new_database()), "asyncpg"), mode="xa")
+    engine = create_async_engine(postgresql.url(asyncio.run(postgresql.new_database()), "asyncpg"))
 
     async def select() -> int:
-        async with shop.engine.connect() as connection:
+        async with engine.connect() as connection:
             return await connection.scalar(text("SELECT 1"))
 
     async def serve() -> int:
-        async with tx:
-            return await select()
+        try:
+            async with tx:
+                return await select()
+        finally:
+            await engine.dispose()
 
-    assert (1, 1, "") == (asyncio.run(select()), asyncio.run(serve()), caplog.text)
+    if not is_declared_first:
+        asyncio.run(select())
+    tx.database("shop", engine, mode="xa")
+    if is_declared_first:
+        asyncio.run(select())
+
+    assert (1, "") == (asyncio.run(serve()), caplog.text)
