@@ -6,10 +6,27 @@ published, a relay blames at most one message that had not been singled out befo
 
 from dataclasses import dataclass, field
 from enum import Enum
+from errno import EHOSTUNREACH, ENETUNREACH
 from itertools import count
+from socket import gaierror
 
 SUSPECT_COUNT_MAX = 20_000
 """Failing messages that a relay remembers, as many as one claim examines. Forgetting one only delays its becoming a dead letter."""
+CHAIN_LENGTH_MAX = 16
+"""Exceptions of one chain that are examined. Client libraries wrap an error a few times, and a chain may have a cycle."""
+
+
+def is_network_error(error: BaseException) -> bool:
+    """Whether the error is, or was caused by, a failed connection or name lookup, or a timeout. Client libraries wrap those in their own
+    classes, such as httpx.ConnectError."""
+    link: BaseException | None = error
+    for _ in range(CHAIN_LENGTH_MAX):
+        if link is None:
+            break
+        if isinstance(link, (ConnectionError, TimeoutError, gaierror)) or getattr(link, "errno", None) in (EHOSTUNREACH, ENETUNREACH):
+            return True
+        link = link.__cause__ or link.__context__
+    return False
 
 
 class Cause(Enum):

@@ -15,7 +15,7 @@ from random import Random
 
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import QuorateError
-from quorate.transactions.outbox.evidence import Batch, Cause, Evidence
+from quorate.transactions.outbox.evidence import Batch, Cause, Evidence, is_network_error
 from quorate.transactions.outbox.publisher import Destination, is_outage
 from quorate.transactions.outbox.store import Choice, Claimed, Returned, Store
 
@@ -192,6 +192,8 @@ class Relay:
                 raise
             is_classified = is_outage(error) or self._destination.is_rejection(error)
             cause = None if is_classified else self._evidence.on_failed(claimed.message.id, batch, attempt_index)
+            if cause is Cause.ONLY_FAILURE and is_network_error(error):
+                cause = Cause.OUTAGE
             # Fewer failing messages than a batch cannot crowd others out of a claim, so they do not slow the relay down.
             if not is_outage(error) and (cause is not Cause.OUTAGE or self._evidence.failing_count < BATCH_MAX):
                 self._on_answer()

@@ -47,7 +47,7 @@ WITHOUT_SYNC = {"PostgreSQL": "SET LOCAL synchronous_commit = off"}
 
 
 class Choice(Enum):
-    """Which of the due messages a claim prefers."""
+    """The order in which a claim prefers due messages."""
 
     OLDEST = "the oldest"
     OLDEST_OF_EACH_TOPIC = "the oldest of as many topics as possible"

@@ -46,6 +46,19 @@ async def test_an_outage_with_an_unknown_error_makes_no_dead_letters(shop: Conne
     assert list(range(10)) == (receiver.received[1:] if key else sorted(receiver.received[1:]))
 
 
+async def test_a_wrapped_network_error_makes_no_dead_letter_of_the_only_message(shop: Connections) -> None:
+    async def answer(body: object) -> None:
+        if receiver.attempts[body] <= 2 * FAST.attempts:
+            raise RuntimeError("all connection attempts failed") from ConnectionRefusedError()
+
+    receiver = Receiver(answer)
+    async with relaying(shop, receiver) as outbox:
+        await send(outbox, shop, 1)
+        await until_empty(shop)
+
+    assert ([1], []) == (receiver.received, await dead_letters(shop))
+
+
 async def test_an_outage_makes_at_most_one_dead_letter_of_messages_that_come_one_by_one(shop: Connections) -> None:
     receiver = Receiver(fail_on_negative)
     async with relaying(shop, receiver) as outbox:
