@@ -5,6 +5,7 @@ variable or a file.
 """
 
 from contextlib import suppress
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -35,24 +36,34 @@ DatabasesOption = Annotated[
 ]
 
 
+class _Mode(StrEnum):
+    XA = "xa"
+    AT = "at"
+    LOCAL = "local"
+
+
 def doctor(
     context: typer.Context,
     databases: DatabasesOption,
     finish_orphans: Annotated[
         bool, typer.Option("--finish-orphans", help="Roll back the orphans that are found; commit those whose transaction was committed.")
     ] = False,
+    mode: Annotated[
+        _Mode, typer.Option("--mode", metavar="MODE", help="The mode in which programs declare these databases: xa, at or local.")
+    ] = _Mode.XA,
     endpoints: EndpointsOption = None,
     data: DataOption = None,
     timeout: TimeoutOption = TIMEOUT_S,
     json: JsonOption = False,
 ) -> None:
-    """Look whether databases are fit for transactions: settings, rights, tables, and prepared branches that nobody will finish.
+    """Check databases for transactions: settings, privileges, tables, and prepared branches that nobody will finish.
 
     Exit code 1 if something is wrong.
 
     Examples:
 
     - `quorate transactions doctor --database bank=env:BANK`
+    - `quorate transactions doctor --database shop=env:SHOP --mode at`
     - `quorate transactions doctor --database bank=file:/run/secrets/bank --finish-orphans`
     """
     from quorate.transactions.administration import Administration
@@ -64,7 +75,10 @@ def doctor(
     async def examine_all(client: "Client") -> "list[Finding]":
         log = Administration(client)
         await log.open()
-        return [finding for name, address in addresses.items() for finding in await examine(name, address, log, finish=finish_orphans)]
+        findings = []
+        for name, address in addresses.items():
+            findings += await examine(name, address, log, finish=finish_orphans, mode=mode.value)
+        return findings
 
     findings = with_client(context, endpoints, data, timeout, examine_all)
     if json:

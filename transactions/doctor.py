@@ -7,9 +7,12 @@ seen in the database twice, with a linearizable read of the log after each.
 import asyncio
 from typing import Any, NamedTuple
 
-from quorate.cluster.wire.errors import QuorateError
+from sqlalchemy.ext.asyncio import AsyncConnection
+
+from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.transactions.administration import Administration, Known
-from quorate.transactions.databases.database import SqlDatabase
+from quorate.transactions.databases.database import Mode, SqlDatabase
+from quorate.transactions.databases.tables import Tables
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import Answer
 from quorate.transactions.resources import BranchId
@@ -47,27 +50,34 @@ class Orphan(NamedTuple):
                 return f"its transaction has ended: {self.known.outcome.value}"
 
 
-async def examine(name: str, address: str, log: Administration, *, finish: bool) -> list[Finding]:
-    """`finish`: roll orphans back, or commit those whose transaction was committed."""
+async def examine(name: str, address: str, log: Administration, *, finish: bool, mode: Mode = "xa") -> list[Finding]:
+    """Checks the requirements of `mode`. With `finish`, rolls orphans back, or commits those whose transaction was committed."""
     try:
-        database = SqlDatabase(name, address)
+        # Opening a database in local mode would write its identity.
+        database = SqlDatabase(name, address, mode="xa" if mode == "xa" else "at")
     except QuorateError as error:
         return [Finding(name, "settings", False, error.message)]
     try:
-        return await _examine(database, log, finish=finish)
+        return await _examine(database, log, mode, finish=finish)
     finally:
         await database.close()
 
 
-async def _examine(database: SqlDatabase, log: Administration, *, finish: bool) -> list[Finding]:
+async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, finish: bool) -> list[Finding]:
     name = database.name
     findings: list[Finding] = []
     try:
         async with database.connections.control() as connection:
             tables = await database.connections.tables(connection)
-            await database.dialect.check_xa(connection)
-            findings.append(Finding(name, "settings", True, f"{database.dialect.product(connection)} prepares transactions"))
-            await tables.check_recovery(connection)
+            product = database.dialect.product(connection)
+            if mode == "xa":
+                await database.dialect.check_xa(connection)
+                findings.append(Finding(name, "settings", True, f"{product} prepares transactions"))
+                await tables.check_recovery(connection)
+            else:
+                findings.append(Finding(name, "settings", True, f'{product} supports mode="{mode}"'))
+            if mode == "at":
+                await _rehearse_undo(database, tables, connection)
             await tables.rehearse(connection)
             if not await tables.coordinator_id(connection):
                 findings.append(Finding(name, "tables", True, "not used yet; a program that declares this database makes them"))
@@ -76,12 +86,26 @@ async def _examine(database: SqlDatabase, log: Administration, *, finish: bool) 
     except QuorateError as error:
         return [*findings, Finding(name, "tables and rights" if findings else "settings", False, error.message)]
     findings.append(Finding(name, "tables and rights", True, f"used by this coordinator, {log.id}"))
+    if mode != "xa":
+        return findings
     orphans = await _orphans(database, log)
     if not orphans:
         findings.append(Finding(name, "orphans", True, "none"))
     for orphan in orphans:
         findings.append(await _finished(database, orphan) if finish else Finding(name, "orphan", False, f"{orphan.branch}: {orphan.why}"))
     return findings
+
+
+async def _rehearse_undo(database: SqlDatabase, tables: Tables, connection: AsyncConnection) -> None:
+    """Raises BadRequest, with advice that covers every table, if the user may not create or use `quorate_undo`."""
+    from quorate.transactions.automatic.database import IMAGES  # Only AT mode needs sqlglot.
+    from quorate.transactions.automatic.undo_table import UndoTable
+
+    undo = UndoTable(database.dialect, IMAGES[database.engine.dialect.name](), tables)
+    try:
+        await tables.rehearse_statements(connection, undo.probes, [undo.create])
+    except BadRequest:
+        raise undo.missing_privileges() from None
 
 
 async def _orphans(database: SqlDatabase, log: Administration) -> list[Orphan]:

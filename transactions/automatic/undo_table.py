@@ -10,6 +10,7 @@ from sqlalchemy import bindparam, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
+from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.automatic.dialect import Images
 from quorate.transactions.databases.dialect import Dialect, Failure, verbatim
 from quorate.transactions.databases.tables import REMOVED_MAX, RETENTION_MS, Tables
@@ -40,6 +41,9 @@ class UndoTable:
             f"place INT NOT NULL, settings VARCHAR(200) NOT NULL, changes {images.blob} NOT NULL, PRIMARY KEY (gid, branch))"
             f"{dialect.table_options}"
         )
+        uses = ("INSERT INTO {0} SELECT * FROM {0}", "UPDATE {0} SET place = 0", "DELETE FROM {0}")
+        self.probes = [f"{use.format(self.name)} WHERE 1 = 0" for use in uses]
+        """Statements that change nothing, and together need every privilege that AT mode needs on the table."""
         self._images = images
         self._locks = images.locks
 
@@ -47,13 +51,16 @@ class UndoTable:
         """Make it if it is not there."""
         try:
             await self._dialect.ensure_table(connection, self.name, self.create)
-            for use in ("INSERT INTO {0} SELECT * FROM {0}", "UPDATE {0} SET place = 0", "DELETE FROM {0}"):
-                await verbatim(connection, f"{use.format(self.name)} WHERE 1 = 0")  # It only checks the privilege.
+            for probe in self.probes:
+                await verbatim(connection, probe)
         except SQLAlchemyError as error:
             if self._dialect.failure(error) is not Failure.FORBIDDEN:
                 raise
-            grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._tables.grantee}"
-            raise self._tables.missing_privileges(self.create, grant) from None
+            raise self.missing_privileges() from None
+
+    def missing_privileges(self) -> BadRequest:
+        grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._tables.grantee}"
+        return self._tables.missing_privileges(self.create, grant)
 
     def adding(self, branch: BranchId, place: int, changes: bytes) -> str:
         """The last statement of the transaction that it undoes. Fails if there is a tombstone."""

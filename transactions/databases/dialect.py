@@ -117,9 +117,9 @@ class Dialect(ABC):
     async def check_xa(self, connection: AsyncConnection) -> None:
         """BadRequest says why branches cannot be prepared here, and how to mend it."""
 
+    @abstractmethod
     async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
-        """Raise what the statement would raise, for instance because the user lacks a right. It takes no effect."""
-        raise NotImplementedError(self.label)
+        """Raises what the statement would raise, for example because the user lacks a privilege. The statement has no effect."""
 
     async def isolation(self, connection: AsyncConnection) -> str | None:
         """What transactions of this engine begin with, where `begin` has to say it."""

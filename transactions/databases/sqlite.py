@@ -13,7 +13,7 @@ from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.databases.dialect import Dialect, Failure, Send
+from quorate.transactions.databases.dialect import Dialect, Failure, Send, verbatim
 from quorate.transactions.databases.statements import standard_ending
 from quorate.transactions.resources import BranchId
 
@@ -77,6 +77,9 @@ class SQLite(Dialect):
 
     async def check_xa(self, connection: AsyncConnection) -> None:
         raise BadRequest("SQLite cannot prepare transactions")
+
+    async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
+        await verbatim(connection, f"EXPLAIN {statement}")
 
     async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:
         """Done by the engine, as for every transaction of it."""

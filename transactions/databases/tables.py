@@ -115,14 +115,18 @@ class Tables:
                     raise
 
     async def rehearse(self, connection: AsyncConnection) -> None:
-        """BadRequest if the user lacks a right to what `open` and branches do. Changes nothing."""
+        """Raises BadRequest if the user lacks a privilege that `open` or a branch needs. Changes nothing."""
         uses = (
             f"INSERT INTO {self.coordinator} SELECT singleton, id FROM {self.coordinator} WHERE 1 = 0",
             f"INSERT INTO {self.branches} VALUES ('', '', 1, '')",
             f"DELETE FROM {self.branches} WHERE gid = ''",
         )
+        await self.rehearse_statements(connection, uses, self.create())
+
+    async def rehearse_statements(self, connection: AsyncConnection, uses: Sequence[str], creates: Sequence[str]) -> None:
+        """Checks the privileges for the statements `uses`, and if one of their tables is missing, for the statements `creates`."""
         if any([await self._lacks_table(connection, statement) for statement in uses]):
-            for statement in self.create():
+            for statement in creates:
                 await self._lacks_table(connection, statement)
 
     async def _lacks_table(self, connection: AsyncConnection, statement: str) -> bool:

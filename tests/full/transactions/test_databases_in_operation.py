@@ -4,10 +4,13 @@ import asyncio
 import json
 import os
 import signal
+import sqlite3
 import subprocess
 import sys
 import uuid
 from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -16,6 +19,7 @@ from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate import connect
+from quorate.transactions import Coordinator
 from quorate.transactions.administration import Administration
 from quorate.transactions.databases.database import SqlDatabase
 from quorate.transactions.errors import Outcome
@@ -74,7 +78,8 @@ async def examined(quorate: Command, bank: Bank, url: str, *words: str) -> tuple
     return ran.code, json.loads(ran.out)
 
 
-async def test_the_doctor_names_missing_rights_before_any_program_has_used_the_database(bank: Bank, quorate: Command) -> None:
+@pytest.mark.parametrize("mode", ["xa", "at", "local"])
+async def test_the_doctor_names_missing_rights_before_any_program_has_used_the_database(bank: Bank, quorate: Command, mode: str) -> None:
     user = f"u{uuid.uuid4().hex[:8]}"
     url = make_url(bank.account.url)
     is_postgresql = url.get_backend_name() == "postgresql"
@@ -82,12 +87,33 @@ async def test_the_doctor_names_missing_rights_before_any_program_has_used_the_d
     if not is_postgresql:
         await bank.account.execute(f"GRANT SELECT, UPDATE ON account TO {user}")
     address = url.set(username=user).render_as_string(hide_password=False)
-    code, [settings, tables] = await examined(quorate, bank, address)
+    code, [settings, tables] = await examined(quorate, bank, address, "--mode", mode)
     await bank.account.execute(*tables["detail"].partition("run: ")[2].strip(";").split("; "))
 
     assert (1, True, False) == (code, settings["is_fine"], tables["is_fine"])
-    code, [*_, tables] = await examined(quorate, bank, address)
+    assert (mode == "at") == ("quorate_undo" in tables["detail"])
+    assert mode == "xa" or "XA_RECOVER_ADMIN" not in tables["detail"]
+    code, [*_, tables] = await examined(quorate, bank, address, "--mode", mode)
     assert (0, "tables", True) == (code, tables["what"], tables["is_fine"])
+
+
+@pytest.mark.parametrize("mode", ["at", "local"])
+async def test_the_doctor_accepts_sqlite_in_the_modes_that_do_not_prepare(
+    world: World, quorate: Command, tmp_path: Path, mode: str
+) -> None:
+    url = f"sqlite+aiosqlite:///{tmp_path}/shop.db"
+    words = "transactions", "doctor", "--database", "shop=env:SHOP", "--json", "--mode", mode
+    environment = {"QUORATE_ENDPOINTS": world.cluster.endpoints, "SHOP": url}
+    unused = await asyncio.to_thread(quorate, *words, environment=environment)
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        assert [] == connection.execute("SELECT name FROM sqlite_master").fetchall()
+    tx = Coordinator(world.cluster.endpoints)
+    tx.database("shop", url, mode=mode)
+    async with tx:
+        used = await asyncio.to_thread(quorate, *words, environment=environment)
+
+    assert (0, 0) == (unused.code, used.code), (unused, used)
+    assert "used by this coordinator" in used.out
 
 
 async def test_the_doctor_finds_a_branch_that_nobody_will_finish_and_ends_it_when_asked(bank: Bank, quorate: Command) -> None:
