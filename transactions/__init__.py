@@ -14,7 +14,7 @@ How to choose among the kinds of transactions, and all about each: docs/transact
     participation, transaction, verdicts    what happens inside `begin`, up to the decision and after it
     resources, databases/, keys             what can prepare, commit and roll back
     row_locks, automatic/                   plain SQL that commits at once, and is undone
-    functions, actions, database_actions    functions that are confirmed or taken back
+    functions, actions, database_actions    functions that are confirmed or compensated
     outbox/                                 messages that are published if a local transaction commits
     topics/                                 messages that consumers see if the transaction commits
     joining, http                           taking part in another process's transaction

@@ -1,4 +1,4 @@
-"""What a caller is told about a decided transaction, given the state of its branches.
+"""Derives the reported outcome of a decided transaction from the state of its branches.
 
 The invariant: `rolled back` is reported only when it can no longer become `mixed`. The decision alone does not prove that, because an AT
 undo can find that its rows have changed, and a saga step may have no compensation.

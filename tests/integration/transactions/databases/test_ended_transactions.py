@@ -132,7 +132,7 @@ async def test_a_stored_procedure_cannot_commit_the_transaction(ledger: Ledger, 
     assert 90 == await ledger.balance()
 
 
-@on("postgresql:xa mariadb:action", "postgresql:local,action,at postgresql-psycopg:local mariadb:local,at mysql:local,action")
+@on("postgresql:xa", "postgresql:local,action,at postgresql-psycopg:local mariadb:action,local,at mysql:local,action")
 async def test_a_rollback_on_the_drivers_own_connection_is_detected(ledger: Ledger, way: str) -> None:
     async def work(session: AsyncSession) -> None:
         await spend(session)

@@ -28,7 +28,7 @@ class OwnSession(AsyncSession):
         (await self.get_one(Account, 1)).balance -= 10
 
 
-@on("postgresql:xa sqlite:action,at", "postgresql:local,action,at mariadb sqlite:local")
+@on("postgresql:xa sqlite:at", "postgresql:local,action,at mariadb sqlite:local,action")
 async def test_sessions_have_the_class_options_and_listeners_of_the_sessionmaker(ledger: Ledger, way: str) -> None:
     class Audited(Session):
         pass
@@ -59,7 +59,9 @@ async def test_sessions_have_the_class_options_and_listeners_of_the_sessionmaker
 
 
 @on("sqlite:local")
-@pytest.mark.parametrize("factory", [OwnSession, async_sessionmaker(class_=OwnSession), sessionmaker(class_=OwnSession)])
+@pytest.mark.parametrize(
+    "factory", [OwnSession, *(pytest.param(make(class_=OwnSession), marks=pytest.mark.full) for make in (async_sessionmaker, sessionmaker))]
+)
 async def test_a_url_is_combined_with_a_session_class_or_an_unbound_sessionmaker(ledger: Ledger, way: str, factory: Any) -> None:
     async with ledger.application(way, sessionmaker=factory) as application:
         await application.commit(OwnSession.spend)
