@@ -11,7 +11,7 @@
     record, record_format_1,        the undo record, and the table that holds it
     undo_table
     rollback, undo, restoring,      phase two: compare, write back, verify, and describe what remains
-    differences
+    trigger_columns, differences
     database, sessions              local transactions from their first statement to the end of their undo
 
 The invariant: a local transaction commits only if all its writes are recorded, and an undo counts only what it has verified.

@@ -6,6 +6,7 @@ from string import ascii_lowercase, ascii_uppercase
 from typing import NamedTuple
 
 from quorate.cluster.wire.errors import BadRequest
+from quorate.transactions.automatic.rows import UNLIMITED
 from quorate.transactions.automatic.statement import (
     Assignment,
     Insert,
@@ -28,7 +29,7 @@ SHOWN_MAX = 200
 
 _READS = "SELECT", "VALUES", "TABLE", "("
 _WRITES = "INSERT", "REPLACE", "UPDATE", "DELETE", "MERGE"
-_MODIFIERS = "LOW_PRIORITY", "HIGH_PRIORITY", "QUICK", "IGNORE", "INTO", "OR", "ABORT"
+_MODIFIERS = "LOW_PRIORITY", "HIGH_PRIORITY", "IGNORE", "INTO", "OR", "ABORT"
 _LOCKS = "FOR+UPDATE", "FOR+SHARE", "FOR+NO+KEY", "FOR+KEY+SHARE", "LOCK+IN+SHARE"
 _AFTER_WHERE = "GROUP BY", "HAVING", "WINDOW", "ORDER BY", "LIMIT", "OFFSET", "FETCH", *_LOCKS
 _JOINS = ",", "JOIN", "STRAIGHT_JOIN"
@@ -37,10 +38,8 @@ _AGGREGATES = frozenset(
     "COUNT SUM MIN MAX AVG GROUP_CONCAT JSON_ARRAYAGG JSON_OBJECTAGG BIT_AND BIT_OR BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP "  # noqa: SIM905
     "VARIANCE VAR_POP VAR_SAMP".split()
 )
-_NO_FUNCTIONS = frozenset(
-    "AND OR NOT IN ANY ALL VALUES WHERE SET ON CONFLICT WHEN THEN ELSE CAST COALESCE NULLIF GREATEST LEAST NOW".split()  # noqa: SIM905
-)
-"""Words before a parenthesis that cannot be the name of a user-defined function."""
+_NO_FUNCTIONS = "AND", "OR", "NOT", "IN", "ANY", "FROM", "WHERE", "ON", "COALESCE"
+_UNREPEATABLE = "SELECT", "TABLE", "CURRENT_TIMESTAMP", "CURRENT_DATE", "CURRENT_TIME", "LOCALTIMESTAMP", "LOCALTIME", "UTC_TIMESTAMP"
 _FOLDED = str.maketrans(ascii_uppercase, ascii_lowercase)
 
 
@@ -50,16 +49,14 @@ class Analysis(NamedTuple):
     """The parameter that each marker stands for."""
 
 
-def analyse(text: str, dialect: str, style: str = "") -> Analysis:
+def analyse(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> Analysis:
     """Analyses a statement in the language that sqlglot calls `dialect`. Raises BadRequest if AT mode cannot undo it."""
-    return (_cached if len(text) <= TEXT_LENGTH_MAX else _analyse)(text, dialect, style)
+    return (_cached if len(text) <= TEXT_LENGTH_MAX else _analyse)(text, dialect, style, backslash_escapes)
 
 
-def _analyse(text: str, dialect: str, style: str) -> Analysis:
+def _analyse(text: str, dialect: str, style: str, backslash_escapes: bool) -> Analysis:
     try:
-        if dialect == "mysql" and ("/*!" in text or "/*M!" in text):
-            raise Unsupported("the server executes the contents of a comment with an exclamation mark")
-        tokens, keys = tokenize(text, dialect, style)
+        tokens, keys = tokenize(text, dialect, style, backslash_escapes=backslash_escapes)
         statements = [each for each in tokens.split(";") if each]
         if len(statements) != 1:
             raise Unsupported(f"it contains {len(statements)} statements; execute one at a time")
@@ -82,7 +79,7 @@ class Analyser:
 
     def statement(self, tokens: Tokens) -> Statement:
         for group in tokens.groups():
-            if group.word(0) in _WRITES and group.word(1) != "(":  # REPLACE() and INSERT() are string functions.
+            if group.word(0) in _WRITES and len(group) > 2 and group[1].name:  # These words also name functions and columns.
                 raise Unsupported(f"it has {group.word(0)} inside another statement")
         start = _verb_index(tokens)
         verb = tokens.word(start)
@@ -96,14 +93,21 @@ class Analyser:
             kind = {"SAVEPOINT": Kind.SAVEPOINT, "RELEASE": Kind.RELEASE, "ROLLBACK": Kind.ROLLBACK_TO}[verb]
             name = self._name(tokens[-1])
             return Savepoint(kind=kind, name=name if self._dialect == "postgres" else name.lower())
+        is_postgresql = self._dialect == "postgres"
         if verb in ("SET", "RESET"):
-            if tokens.word(1) in ("STATEMENT", "PASSWORD") or any(token.name.lower() == "autocommit" for token in tokens):
+            if tokens.word(1) in ("STATEMENT", "PASSWORD", "DEFAULT") or any(token.name.lower() == "autocommit" for token in tokens):
                 raise Unsupported("this form of SET can commit or write")
-            return Statement(kind=Kind.READ, is_plain=False)
-        if verb in ("SHOW", "DESCRIBE", "DESC") or (verb == "LOCK" and self._dialect == "postgres"):
-            return Statement(kind=Kind.READ)
+            setting = tokens.part(1 + (tokens.word(1) in ("LOCAL", "SESSION")), tokens.find("=", "TO"))
+            return Statement(
+                kind=Kind.READ,
+                may_change_settings=True,
+                is_query=not is_postgresql,
+                sets=("".join(each.name or each.text for each in setting),),
+            )
+        if verb in ("SHOW", "DESCRIBE", "DESC") or (verb == "LOCK" and is_postgresql):
+            return Statement(kind=Kind.READ, is_query=False)
         if verb == "EXPLAIN" and not tokens.has(*_WRITES):
-            return Statement(kind=Kind.READ, is_plain=False)
+            return Statement(kind=Kind.READ, may_change_settings=True)
         raise Unsupported(f"{verb} is not supported")
 
     # Reads
@@ -113,7 +117,16 @@ class Analyser:
             raise Unsupported("SELECT INTO is not supported")
         if any(each.has(*_LOCKS) for each in (tokens, *tokens.groups())):
             return self._locking_read(tokens, start)
-        return Statement(kind=Kind.READ, is_plain=not _calls_function(tokens, _AGGREGATES))
+        calls = [
+            (token.name.upper(), arguments)
+            for level in (tokens, *tokens.groups())
+            for index, token in enumerate(level)
+            if (arguments := _group_at(level, index + 1)) is not None
+        ]
+        if self._dialect == "mysql" and any(name == "ROW_COUNT" for name, _ in calls):
+            raise Unsupported("ROW_COUNT() would count the rows of AT mode's own statements; use the result's rowcount")
+        sets = tuple(arguments[0].text.strip("'") for name, arguments in calls if name == "SET_CONFIG" and arguments)
+        return Statement(kind=Kind.READ, may_change_settings=_calls_function(tokens), sets=sets)
 
     def _locking_read(self, tokens: Tokens, start: int) -> LockingRead:
         from_index = tokens.find("FROM", start=start)
@@ -129,7 +142,7 @@ class Analyser:
         sources = self._sources(tables, tokens.part(0, start)) if lock else []
         read = LockingRead(
             kind=Kind.LOCKING_READ,
-            is_plain=not _calls_function(tokens, _AGGREGATES),
+            may_change_settings=_calls_function(tokens),
             head=tokens.part(0, from_index).text,
             tables=tables.text,
             where=tokens.part(where_index + 1, tail_index).text,
@@ -182,10 +195,8 @@ class Analyser:
             on_conflict = OnConflict.UPDATE
         else:
             on_conflict = OnConflict.IGNORE if conflict or tokens.part(start, index).has("IGNORE") else OnConflict.FAIL
-        rest = tokens.part(conflict_index)
         return Insert(
             kind=Kind.INSERT,
-            is_plain=start == 0 and bool(values) and not any(map(_may_write, (source, rest))),
             text=tokens.text,
             assignments=tuple(assignments),
             returning=tokens.part(end + 1).text,
@@ -227,11 +238,15 @@ class Analyser:
         if not targets or (is_update and not assignments):
             raise Unsupported("it cannot be parsed, because it names no table or column to write")
         where = tokens.part(where_index + 1, tail_index)
+        if any(level.has(":=") for each in (*tables, where) for level in (each, *each.groups())):
+            raise Unsupported("it assigns a variable while it selects its rows, which AT mode does twice")
         is_joined = bool(others) or written.has(*_JOINS, "(")
+        aliases = {each.alias for each in assignments} if is_update else {target.alias for target in targets}
+        if self._dialect == "mysql" and is_joined and "" not in aliases:
+            tables = [self._sharing_others(each, aliases, tokens.part(0, start)) for each in tables]
         search = f"FROM {', '.join(self._reading_latest(each) for each in tables if each)}"
         return Modification(
             kind=Kind.UPDATE if is_update else Kind.DELETE,
-            is_plain=start == 0 and not is_joined and not _may_write(tokens),
             text=tokens.text,
             assignments=tuple(assignments),
             returning=", ".join(
@@ -239,13 +254,28 @@ class Analyser:
             ),
             with_clause=self._reading_latest(tokens.part(0, start)),
             head=tokens.part(0, where_index).text,
+            first_assignment_index=len(tokens.part(0, tokens.find("SET", start=first) + 1).text),
             where=where.text,
             tail=tail.text,
             targets=tuple(targets),
             is_joined=is_joined,
+            is_repeatable=not _calls_function(where) and not any(level.has(*_UNREPEATABLE) for level in (where, *where.groups())),
             search=f"{search} WHERE {self._reading_latest(where)}" if where else search,
-            order=order.text,
+            order=order.text if order.has("LIMIT") else f"{order.text} LIMIT {UNLIMITED}",
         )
+
+    def _sharing_others(self, tables: Tokens, written: set[str], with_clause: Tokens) -> Tokens:
+        """Turns the joined tables that are only read into derived tables, which take shared locks even within SELECT ... FOR UPDATE."""
+        found, start = list(tables), len(tables) + 1
+        for item in reversed(tables.split(*_JOINS)):
+            start -= len(item) + 1
+            source, end = self._source(item, 0, needs_as=False)
+            if source is None or source.alias in written or source not in self._sources(item, with_clause):
+                continue
+            if item.word(end) not in ("USE", "FORCE", "IGNORE", "PARTITION") and (not source.schema or source.alias != source.name):
+                derived = f"(SELECT * FROM {item.part(0, end).text} LOCK IN SHARE MODE) AS {source.qualifier}"
+                found[start : start + end] = [Token(" ", derived, "")]
+        return Tokens(found)
 
     def _reading_latest(self, tokens: Tokens) -> str:
         """Returns the text for use in a SELECT. In InnoDB, a subquery of a write reads the latest rows with shared locks, whereas a
@@ -287,6 +317,7 @@ class Analyser:
             raise Unsupported(f"OR {tokens.word(index + 1)} is not supported; use ON CONFLICT")
         while tokens.word(index) in _MODIFIERS and (self._dialect != "postgres" or tokens.word(index) == "INTO"):
             index += 1
+        index += tokens.word(verb_index) == "DELETE" and tokens.word(index) == "QUICK"
         return index
 
     def _sources(self, tokens: Tokens, with_clause: Tokens) -> list[Source]:
@@ -332,15 +363,10 @@ def _group_at(tokens: Tokens, index: int) -> Tokens | None:
     return tokens[index].inner if tokens.word(index) == "(" else None
 
 
-def _calls_function(tokens: Tokens, harmless: frozenset[str] = frozenset()) -> bool:
+def _calls_function(tokens: Tokens) -> bool:
+    """Whether the tokens call anything but an aggregate."""
     return any(
-        token.name and level.word(index + 1) == "(" and level.word(index - 1) != "::"
+        token.name and level.word(index + 1) == "(" and token.word not in _AGGREGATES and token.word not in _NO_FUNCTIONS
         for level in (tokens, *tokens.groups())
         for index, token in enumerate(level)
-        if token.word not in _NO_FUNCTIONS and token.word not in harmless
     )
-
-
-def _may_write(tokens: Tokens) -> bool:
-    """Whether an expression may write rows. A subquery can do so by reading a view that calls a function."""
-    return _calls_function(tokens) or any(group.has("FROM") for group in tokens.groups())

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable
 
 from quorate.transactions.automatic.catalogue import Table
-from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.dialect import Deleted, Images
 from quorate.transactions.automatic.sql import Sql
 
 
@@ -19,35 +19,52 @@ class Audit:
         self._sql = sql
         self._expected: Counter[Hashable] | None = None
         """The highest counts that the statements account for, or None while the audit is stopped."""
+        self._reinserting: set[Hashable] = set()
         self.has_unchecked = False
-        """True if a statement that may have hidden writes has run since the last check."""
+        """True if something may have written since the last check."""
+        self.is_continuous = False
+        """True if the application can write at any time without a statement, so that the audit must have no gap."""
+        self._has_gap = False
 
-    def start(self, tables: Iterable[Table] = (), *, is_plain: bool = True) -> None:
+    def start(self, tables: Iterable[Table] = ()) -> None:
         """Begins to count before a statement that writes these tables, unless it cannot have hidden writes."""
-        if any(table.may_write_elsewhere for table in tables) or (self._images.has_hidden_writes and not is_plain):
+        if self._images.has_hidden_writes or self.is_continuous or any(table.may_write_elsewhere for table in tables):
             self.has_unchecked = True
             if self._expected is None:
                 self._expected = self._images.count_writes(self._sql)
 
     def stop(self) -> None:
         """Discards the counts, because they include work that failed or was rolled back."""
+        self._has_gap |= self.is_continuous
         self._expected, self.has_unchecked = None, False
 
-    def expect(self, table: Table, row_count: int, *, statement_count: int = 1) -> None:
-        """Accounts for rows that were written. Rows that a foreign key changed have no statement of their own."""
+    def expect(self, table: Table, row_count: int, *, deleted_count: int = 0, statement_count: int = 1) -> None:
+        """Accounts for written rows, of which some were deleted. Rows that a foreign key changed have no statement of their own."""
         if self._expected is not None:
             self._expected[table.counter] += statement_count if self._images.counts_statements else row_count
+            self._expected[Deleted(table.counter)] += deleted_count
+
+    def allow_reinsertions(self, table: Table) -> None:
+        """Tolerates pairs of an insertion and a deletion, which PostgreSQL counts when an upsert loses a race."""
+        self._reinserting.add(table.counter)
 
     def check(self) -> str:
         """Describes the writes that nothing accounts for. The result is empty if there are none."""
+        if self._has_gap:
+            return "a statement failed or was rolled back, so writes on the driver's own connection cannot be ruled out"
         if self._expected is None or not self.has_unchecked:
             self.stop()
             return ""
         counted = self._images.count_writes(self._sql)
-        excess, self._expected, self.has_unchecked = counted - self._expected, counted, False
-        if not excess:
-            return ""
+        excess, self._expected, self.has_unchecked = counted - self._expected, counted, self.is_continuous
         unit = "writing statement" if self._images.counts_statements else "row"
-        parts = (f"{count} {unit}{'s' * (count > 1)}{f' of {table}' if table else ''}" for table, count in excess.items())
-        verb = "ran" if self._images.counts_statements else "wrote"
-        return f"a trigger, a function or a foreign key {verb} {' and '.join(parts)}, which no statement shows"
+        parts = [
+            f"{count} {unit}{'s' * (count > 1)}{f' of {table}' if table else ''}"
+            for table, count in excess.items()
+            if not isinstance(table, Deleted) and not (table in self._reinserting and count == 2 * excess[Deleted(table)])
+        ]
+        self._reinserting.clear()
+        if not parts:
+            return ""
+        cause = "the driver's own connection or a trigger" if self.is_continuous else "a trigger, a function or a foreign key"
+        return f"{cause} {'ran' if self._images.counts_statements else 'wrote'} {' and '.join(parts)}, which no statement shows"

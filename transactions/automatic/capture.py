@@ -6,7 +6,7 @@ from typing import NamedTuple
 from sqlalchemy.engine import Connection
 
 from quorate.transactions.automatic.audit import Audit
-from quorate.transactions.automatic.catalogue import Catalogue, Table
+from quorate.transactions.automatic.catalogue import Action, Catalogue, Table, refused
 from quorate.transactions.automatic.dependents import Dependents, by_identity
 from quorate.transactions.automatic.dialect import Images
 from quorate.transactions.automatic.record import Change
@@ -41,12 +41,22 @@ class Capture:
         self.write_count = 0
         """The number of the application's writing statements that have run."""
 
-    def write(self, table: Table, text: str, *, row_count: int = 0) -> Result:
+    def write(self, table: Table, text: str, *, row_count: int = 0, deletes: bool = False) -> Result:
         """Runs the application's statement. `row_count` is used if the driver does not report the number of written rows."""
         result = self.sql.execute(text + table.comment)
         self.write_count += 1
-        self.audit.expect(table, result.rowcount if result.rowcount >= 0 else row_count)
+        count = result.rowcount if result.rowcount >= 0 else row_count
+        self.audit.expect(table, count, deleted_count=count * deletes)
         return result
+
+    def check_no_cascade(self, table: Table, changes: Sequence[Change], followed: Collection[str]) -> None:
+        """Refuses an update that has cascaded from a column other than those whose foreign keys were followed beforehand."""
+        others = table.referenced.difference(followed)
+        changed = {name for before, after in changes if before and after for name in others if before[name] != after[name]}
+        for reference in self.catalogue.references(table) if changed else ():
+            if reference.on_update is not Action.NONE and not changed.isdisjoint(reference.referenced):
+                why = f"an upsert, a trigger or a generated column changed a value to which {reference.table[1]} refers with ON UPDATE"
+                raise refused(table.name, why)
 
     def read_back(self, dependents: dict[Table, Dependents]) -> list[Written]:
         """Finds out what the statement has done to the rows that foreign keys reach."""
@@ -56,7 +66,8 @@ class Capture:
             after = self.rows.read(table, reached.rows, self.images.update_locks)
             changes = [change for change in differences(table, before, after) if change.before != change.after]
             repeated_count = reached.reached.total() - len(before)
-            self.audit.expect(table, len(changes) + repeated_count, statement_count=0)
+            deleted_count = sum(change.after is None for change in changes)
+            self.audit.expect(table, len(changes) + repeated_count, deleted_count=deleted_count, statement_count=0)
             found.append(Written(table, reached.written, changes))
         return found
 

@@ -41,11 +41,12 @@ class Column(NamedTuple):
     is_stamped: bool = False
     """True for ON UPDATE CURRENT_TIMESTAMP."""
     is_auto_increment: bool = False
+    """True for AUTO_INCREMENT and identity columns."""
+    is_invisible: bool = False
+    """True if an INSERT without a column list omits the column."""
     is_in_key: bool = False
-
-    @property
-    def is_timestamp(self) -> bool:
-        return any(name in self.type.lower() for name in ("timestamp", "datetime"))
+    is_required: bool = False
+    """True for NOT NULL without a default, where the database would invent a value."""
 
 
 class Action(Enum):
@@ -81,6 +82,8 @@ class Table:
     columns: Mapping[str, Column]
     key: tuple[str, ...]
     """The primary key, or else a unique key, or else empty."""
+    key_index: str = ""
+    """The index that a locking read by key must use, where a table scan would lock other rows too."""
     unique: tuple[tuple[str, ...], ...] = ()
     """All unique keys, where REPLACE needs them. An empty name stands for an expression or a prefix."""
     indexed: frozenset[str] = frozenset()
@@ -93,6 +96,8 @@ class Table:
     triggered: frozenset[Kind] = frozenset()
     """The kinds of statement that are known to fire a trigger."""
     may_write_elsewhere: bool = False
+    """True if a trigger may write other rows, in a database that has no hidden writes otherwise."""
+    is_partitioned: bool = False
     has_row_security: bool = False
     settings: tuple[str, ...] = ()
     """The custom settings that policies and triggers may read."""
@@ -144,6 +149,8 @@ class Catalogue:
     """The tables that one local transaction uses."""
 
     def __init__(self, images: "Images", sql: Sql) -> None:
+        self.custom_settings: set[str] = set()
+        """The names of the custom settings that the session has set."""
         self._images = images
         self._sql = sql
         self._tables: dict[tuple[Place, bool], Table] = {}
@@ -161,7 +168,7 @@ class Catalogue:
             if len(definitions) >= DEFINITIONS_MAX:
                 definitions.clear()
             table = definitions[version.definition] = self._images.describe(self._sql, place)
-        table = self._tables[place, is_written] = self._tables.setdefault((table.place, is_written), table)  # One object for all its names.
+        self._tables[place, is_written] = self._tables[table.place, is_written] = table
         self._versions[table] = version
         return table
 
@@ -173,7 +180,7 @@ class Catalogue:
 
     def settings(self, table: Table) -> Settings:
         """Returns the settings under which a change that is made now must be undone."""
-        return {**self._images.settings(self._sql, table), **self._versions[table].settings}
+        return {**self._images.settings(self._sql, table, sorted(self.custom_settings)), **self._versions[table].settings}
 
     def reset(self) -> None:
         """Forgets all tables, because locks were released or settings such as the search path may have changed."""

@@ -14,7 +14,7 @@ from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.wire.errors import Refused, Uncertain
 from quorate.transactions.automatic.catalogue import Table
 from quorate.transactions.automatic.dialect import Images
-from quorate.transactions.automatic.interception import install
+from quorate.transactions.automatic.interception import attach, install
 from quorate.transactions.automatic.mariadb import MariaDBImages
 from quorate.transactions.automatic.postgresql import PostgreSQLImages
 from quorate.transactions.automatic.record import Step, pack
@@ -109,7 +109,8 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
             if rows:
                 await_only(check_free(self.lock_keys(rows), wait_s=wait_s))
 
-        transaction.recorder = recorder = Recorder(self.images, transaction.connection.sync_connection, check)
+        recorder = Recorder(self.images, transaction.connection.sync_connection, check)
+        attach(transaction, recorder)
         return LocalWork(self, branch, transaction, recorder)
 
     # Phase two

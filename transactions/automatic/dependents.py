@@ -54,7 +54,7 @@ def _referring(rows: Rows, parent: Affected, reference: Reference, child: Table,
             )
             for key in batch
         ]
-        yield from rows.select(child, any_of(conditions), f" LIMIT {KEYS_MAX + 1}{locks}")
+        yield from rows.select(child, any_of(conditions), locks, limit=KEYS_MAX + 1)
 
 
 def dependents(catalogue: Catalogue, rows: Rows, parents: Sequence[Affected]) -> dict[Table, Dependents]:

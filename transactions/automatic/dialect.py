@@ -2,12 +2,18 @@
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 from quorate.transactions.automatic.catalogue import Column, Place, Reference, Settings, Table, Version
 from quorate.transactions.automatic.sql import Sql
+
+
+class Deleted(NamedTuple):
+    """The key under which `count_writes` reports the deletions among a table's written rows, if the database counts them."""
+
+    counter: Hashable
 
 
 class Images(ABC):
@@ -25,7 +31,11 @@ class Images(ABC):
     wait_s = 1.0
     """How long a session waits for a global lock. It holds the row's database lock meanwhile, which the holder needs for an undo."""
     has_hidden_writes = True
-    """True if functions can write, or if rows that a foreign key changes can be invisible to the user."""
+    """True if any statement can write through a function, or through a trigger or foreign key that the user cannot see."""
+    continues_after_errors = True
+    """True if a transaction stays usable after a failed statement, whose writes the counters then include."""
+    checks_each_row = False
+    """True if foreign keys are checked after each row rather than at the end of the statement."""
     counts_statements = False
     """True if `count_writes` counts statements rather than rows."""
     insert_override = ""
@@ -88,8 +98,8 @@ class Images(ABC):
 
     # Settings
 
-    def settings(self, sql: Sql, table: Table) -> Settings:
-        """Returns the settings that an undo in this table needs, in addition to those of its `Version`."""
+    def settings(self, sql: Sql, table: Table, custom: Iterable[str]) -> Settings:
+        """Returns the settings that an undo in this table needs, besides those of its `Version`. The session has set the `custom` ones."""
         return {}
 
     @contextmanager

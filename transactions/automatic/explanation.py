@@ -68,7 +68,7 @@ async def explained(address: str, text: str) -> Explanation:
 def _explain(database: AutomaticDatabase, connection: Connection, text: str) -> Explanation:
     capture = Capture(database.images, connection)
     statement = analyse(text, database.images.language).statement
-    may_write = database.images.has_hidden_writes and not statement.is_plain
+    may_write = database.images.has_hidden_writes
     assigned: dict[str, str] | None = None
     if isinstance(statement, Modification):
         source, table, assigned = targets_of(capture, statement, is_written=False)[0]
@@ -79,7 +79,7 @@ def _explain(database: AutomaticDatabase, connection: Connection, text: str) -> 
         source, table = statement.sources[0], capture.catalogue.table(statement.sources[0][:2], is_written=False)
         search = "", f"FROM {statement.tables} {statement.where and f'WHERE {statement.where}'}"
     else:
-        return Explanation(statement.kind.value, counts_writes=may_write)
+        return Explanation(statement.kind.value, counts_writes=may_write and statement.may_change_settings)
     key = table.key or table.stored
     rows = None
     if not isinstance(statement, Insert) and not PARAMETER.search(text):

@@ -9,18 +9,20 @@ from collections import Counter
 from collections.abc import Sequence
 
 from quorate.transactions.automatic.capture import Capture, Captured, Written, differences
-from quorate.transactions.automatic.catalogue import Action, Table, refused
+from quorate.transactions.automatic.catalogue import Table, refused
 from quorate.transactions.automatic.dependents import Affected, dependents
-from quorate.transactions.automatic.new_rows import NewRows, constant_rows, equal_to
+from quorate.transactions.automatic.new_rows import NewRows, constant_rows, equal_to, given_columns
 from quorate.transactions.automatic.record import Change
 from quorate.transactions.automatic.rows import Identity, Row, any_of, identity, is_anonymous, labelled
 from quorate.transactions.automatic.sql import Result
-from quorate.transactions.automatic.statement import Insert, OnConflict
+from quorate.transactions.automatic.statement import Insert, Kind, OnConflict
 
 
 def insert(capture: Capture, statement: Insert) -> Captured:
     table = capture.catalogue.table(statement.target[:2])
     assigned = table.named(each.column for each in statement.assignments)
+    if statement.on_conflict is not OnConflict.FAIL:
+        capture.audit.allow_reinsertions(table)
     if statement.on_conflict is OnConflict.REPLACE and (replaced := _replace(capture, statement, table)) is not None:
         return replaced
     if assigned and capture.images.language == "postgres":
@@ -38,7 +40,7 @@ def insert(capture: Capture, statement: Insert) -> Captured:
 
 
 def _run_returning(capture: Capture, statement: Insert, table: Table, text: str) -> tuple[Result, list[Row]]:
-    capture.audit.start([table], is_plain=statement.is_plain)
+    capture.audit.start([table])
     count = len(table.imaged)
     result = capture.write(table, statement.returning_also(labelled(capture.rows.expressions(table, table.imaged)), text))
     after = [capture.rows.decoded(table, table.imaged, row[-count:]) for row in result.rows]
@@ -56,15 +58,10 @@ def _read_again(capture: Capture, table: Table, rows: Sequence[Row]) -> list[Row
 
 def _check_updates(capture: Capture, table: Table, changes: Sequence[Change], *, is_upsert: bool) -> None:
     """An upsert's rows are not known beforehand, so the rows that refer to them cannot be captured."""
-    changed: set[str] = set()
     for before, after in changes if is_upsert else ():
-        if before is not None:
-            if after is None or is_anonymous(table.key, before) or identity(table, before) != identity(table, after):
-                raise refused(table.name, "an upsert changed the key of a row, or updated a row that has no key")
-            changed.update(name for name in table.referenced if before[name] != after[name])
-    for reference in capture.catalogue.references(table) if changed else ():
-        if reference.on_update is not Action.NONE and not changed.isdisjoint(reference.referenced):
-            raise refused(table.name, f"an upsert changed a column to which {reference.table[1]} refers with an ON UPDATE action")
+        if before and (after is None or is_anonymous(table.key, before) or identity(table, before) != identity(table, after)):
+            raise refused(table.name, "an upsert changed the key of a row, or updated a row that has no key")
+    capture.check_no_cascade(table, changes, followed=())
 
 
 def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table, assigned: Sequence[str]) -> tuple[Result, list[Change]]:
@@ -73,7 +70,7 @@ def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table, ass
     images = rows.expressions(table, names, statement.target.qualifier)
     copy = f"set_config('quorate.before', to_json(ARRAY[{', '.join(images)}])::text, true) IS NOT NULL"
     returned = [*images, "current_setting('quorate.before', true)", "set_config('quorate.before', '', true)"]
-    capture.audit.start([table], is_plain=statement.is_plain)
+    capture.audit.start([table])
     result = capture.write(
         table,
         f"{statement.head} WHERE CASE WHEN ({statement.tail or 'true'}) THEN {copy} ELSE false END "
@@ -84,7 +81,7 @@ def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table, ass
         *values, copied, _ = row[-len(returned) :]
         after = rows.decoded(table, names, values)
         before = rows.decoded(table, names, json.loads(copied)) if copied else None
-        if before and table.key and set(assigned).isdisjoint(table.key) and identity(table, before) != identity(table, after):
+        if before and identity(table, before) != identity(table, after) and rows.read(table, [identity(table, before)], "") == [before]:
             before = None  # A trigger skipped the update of an earlier row, whose image stayed in the variable.
         changes.append(Change(before, after))
     if table.has_triggers:
@@ -164,7 +161,7 @@ def _as_without_returning(statement: Insert, table: Table, returned: Sequence[Ro
     column = next((name for name, each in table.columns.items() if each.is_auto_increment), None)
     if column is None or not returned:
         lastrowid = 0
-    elif inserted and statement.columns is not None and column not in table.named(statement.columns):
+    elif inserted and column not in given_columns(statement, table):
         lastrowid = inserted[0][column]
     else:
         lastrowid = returned[-1][column] if inserted or changed or "LAST_INSERT_ID" in statement.tail.upper() else 0
@@ -174,10 +171,12 @@ def _as_without_returning(statement: Insert, table: Table, returned: Sequence[Ro
 def _replace(capture: Capture, statement: Insert, table: Table) -> Captured | None:
     """Reads the rows that REPLACE deletes by their unique keys. Returns None if it cannot conflict with any row."""
     rows, given = capture.rows, constant_rows(capture, statement, table)
-    names = table.named(statement.columns) if statement.columns is not None else tuple(table.columns)
+    names = given_columns(statement, table)
     keys = [key for key in table.unique if not any(name and table.columns[name].is_auto_increment and name not in names for name in key)]
     if not keys:
         return None
+    if Kind.INSERT in table.triggered:
+        raise refused(table.name, "its trigger could change which rows REPLACE deletes; use an upsert")
     if statement.returning or not given or any(name not in row for row in given for key in keys for name in key):
         raise refused(table.name, "REPLACE needs a parameter or literal for every unique column, and no RETURNING; use an upsert")
     condition = any_of([equal_to(capture, row, key) for row in given for key in keys])

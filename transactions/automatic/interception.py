@@ -6,13 +6,15 @@ from functools import cache
 from typing import Any
 
 from sqlalchemy import event
+from sqlalchemy.engine import Connection
 from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.engine.interfaces import ExecuteStyle
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.pool import PoolProxiedConnection
 
 from quorate.transactions.automatic.recorder import Recorder
 from quorate.transactions.automatic.sql import Result
-from quorate.transactions.databases.transaction import transaction_of
+from quorate.transactions.databases.transaction import OpenTransaction, transaction_of
 
 
 class FinishedCursor:
@@ -53,12 +55,29 @@ class BatchContext(DefaultExecutionContext):
 
     def create_cursor(self) -> Any:
         is_batch = self.execute_style is ExecuteStyle.INSERTMANYVALUES
-        return FinishedCursor() if is_batch and _recorder_of(self) is not None else super().create_cursor()
+        return FinishedCursor() if is_batch and _recorder_of(self.root_connection) is not None else super().create_cursor()
 
 
 @cache
 def _with_batches(context_class: type) -> type:
     return context_class if issubclass(context_class, BatchContext) else type(context_class.__name__, (BatchContext, context_class), {})
+
+
+class WatchedConnection(AsyncConnection):
+    """The connection of an AT session. Writes on the driver's own connection, such as COPY, bypass the recorder and must be detected."""
+
+    __slots__ = ()
+
+    async def get_raw_connection(self) -> PoolProxiedConnection:
+        if self.sync_connection is not None and (recorder := _recorder_of(self.sync_connection)) is not None:
+            await self.run_sync(lambda _: recorder.watch_driver())
+        return await super().get_raw_connection()
+
+
+def attach(transaction: OpenTransaction, recorder: Recorder) -> None:
+    """Passes the transaction's statements to the recorder."""
+    transaction.recorder = recorder
+    transaction.connection.__class__ = WatchedConnection
 
 
 def install(engine: AsyncEngine) -> None:
@@ -67,17 +86,18 @@ def install(engine: AsyncEngine) -> None:
     # a collected engine with the same id while the ORM's statement cache keeps its dialect alive. Writes would then commit unrecorded.
     for name, listener in _LISTENERS.items():
         event.listen(engine.sync_engine, name, listener)
-    engine.dialect.execution_ctx_cls = _with_batches(engine.dialect.execution_ctx_cls)
+    context_class: type = engine.dialect.execution_ctx_cls
+    engine.dialect.execution_ctx_cls = _with_batches(context_class)
 
 
-def _recorder_of(context: Any) -> Recorder | None:
-    transaction = transaction_of(context.root_connection)
+def _recorder_of(connection: Connection) -> Recorder | None:
+    transaction = transaction_of(connection)
     return transaction.recorder if transaction is not None and isinstance(transaction.recorder, Recorder) else None
 
 
 def _intercept(context: Any, run: Callable[[Recorder], Result | None]) -> bool:
     """Returns False if SQLAlchemy is to execute the statement itself."""
-    if (recorder := _recorder_of(context)) is None or (result := run(recorder)) is None:
+    if (recorder := _recorder_of(context.root_connection)) is None or (result := run(recorder)) is None:
         return False
     if not isinstance(context.cursor, FinishedCursor):
         context.cursor.close()

@@ -6,7 +6,7 @@ An ordinary user cannot see triggers, so every table is treated as if it had som
 
 import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -33,8 +33,11 @@ TABLE = """
 SELECT table_schema, table_name, DATABASE(), engine FROM information_schema.tables
 WHERE table_schema = COALESCE({0}, DATABASE()) AND table_name = {1}
 """
+# The Japanese character sets have several codes for one Unicode character, so their values are kept as bytes.
 COLUMNS = """
-SELECT column_name, data_type, is_nullable = 'YES', LOWER(extra) FROM information_schema.columns
+SELECT column_name, IF(character_set_name IN ('cp932', 'eucjpms', 'sjis', 'ujis') AND column_key = '', 'blob', data_type),
+    is_nullable = 'YES', LOWER(extra), is_nullable = 'NO' AND column_default IS NULL AND extra = ''
+FROM information_schema.columns
 WHERE table_schema = {0} AND table_name = {1} ORDER BY ordinal_position
 """
 INDEXES = """
@@ -47,14 +50,15 @@ WHERE table_schema = {0} AND table_name = {1} AND referenced_table_name IS NOT N
 """
 TRIGGERS = "SELECT event_manipulation FROM information_schema.triggers WHERE event_object_schema = {0} AND event_object_table = {1}"
 REFERENCES = """
-SELECT constraint_schema, table_name, constraint_name, delete_rule, update_rule FROM information_schema.referential_constraints
-WHERE constraint_schema NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys')
-    AND CAST(unique_constraint_schema AS BINARY) = {0} AND CAST(referenced_table_name AS BINARY) = {1} ORDER BY 1, 2, 3
+SELECT unique_constraint_schema, referenced_table_name, constraint_schema, table_name, constraint_name, delete_rule, update_rule
+FROM information_schema.referential_constraints
+WHERE constraint_schema NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys') ORDER BY 3, 4, 5
 """
 REFERENCE_COLUMNS = """
 SELECT column_name, referenced_column_name FROM information_schema.key_column_usage
 WHERE table_schema = {0} AND table_name = {1} AND constraint_name = {2} AND referenced_table_name IS NOT NULL ORDER BY ordinal_position
 """
+OPENED_TABLES = "SHOW SESSION STATUS WHERE variable_name IN ('Table_open_cache_hits', 'Table_open_cache_misses')"
 _GRANT = re.compile(r"GRANT (?P<privileges>.+?) ON (?:\*|[`\"](?P<schema>.+?)[`\"])\.\* TO ")
 _REVEALS_FOREIGN_KEYS = {"ALL PRIVILEGES", "INSERT", "UPDATE", "DELETE", "CREATE", "DROP", "REFERENCES", "INDEX", "ALTER", "TRIGGER"}
 _NEXT_AUTO_INCREMENT = re.compile(r" AUTO_INCREMENT=\d+")
@@ -82,7 +86,7 @@ class MariaDBImages(Images):
     language = "mysql"
     blob = "LONGBLOB"
     quote = "`"
-    counts_statements = True
+    counts_statements = checks_each_row = True
 
     def undo_isolation(self, sql: Sql) -> str | None:
         """InnoDB refuses to write in READ COMMITTED with a statement-based binary log."""
@@ -97,7 +101,17 @@ class MariaDBImages(Images):
         definition = sql.rows(f"/*M! SET STATEMENT character_set_results = ascii FOR */ SHOW CREATE TABLE {name}")[0][1]
         if definition.startswith("CREATE TEMPORARY"):
             raise refused(place[1], "it is a temporary table")
-        return Version((place, tuple(column[0] for column in columns), _NEXT_AUTO_INCREMENT.sub("", definition)))
+        if sql.default_schema is None:
+            [(sql.default_schema,)] = sql.rows("SELECT DATABASE()")
+        return Version(
+            (
+                sql.default_schema,
+                place[0] or sql.default_schema,
+                place[1],
+                tuple(column[0] for column in columns),
+                _NEXT_AUTO_INCREMENT.sub("", definition),
+            )
+        )
 
     def describe(self, sql: Sql, place: Place) -> Table:
         [(schema, name, current, engine)] = sql.rows(TABLE, place[0] or None, place[1])
@@ -105,57 +119,79 @@ class MariaDBImages(Images):
             raise refused(name, f"it is {f'a {engine} table' if engine else 'a view'}, and only InnoDB tables are supported")
         columns = {
             # MySQL's "default_generated" marks a default expression, not a generated column.
-            column: Column(column, type, bool(is_nullable), " generated" in extra, "on update" in extra, "auto_increment" in extra)
-            for column, type, is_nullable, extra in sql.rows(COLUMNS, schema, name)
+            column: Column(
+                column,
+                type,
+                is_nullable=bool(is_nullable),
+                is_computed=" generated" in extra,
+                is_stamped="on update" in extra,
+                is_auto_increment="auto_increment" in extra,
+                is_invisible="invisible" in extra,
+                is_required=bool(is_required),
+            )
+            for column, type, is_nullable, extra, is_required in sql.rows(COLUMNS, schema, name)
         }
         indexes = sql.rows(INDEXES, schema, name)
         unique = [list(parts) for (_, non_unique), parts in groupby(indexes, lambda part: part[:2]) if not non_unique]
+        key = choose_key((tuple(column for _, _, column, _ in parts) for parts in unique), columns)
         indexed = frozenset(column for _, _, column, _ in indexes if column)
         return Table(
             name=name if schema == current else f"{schema}.{name}",
             place=(schema, name),
             sql=self.quoted(schema, name),
             columns=columns,
-            key=choose_key((tuple(column for _, _, column, _ in parts) for parts in unique), columns),
+            key=key,
             unique=tuple(tuple("" if prefix or not column else column for _, _, column, prefix in parts) for parts in unique),
             indexed=indexed,
             foreign=frozenset(column for (column,) in sql.rows(FOREIGN_COLUMNS, schema, name)),
             referenced=indexed,  # InnoDB lets a foreign key refer to any index.
             has_triggers=True,
             triggered=frozenset(Kind[event] for (event,) in sql.rows(TRIGGERS, schema, name)),
-            may_write_elsewhere=True,
+            key_index=next((parts[0][0] for parts in unique if tuple(part[2] for part in parts) == key), ""),
         )
 
     def references(self, sql: Sql, table: Table) -> list[Reference]:
-        self._check_foreign_keys_are_visible(sql, table)
+        keys: dict[Place, list[tuple[Any, ...]]] = {}
+        for row in sql.rows(REFERENCES):
+            keys.setdefault(row[:2], []).append(row[2:])
+        self._check_foreign_keys_are_visible(sql, table, keys)
         found = []
-        for schema, name, constraint, *rules in sql.rows(REFERENCES, *table.place):
+        for schema, name, constraint, *rules in keys.get(table.place, ()):
             on_delete, on_update = map(Action.of, rules)
             if on_delete is not Action.NONE or on_update is not Action.NONE:
                 columns, referenced = zip(*sql.rows(REFERENCE_COLUMNS, schema, name, constraint))
                 found.append(Reference((schema, name), columns, table.named(referenced), on_delete, on_update))
         return found
 
-    def _check_foreign_keys_are_visible(self, sql: Sql, table: Table) -> None:
+    def _check_foreign_keys_are_visible(self, sql: Sql, table: Table, visible: dict[Place, list[tuple[Any, ...]]]) -> None:
         """InnoDB does not count the rows that a foreign key changes, and the server shows a foreign key only to users who have a privilege
         other than SELECT on the referencing table."""
-        schema = table.place[0]
-        for (line,) in sql.rows("SHOW GRANTS"):
-            grant = _GRANT.match(line)
-            if grant and _REVEALS_FOREIGN_KEYS & set(grant["privileges"].split(", ")) and _matches(grant["schema"] or "%", schema):
-                return
+        grants = [grant for (line,) in sql.rows("SHOW GRANTS") if (grant := _GRANT.match(line))]
+        schemas = [grant["schema"] for grant in grants if _REVEALS_FOREIGN_KEYS & set(grant["privileges"].split(", "))]
+        if None in schemas:
+            return
+        if not any(_matches(pattern, table.place[0]) for pattern in schemas):
+            scope = self.quoted(table.place[0])
+        elif _opens_unknown_tables(sql, table, visible):
+            scope = "*"
+        else:
+            return
         [(account,)] = sql.rows("SELECT CURRENT_USER()")
         user, _, host = account.rpartition("@")
         raise refused(
             table.name,
             f"the server hides from {user} which foreign keys refer to it. As an administrator, run: "
-            f"GRANT REFERENCES ON {self.quoted(schema)}.* TO {self.quoted(user)}@{self.quoted(host)};",
+            f"GRANT REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
         )
 
     def read(self, column: Column, expression: str) -> str:
         match column.type:
             case "float" | "double":
                 expression = f"CAST({expression} AS DOUBLE)"  # The usual text of a FLOAT has lost digits.
+            case "json":
+                expression = (
+                    f"CAST(CAST({expression} AS CHAR) AS JSON)"  # MySQL keeps the scale of a DECIMAL only until it is parsed again.
+                )
             case "bit":
                 expression = f"{expression} + 0"
             case "timestamp":
@@ -191,20 +227,23 @@ class MariaDBImages(Images):
     def delete_one(self, table: Table, condition: str) -> str:
         return f"DELETE FROM {table.sql} WHERE {condition} LIMIT 1"
 
-    def settings(self, sql: Sql, table: Table) -> Settings:
+    def settings(self, sql: Sql, table: Table, custom: Iterable[str]) -> Settings:
         has_timestamp = any(column.type == "timestamp" for column in table.columns.values())
         return {"time_zone": "+00:00"} if has_timestamp else {}
 
     @contextmanager
     def using(self, sql: Sql, settings: Settings) -> Iterator[None]:
         """These settings outlast the transaction, and the connection returns to a pool, so they are restored even after an error."""
-        [(zone, mode)] = sql.rows("SELECT @@time_zone, @@sql_mode")
-        change = "SET time_zone = {0}, sql_mode = {1}"
-        sql.rows(change, settings.get("time_zone", zone), UNDO_SQL_MODE)
+        timeout = "max_statement_time" if getattr(sql.connection.dialect, "is_mariadb", False) else "max_execution_time"
+        zone = {"time_zone": settings["time_zone"]} if settings else {}
+        wanted: dict[str, object] = {**zone, "sql_mode": UNDO_SQL_MODE, "sql_safe_updates": 0, timeout: 0}
+        [previous] = sql.rows(f"SELECT {', '.join(f'@@{name}' for name in wanted)}")
+        change = "SET " + ", ".join(f"{name} = {{{index}}}" for index, name in enumerate(wanted))
+        sql.rows(change, *wanted.values())
         try:
             yield
         finally:
-            sql.rows(change, zone, mode)
+            sql.rows(change, *previous)
 
     def settings_of_format_1(self, recorded: str) -> Settings:
         return {"time_zone": "+00:00"}
@@ -222,6 +261,26 @@ class MariaDBImages(Images):
     def is_transient(self, error: Exception) -> bool:
         number = error.args[0] if error.args else None
         return not isinstance(number, int) or number in TRANSIENT or number in CLIENT_ERRORS or number == 0
+
+
+def _opens_unknown_tables(sql: Sql, table: Table, visible: dict[Place, list[tuple[Any, ...]]]) -> bool:
+    """Detects a cascade into another database. To prepare a DELETE, MariaDB opens all tables that foreign keys and triggers reach."""
+    if not getattr(sql.connection.dialect, "is_mariadb", False):
+        return False
+    reachable: set[Place] = set()
+    pending = [table.place]
+    while pending:
+        new = {key[:2] for key in visible.get(pending.pop(), ())} - reachable
+        reachable |= new
+        pending += new
+
+    def opened_count() -> int:
+        before = sum(int(count) for _, count in sql.rows(OPENED_TABLES))
+        sql.rows("PREPARE quorate_plan FROM {0}", f"DELETE FROM {table.sql}")
+        sql.execute("DEALLOCATE PREPARE quorate_plan")
+        return sum(int(count) for _, count in sql.rows(OPENED_TABLES)) - before
+
+    return all(opened_count() > 1 + len(reachable) for _ in range(2))  # The first attempt may also open the tables of statistics.
 
 
 def _matches(pattern: str, schema: str) -> bool:

@@ -4,8 +4,10 @@ In general the rows are read and locked first, together with those that foreign 
 these rows, and they are read again. On PostgreSQL, the common cases need only one statement, which returns the images.
 """
 
+import json
 from typing import NamedTuple
 
+from quorate.cluster.wire.errors import Refused
 from quorate.transactions.automatic.capture import Capture, Captured, Written, differences
 from quorate.transactions.automatic.catalogue import Table, refused
 from quorate.transactions.automatic.dependents import Affected, check_row_count, dependents
@@ -31,8 +33,8 @@ class Found(NamedTuple):
 
     target: Target
     rows: list[Row]
-    new_keys: list[Identity]
-    """The keys that they will have, if the statement changes any."""
+    new_keys: dict[Identity, Identity]
+    """The new key of each row whose key the statement changes."""
 
 
 def targets_of(capture: Capture, statement: Modification, *, is_written: bool = True) -> list[Target]:
@@ -64,15 +66,20 @@ def modify(capture: Capture, statement: Modification) -> Captured:
         key = [first.table.columns[name] for name in first.table.key]
         if first.assigned is None:
             return _delete_returning(capture, statement, first)
-        if not (statement.is_joined or statement.with_clause or any(each.is_nullable or each.name in first.assigned for each in key)):
-            return _update_returning(capture, statement, first.source, first.table, first.assigned)
+        if not any(each.is_nullable or each.name in first.assigned for each in key):
+            if not statement.is_joined and not statement.with_clause:
+                return _update_returning(capture, statement, first.source, first.table, first.assigned)
+            if (spare := _spare_column(first.table, first.assigned)) is not None:
+                return _joined_update_returning(capture, statement, first.source, first.table, first.assigned, spare)
     return _modify_locked_rows(capture, statement, [_find(capture, statement, target) for target in targets])
 
 
 def _delete_returning(capture: Capture, statement: Modification, target: Target) -> Captured:
     table, rows = target.table, capture.rows
-    capture.audit.start([table], is_plain=statement.is_plain)
-    result = capture.write(table, statement.returning_also(labelled(rows.expressions(table, table.stored, target.source.qualifier))))
+    capture.audit.start([table])
+    result = capture.write(
+        table, statement.returning_also(labelled(rows.expressions(table, table.stored, target.source.qualifier))), deletes=True
+    )
     changes = [Change(rows.decoded(table, table.stored, row[-len(table.stored) :]), None) for row in result.rows]
     return Captured(result.without_last(len(table.stored)), [Written(table, (), changes)])
 
@@ -80,7 +87,7 @@ def _delete_returning(capture: Capture, statement: Modification, target: Target)
 def _update_returning(capture: Capture, statement: Modification, source: Source, table: Table, assigned: dict[str, str]) -> Captured:
     """The common table expression locks the rows, so it returns their latest versions even after it has waited for another writer."""
     rows = capture.rows
-    names = [name for name in table.stored if table.has_triggers or name in table.key or name in assigned]
+    names = _updated_columns(table, assigned)
     images = rows.expressions(table, names, source.qualifier)
     key = [rows.column(name, source.qualifier) for name in table.key]
     labels = [f"quorate_before.quorate_{index}" for index in range(len(names) + len(key))]
@@ -89,11 +96,48 @@ def _update_returning(capture: Capture, statement: Modification, source: Source,
         f"{statement.head} FROM quorate_before WHERE ({', '.join(key)}) = ({', '.join(labels[len(names) :])}) "
         f"RETURNING {statement.returning and f'{statement.returning}, '}{', '.join(labels[: len(names)] + images)}"
     )
-    capture.audit.start([table], is_plain=statement.is_plain)
+    capture.audit.start([table])
     result = capture.write(table, text)
     count = len(names)
     changes = [Change(rows.decoded(table, names, row[-2 * count :]), rows.decoded(table, names, row[-count:])) for row in result.rows]
+    if len({identity(table, before) for before, _ in changes if before}) < len(changes):  # A deferred key may have duplicates.
+        raise refused(table.name, "its key does not identify the rows that the statement wrote")
     return Captured(result.without_last(2 * count), [Written(table, assigned, changes)])
+
+
+def _spare_column(table: Table, assigned: dict[str, str]) -> str | None:
+    """Returns a column that can be assigned its own value. A unique column comes last, because assigning it can take a stronger lock."""
+    spare = [
+        name for name, column in table.columns.items() if name not in assigned and not (column.is_computed or column.is_auto_increment)
+    ]
+    return min(spare, key=lambda name: name in table.indexed, default=None)
+
+
+def _joined_update_returning(
+    capture: Capture, statement: Modification, source: Source, table: Table, assigned: dict[str, str], spare: str
+) -> Captured:
+    """Evaluates the join only once, as a job queue with SKIP LOCKED needs. An assignment that changes nothing copies each old row into a
+    variable just before its update, and RETURNING reads the variable just after."""
+    rows = capture.rows
+    names = _updated_columns(table, assigned)
+    images = rows.expressions(table, names, source.qualifier)
+    copy = f"set_config('quorate.updated', to_json(ARRAY[{', '.join(images)}])::text, true) IS NOT NULL"
+    head, index = statement.head, statement.first_assignment_index
+    text = (
+        f"{head[:index]} {rows.column(spare)} = CASE WHEN {copy} THEN {rows.column(spare, source.qualifier)} END, {head[index:]} "
+        f"{statement.where and f'WHERE {statement.where}'} {statement.tail}"
+    )
+    capture.audit.start([table])
+    result = capture.write(table, statement.returning_also(labelled(["current_setting('quorate.updated')", *images]), text))
+    count = len(names)
+    changes = [
+        Change(rows.decoded(table, names, json.loads(row[-count - 1])), rows.decoded(table, names, row[-count:])) for row in result.rows
+    ]
+    return Captured(result.without_last(count + 1), [Written(table, assigned, changes)])
+
+
+def _updated_columns(table: Table, assigned: dict[str, str]) -> list[str]:
+    return [name for name in table.stored if table.has_triggers or name in table.key or name in assigned]
 
 
 def _find(capture: Capture, statement: Modification, target: Target) -> Found:
@@ -108,7 +152,7 @@ def _find(capture: Capture, statement: Modification, target: Target) -> Found:
     locks = images.locks if assigned is None else images.update_locks
     if images.language == "postgres":
         locks += f" OF {source.qualifier}"
-    capture.audit.start(is_plain=statement.is_plain)
+    capture.audit.start()
     found: list[Row] = []
     new_keys: dict[Identity, Identity] = {}
     for values in capture.sql.rows(
@@ -123,21 +167,24 @@ def _find(capture: Capture, statement: Modification, target: Target) -> Found:
         found.append(row)
         new_keys[old] = identity(table, row | dict(zip(key_values, values[len(table.imaged) :])))
     check_row_count(table, len(found))
+    if assigned is None and table.has_row_security:
+        [(count,)] = capture.sql.rows(f"{statement.with_clause} SELECT count(DISTINCT {source.qualifier}::text) {statement.search}")
+        if count > len(found):
+            raise refused(table.name, "row-level security allows deleting rows that AT mode may not lock; add a policy for UPDATE")
     if statement.is_joined and any(is_anonymous(table.key, row) for row in found):
         found = rows.read(table, new_keys, images.locks)  # Identical rows are all selected, or none of them is.
-    return Found(target, found, [new for old, new in new_keys.items() if new != old])
+    return Found(target, found, {old: new for old, new in new_keys.items() if new != old})
 
 
 def _modify_locked_rows(capture: Capture, statement: Modification, found: list[Found]) -> Captured:
     images, rows = capture.images, capture.rows
     parents = [Affected(each.target.table, each.rows, _changed_columns(each)) for each in found]
     reached = dependents(capture.catalogue, rows, parents)
-    conditions = [f"({statement.where})"] if statement.is_joined and statement.where else []
+    conditions = [f"({statement.where})"] if statement.where and (statement.is_joined or statement.is_repeatable) else []
     watched: list[tuple[list[Identity], list[Row]]] = []
     for (source, table, _), before, new_keys in found:
-        if reached and len(new_keys) > 1:
-            raise refused(table.name, "the statement changes the keys of several rows that others refer to; change one at a time")
         selected = [identity(table, row) for row in before]
+        identities = [*selected, *new_keys.values()]
         condition = rows.matching(table, selected, source.qualifier)
         if len(found) > 1:  # One table may have no row in an outer join.
             condition += f" OR ({' AND '.join(f'{rows.column(name, source.qualifier)} IS NULL' for name in table.key or table.stored)})"
@@ -145,28 +192,35 @@ def _modify_locked_rows(capture: Capture, statement: Modification, found: list[F
         # Rows that the statement leaves alone can have one of the new keys, or be identical to a selected row.
         if new_keys or any(is_anonymous(table.key, row) for row in before):
             order = {each: index for index, each in enumerate(selected)}
-            before = sorted(rows.read(table, selected + new_keys, images.locks), key=lambda row: order.get(identity(table, row), -1))
-        watched.append((selected + new_keys, before))
+            before = sorted(rows.read(table, identities, images.locks), key=lambda row: order.get(identity(table, row), -1))
+        watched.append((identities, before))
         if table in reached:  # A foreign key may lead back to a row that the statement writes itself.
             for each in selected:
                 reached[table].rows.pop(each, None)
     if images.language == "mysql" and statement.returning and not found[0].rows:
         conditions = [f"({statement.where or 1})", "RAND() < 0"]  # MariaDB returns no result set if it sees that the condition is false.
     tables = [each.target.table for each in found]
-    capture.audit.start([*tables, *reached], is_plain=statement.is_plain and not any(each.target.has_actions for each in found))
+    capture.audit.start([*tables, *reached])
     text = f"{statement.head} WHERE {' AND '.join(conditions)} {statement.tail}"
-    result = capture.write(tables[0], text, row_count=len(found[0].rows))
+    result = capture.write(tables[0], text, row_count=len(found[0].rows), deletes=statement.kind is Kind.DELETE)
+    may_skip_rows = tables[0] in reached or (
+        images.language != "mysql" and (tables[0].has_triggers or " IGNORE " in statement.head.upper())
+    )
+    count = len(found[0].rows)
+    if len(found) == 1 and result.rowcount not in (-1, count) and not (may_skip_rows and result.rowcount < count):
+        raise Refused(
+            f"AT mode selected {count} rows of {tables[0].name}, and the statement then wrote {result.rowcount}; retry the transaction"
+        )
     written = []
     for ((_, table, assigned), _, new_keys), (identities, before) in zip(found, watched):
         after = rows.read(table, identities, images.update_locks)
-        if assigned is not None and len(after) != len(before):
-            raise refused(table.name, "an updated row does not have the key that the statement assigns")
-        changes = differences(table, before, after)
-        if new_keys:
-            capture.audit.expect(table, len(new_keys), statement_count=0)  # A row that moves to another partition counts twice.
-            changes = _as_key_update(changes)
-        by_foreign_keys = reached[table].written if table in reached else ()
-        written.append(Written(table, {*(assigned or ()), *by_foreign_keys}, changes))
+        changes = differences(table, before, after) if assigned is None else _updates(table, before, after, new_keys)
+        if any(change.before is None for change in changes):
+            raise refused(table.name, "its key does not identify the rows that the statement wrote")
+        columns = {*(assigned or ()), *(reached[table].written if table in reached else ())}
+        capture.check_no_cascade(table, changes, columns)
+        capture.audit.expect(table, len(new_keys) * table.is_partitioned, statement_count=0)  # A row that moves counts twice.
+        written.append(Written(table, columns, changes))
     return Captured(result, written + capture.read_back(reached))
 
 
@@ -175,9 +229,11 @@ def _changed_columns(found: Found) -> frozenset[str] | None:
     return None if assigned is None else frozenset(name for name in assigned if found.new_keys or name not in table.key)
 
 
-def _as_key_update(changes: list[Change]) -> list[Change]:
-    """Joins a single deletion and insertion, so that the undo updates the key and the referring rows follow it."""
-    deleted, inserted = [each for each in changes if each.after is None], [each for each in changes if each.before is None]
-    if len(deleted) != 1 or len(inserted) != 1:
-        return changes
-    return [Change(deleted[0].before, inserted[0].after), *(each for each in changes if None not in each)]
+def _updates(table: Table, before: list[Row], after: list[Row], new_keys: dict[Identity, Identity]) -> list[Change]:
+    """Pairs the old and new rows. One row may be paired by elimination, because the database may have converted its new key."""
+    unpaired = {identity(table, row): row for row in after}
+    changes = [Change(row, unpaired.pop(new_keys.get(key := identity(table, row), key), None)) for row in before]
+    missing_count = sum(change.after is None for change in changes)
+    if len(after) != len(before) or missing_count != len(unpaired) or missing_count > bool(new_keys):
+        raise refused(table.name, "the updated rows do not have distinct keys that follow from the statement")
+    return [change if change.after else Change(change.before, *unpaired.values()) for change in changes]

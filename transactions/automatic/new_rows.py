@@ -1,7 +1,7 @@
 """Finds the rows that an INSERT has added on MySQL, which has no RETURNING.
 
-If the statement gives each key as a constant or leaves it to AUTO_INCREMENT, the rows are read by key. Otherwise the candidates are read
-from the transaction's snapshot before and after the statement. In both cases the rows must add up to the count that the server reports.
+Keys that AUTO_INCREMENT generates follow from the insert id. Otherwise the candidates are read from the transaction's snapshot before and
+after the statement. In both cases the rows must add up to the count that the server reports.
 """
 
 import re
@@ -13,7 +13,7 @@ from quorate.transactions.automatic.mariadb import INTEGERS
 from quorate.transactions.automatic.record import Change
 from quorate.transactions.automatic.rows import Row, any_of, identity
 from quorate.transactions.automatic.sql import MARKER, Result
-from quorate.transactions.automatic.statement import Insert, OnConflict
+from quorate.transactions.automatic.statement import Insert
 
 CANDIDATES_MAX = 100_000
 """The number of existing rows that are read to tell the new ones apart."""
@@ -24,7 +24,7 @@ _CONSTANT = re.compile(rf"(?:{_VALUE})|(?:UUID_TO_BIN|UNHEX)\s*\(\s*(?:{_VALUE})
 
 def constant_rows(capture: Capture, statement: Insert, table: Table) -> list[dict[str, str]]:
     """Returns for each row after VALUES the expressions that are constants, without those that ask for a generated key."""
-    names = _given_columns(statement, table)
+    names = given_columns(statement, table)
     return [
         {
             name: value
@@ -39,8 +39,10 @@ def equal_to(capture: Capture, row: dict[str, str], names: Iterable[str]) -> str
     return " AND ".join(f"{capture.rows.column(name)} = {row[name]}" for name in names) or "1 = 1"
 
 
-def _given_columns(statement: Insert, table: Table) -> tuple[str, ...]:
-    return tuple(table.columns) if statement.columns is None else table.named(statement.columns)
+def given_columns(statement: Insert, table: Table) -> tuple[str, ...]:
+    if statement.columns is not None:
+        return table.named(statement.columns)
+    return tuple(name for name, column in table.columns.items() if not column.is_invisible)
 
 
 def _is_generated(capture: Capture, value: str) -> bool:
@@ -57,19 +59,16 @@ class NewRows:
         self._statement = statement
         self._generated = next((name for name, column in table.columns.items() if column.is_auto_increment), None)
         given = constant_rows(capture, statement, table)
-        names = _given_columns(statement, table)
-        self._keyed = [equal_to(capture, row, table.key) for row in given if table.key and row.keys() >= set(table.key)]
+        names = given_columns(statement, table)
         self._generated_count = sum(
             self._generated is not None and _is_generated(capture, dict(zip(names, row)).get(self._generated, "DEFAULT").strip())
             for row in statement.values
         )
         self._candidates: str | None = None
         self._before: list[Row] = []
-        is_by_key = bool(given) and len(self._keyed) + self._generated_count == len(given)
-        may_be_null = any(table.columns[name].is_nullable for name in table.key)
-        if not is_by_key or (self._keyed and (statement.on_conflict is OnConflict.IGNORE or may_be_null)):
+        if not given or self._generated_count < len(given):
             self._candidates = self._candidate_condition(given, names)
-            self._before = capture.rows.select(table, self._candidates, f" LIMIT {CANDIDATES_MAX + 1}")
+            self._before = capture.rows.select(table, self._candidates, "", limit=CANDIDATES_MAX + 1)
             if len(self._before) > CANDIDATES_MAX:
                 raise refused(
                     table.name, "MySQL does not return new rows, and the table is too large to search; pass each key as a parameter"
@@ -81,6 +80,8 @@ class NewRows:
         if self._generated is not None and self._generated not in names:
             column = capture.rows.column(self._generated)
             return f"{column} > {capture.sql.rows(f'SELECT IFNULL(MAX({column}), 0) FROM {table.sql}')[0][0]}"
+        if given and table.key and all(row.keys() >= set(table.key) for row in given):
+            names = table.key
         exact = [name for name in names if name != self._generated or not self._generated_count]
         exact = [name for name in exact if name in table.key or table.columns[name].type in (*INTEGERS, "varchar")]
         if not given and (exact := [name for name in exact if name in table.key and name != self._generated]):
@@ -105,7 +106,7 @@ class NewRows:
             found = differences(table, self._before, rows.select(table, self._candidates, ""))
             new = [after for before, after in found if before is None and after is not None]
         else:
-            new = rows.select(table, any_of(self._keyed + self._generated_keys(result, inserted_count)), locks) if inserted_count else []
+            new = self._generated_rows(result, inserted_count)
         new = [row for row in new if identity(table, row) not in old]
         if len(new) != inserted_count or (len(old) != len(copies) and not statement.values):
             raise refused(
@@ -113,11 +114,12 @@ class NewRows:
             )
         return updates + [Change(None, row) for row in new]
 
-    def _generated_keys(self, result: Result, inserted_count: int) -> list[str]:
+    def _generated_rows(self, result: Result, count: int) -> list[Row]:
         """InnoDB reserves consecutive values for all rows of a VALUES list."""
-        count = min(self._generated_count, inserted_count)
+        capture = self._capture
         if self._generated is None or count <= 0:
             return []
-        increment = self._capture.sql.rows("SELECT @@auto_increment_increment")[0][0] if count > 1 else 0
+        increment = capture.sql.rows("SELECT @@auto_increment_increment")[0][0] if count > 1 else 0
         values = ", ".join(str((result.lastrowid or 0) + index * increment) for index in range(count))
-        return [f"{self._capture.rows.column(self._generated)} IN ({values})"]
+        table, condition = self._table, f"{capture.rows.column(self._generated)} IN ({values})"
+        return capture.rows.select(table, condition, capture.images.locks, by_key=table.key == (self._generated,))

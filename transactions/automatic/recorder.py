@@ -20,10 +20,11 @@ from quorate.transactions.automatic.locking_reads import CheckFree, read_locking
 from quorate.transactions.automatic.modifications import modify
 from quorate.transactions.automatic.record import Change, Step, TableChanges
 from quorate.transactions.automatic.rows import Identity, batches, identity
-from quorate.transactions.automatic.sql import Result
+from quorate.transactions.automatic.sql import MARKER, Result
 from quorate.transactions.automatic.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
 from quorate.transactions.automatic.undo import rehearse
 
+_CUSTOM_SETTING = re.compile(r"\w+(\.\w+)+")
 _ROW_OF_PLACEHOLDERS = re.compile(r"\bVALUES?\s*(\(\s*%s\s*(?:,\s*%s\s*)*\))(?!\s*,)", re.IGNORECASE)
 
 
@@ -55,9 +56,12 @@ class Recorder:
         if isinstance(statement, Savepoint):
             self._on_savepoint(statement)
             return None
-        capture.audit.start(is_plain=False)  # Even a plain query can call a function through a view.
-        if not statement.is_plain and capture.images.language == "postgres":
+        if statement.is_query:  # Any query can call a function, for example through a view.
+            capture.audit.start()
+        if statement.may_change_settings and capture.images.language == "postgres":
             capture.catalogue.reset()
+            names = (MARKER.sub(lambda found: str(capture.sql.values[int(found[1])]), name.strip()) for name in statement.sets)
+            capture.catalogue.custom_settings.update(name for name in names if _CUSTOM_SETTING.fullmatch(name))
         if isinstance(statement, LockingRead) and capture.images.locks:
             return read_locking(capture, statement, self._check_free)
         return None
@@ -66,7 +70,7 @@ class Recorder:
         """Runs the statement once for each set of parameters, because drivers return no rows from a batch."""
         statement = self._analysed(text, many[0])
         if not isinstance(statement, Insert | Modification):
-            self._capture.audit.start(is_plain=False)
+            self._capture.audit.start()
             return None
         runs = [(text, parameters) for parameters in many]
         row = _ROW_OF_PLACEHOLDERS.search(text) if isinstance(statement, Insert) and self._capture.images.language == "mysql" else None
@@ -77,13 +81,21 @@ class Recorder:
             ]
         return Result(None, [], sum(max(0, self._write(self._analysed(*run)).rowcount) for run in runs))
 
+    def watch_driver(self) -> None:
+        """Audits the rest of the transaction, because the application has taken the driver's own connection."""
+        self._capture.audit.is_continuous = True
+        self._capture.audit.start()
+
     def _analysed(self, text: str, parameters: Any) -> Statement:
         """Analyses the statement, and makes its parameters the values of its markers."""
         sql = self._capture.sql
-        statement, keys = analyse(text, self._capture.images.language, "" if parameters is None else sql.connection.dialect.paramstyle)
+        dialect = sql.connection.dialect
+        style = "" if parameters is None else dialect.paramstyle
+        escapes = getattr(dialect, "_backslash_escapes", True)  # SQLAlchemy has read sql_mode.
+        statement, keys = analyse(text, self._capture.images.language, style, backslash_escapes=escapes)
         if self.refusal is not None and statement.kind is not Kind.ROLLBACK_TO:
             raise self.refusal
-        if statement.kind is not Kind.READ:
+        if statement.kind is not Kind.READ or statement.sets:
             try:
                 sql.values = [
                     parameters[key if isinstance(parameters, Mapping) or isinstance(key, int) else index] for index, key in enumerate(keys)
@@ -95,19 +107,24 @@ class Recorder:
     def _write(self, statement: Statement) -> Result:
         assert isinstance(statement, Insert | Modification), statement
         capture = self._capture
-        if capture.audit.has_unchecked:
+        checks_each = capture.images.continues_after_errors  # Otherwise one check before each savepoint and before the commit suffices.
+        if checks_each and capture.audit.has_unchecked:
             self._check_audit()
         write_count = capture.write_count
         try:
             result, written = insert(capture, statement) if isinstance(statement, Insert) else modify(capture, statement)
-            self._check_audit()
+            if checks_each:
+                self._check_audit()
             if written := [each for each in written if each.changes]:
                 settings = {name: value for each in written for name, value in capture.catalogue.settings(each.table).items()}
                 self.recorded.append(Recorded(settings, written))
         except BaseException as error:
-            capture.audit.stop()
+            if checks_each:
+                capture.audit.stop()
             if capture.write_count != write_count:
-                self.refusal = error if isinstance(error, BadRequest) else Refused(f"a statement could not be recorded: {error!r}")
+                self.refusal = (
+                    error if isinstance(error, BadRequest | Refused) else Refused(f"a statement could not be recorded: {error!r}")
+                )
             raise
         return result
 
@@ -162,7 +179,8 @@ class Recorder:
     @property
     def needs_finishing(self) -> bool:
         """Whether `finish` has to query the database."""
-        return self._capture.audit.has_unchecked or self._has_deferred_work() or any(map(_needs_rehearsal, self._written()))
+        audit = self._capture.audit
+        return audit.has_unchecked or audit.is_continuous or self._has_deferred_work() or any(map(_needs_rehearsal, self._written()))
 
     def finish(self, steps: Sequence[Step]) -> None:
         """Runs after the application's last statement. Raises BadRequest if the session cannot be undone."""
@@ -170,18 +188,22 @@ class Recorder:
         unproven = [each for each in self._written() if _needs_rehearsal(each)]
         if unproven or self._has_deferred_work():
             if self._has_deferred_work():
-                capture.audit.start(is_plain=False)
+                capture.audit.start()
             capture.images.defer_constraints(capture.sql, deferred=False)
         self._check_audit()
         if not unproven:
             return
-        searched = {each.table.place for each in self._written() if _needs_table_scan(each.table)}
-        if problem := rehearse(
-            capture, [Step(settings, [each for each in tables if each.place not in searched]) for settings, tables in steps]
-        ):
+        capture.audit.is_continuous = False
+        if problem := rehearse(capture, steps, self._tables_with_unrehearsed_inserts()):
             raise refused(unproven[0].table.name, f"the session does not commit, because a trial of its undo failed: {problem}")
         for each in unproven:
             each.table.rehearsed.update(_forms(each))
+
+    def _tables_with_unrehearsed_inserts(self) -> set[Table]:
+        """The rows of a log stay during a rehearsal, so the new rows to which they may refer must stay too."""
+        inserted = {each.table for each in self._written() if Kind.DELETE in _forms(each)}
+        logs = set(filter(_is_plain_log, inserted))
+        return inserted if any(table.foreign for table in logs) else logs
 
     def _has_deferred_work(self) -> bool:
         return self._capture.images.language == "postgres" and any(each.table.has_triggers for each in self._written())
@@ -216,11 +238,9 @@ def _needs_rehearsal(written: Written) -> bool:
     """An undo can fail for lack of a privilege, or fire triggers that the statement did not fire. One success for each form of change
     rules this out, except where the result depends on the rows."""
     table, forms = written.table, _forms(written)
-    if not forms or _needs_table_scan(table):
-        return False
-    return table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.rehearsed
+    return bool(forms) and (table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.rehearsed)
 
 
-def _needs_table_scan(table: Table) -> bool:
-    """Whether the table is a plain log, in which a rehearsal would have to search all rows."""
-    return not (table.key or table.indexed or table.foreign or table.triggered or table.has_row_security)
+def _is_plain_log(table: Table) -> bool:
+    """Whether the table has no key to find a row, and nothing that makes the undo depend on the row."""
+    return not (table.key or table.triggered or table.has_row_security)

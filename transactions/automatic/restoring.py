@@ -14,6 +14,7 @@ from quorate.transactions.automatic.dependents import Affected, children
 from quorate.transactions.automatic.differences import row_name, shown
 from quorate.transactions.automatic.record import Change
 from quorate.transactions.automatic.rows import Identity, Row, identity, is_anonymous
+from quorate.transactions.automatic.trigger_columns import may_set
 
 
 class NotRestored(Exception):
@@ -29,8 +30,10 @@ class Restoration(NamedTuple):
     """The complete current row, or None if the transaction deleted it."""
     values: Row | None
     """The values to write, or None if the row is to be deleted."""
-    exact: frozenset[str]
-    """The columns that must read back with these values. A trigger may set the others."""
+    assigned: frozenset[str]
+    """The columns whose values the application's statement determined."""
+    copy_count: int = 1
+    """The number of identical rows in the table, which is above 1 only for anonymous rows."""
 
 
 class Overridden(NamedTuple):
@@ -51,15 +54,16 @@ def restore(capture: Capture, group: Sequence[Restoration], *, breaks_cycles: bo
     for each in group:
         tables.setdefault(each.table, []).append(each)
     reached = _own_dependents(capture, tables)
-    capture.audit.stop()
-    capture.audit.start(tables, is_plain=not any(table.referenced for table in tables))
+    capture.audit.start(tables)
     rows = capture.rows
     for table, restorations in reversed(tables.items()):
         capture.audit.expect(table, sum(count for (place, _), count in reached.items() if place == table.place), statement_count=0)
-        for each in reversed(restorations):
-            if each.values is None and each.now is not None:
-                row = identity(table, each.now)
-                _count(capture, table, rows.delete(table, row), 1, may_be_fewer=(table.place, row) in reached)
+        deleted = [(identity(table, each.now), each.copy_count) for each in reversed(restorations) if each.values is None and each.now]
+        own_counts = Counter(row for row, _ in deleted)
+        counts = rows.delete(table, [row for row, copy_count in deleted if copy_count <= own_counts[row]])
+        counts += [rows.delete_one(table, row) for row, copy_count in deleted if copy_count > own_counts[row]]
+        may_be_fewer = any((table.place, row) in reached for row in own_counts)
+        _count(capture, table, sum(counts), len(deleted), may_be_fewer=may_be_fewer, statement_count=len(counts))
     for table, restorations in tables.items():
         if inserted := [each.values for each in restorations if each.now is None and each.values is not None]:
             omitted = dict.fromkeys(name for name in table.foreign if table.columns[name].is_nullable and name not in table.key)
@@ -69,7 +73,7 @@ def restore(capture: Capture, group: Sequence[Restoration], *, breaks_cycles: bo
         for each in reversed(restorations):
             if each.values is not None and each.now is not None:
                 _count(capture, table, rows.update(table, identity(table, each.now), each.values), 1)
-                if not each.values.keys().isdisjoint(table.key):
+                if table.is_partitioned and not each.values.keys().isdisjoint(table.key):
                     capture.audit.expect(table, 1, statement_count=0)  # A row that moves to another partition counts twice.
     overridden = [column for table, restorations in tables.items() for column in _verify(capture, table, restorations)]
     if hidden := capture.audit.check():
@@ -112,12 +116,12 @@ def _verify(capture: Capture, table: Table, group: Sequence[Restoration]) -> Ite
     for key, (each, row) in wanted.items():
         if (actual := found.get(key)) is None:
             raise NotRestored("the row is missing after the undo wrote it")
-        exact = each.exact
+        assigned = each.assigned
         if each.now is None and (wrong := {name: image for name, image in row.items() if actual[name] != image}):
             _count(capture, table, rows.update(table, key, wrong), 1)  # An INSERT trigger set these columns, or a cycle required NULL.
-            [actual], exact = rows.read(table, [key], locks), exact.intersection(wrong)
+            [actual], assigned = rows.read(table, [key], locks), assigned.intersection(wrong)
         for name in table.stored:
             if name in row and actual[name] != row[name]:
-                if name in exact:
+                if not may_set(table, name, (each.now or row)[name], actual[name], is_assigned=name in assigned):
                     raise NotRestored(f"the undo wrote {shown(row[name])} to {name}, and the database stored {shown(actual[name])}")
                 yield Overridden(table.place, key, name, row[name], actual[name])

@@ -43,6 +43,8 @@ class Sql:
         self.connection = connection
         self.values: list[Any] = []
         """The value of each marker. While an application's statement runs, its parameters come first."""
+        self.default_schema: str | None = None
+        """The connection's current database on MariaDB, once it has been read."""
         self._style = connection.dialect.paramstyle
 
     def bind(self, value: object) -> str:

@@ -66,9 +66,6 @@ class SQLiteImages(Images):
         table = Table(name=name, place=("", name), sql=self.quoted("main", name), columns=columns, key=key)
         referenced = frozenset(column for reference in self.references(sql, table) for column in reference.referenced)
         parsed = [tokenize(text, self.language)[0] for text in triggers]
-        maintained = [_maintained_columns(each, table, referenced) for each in parsed]
-        for column in (column for each in maintained for column in each or () if columns[column].type.upper() in ("", "TEXT")):
-            columns[column] = columns[column]._replace(type="TIMESTAMP")  # SQLite has no type for time, and most schemas use text.
         return Table(
             name=name,
             place=table.place,
@@ -79,7 +76,7 @@ class SQLiteImages(Images):
             referenced=referenced,
             has_triggers=bool(triggers),
             triggered=frozenset(Kind[each.word(each.find("INSERT", "UPDATE", "DELETE"))] for each in parsed),
-            may_write_elsewhere=None in maintained,
+            may_write_elsewhere=not all(_writes_only_its_row(each, table, referenced) for each in parsed),
         )
 
     def references(self, sql: Sql, table: Table) -> list[Reference]:
@@ -124,29 +121,26 @@ class SQLiteImages(Images):
         return getattr(error, "sqlite_errorcode", 0) & PRIMARY_CODE not in PERMANENT
 
 
-def _maintained_columns(trigger: Tokens, table: Table, referenced: frozenset[str]) -> set[str] | None:
+def _writes_only_its_row(trigger: Tokens, table: Table, referenced: frozenset[str]) -> bool:
     """SQLite's triggers cannot assign to NEW, so they maintain `updated_at` by an UPDATE of the same row. The database counts the rows of
-    all tables together, so such a trigger is recognized by its text. Returns the columns that it sets, or None if it may write
-    any other row."""
-    maintained: set[str] = set()
+    all tables together, so such a trigger is recognized by its text."""
     for tokens in trigger.part(trigger.find("BEGIN") + 1, -1).split(";"):
         if tokens.word(0) in ("", "SELECT"):
             continue
         try:
             statement = Analyser("sqlite").statement(tokens)
         except Unsupported:
-            return None
+            return False
         if not isinstance(statement, Modification) or statement.kind is not Kind.UPDATE or statement.is_joined:
-            return None
+            return False
         written = {table.find(each.column) for each in statement.assignments}
         if statement.targets[0].name.lower() != table.name.lower() or written & {None, *table.key, *referenced}:
-            return None
+            return False
         where = tokens.part(tokens.find("WHERE") + 1)
         compared = {_own_column(condition) for condition in where.split("AND")}
         if where.has("OR") or not ("rowid" in compared or (table.key and {name.lower() for name in table.key} <= compared)):
-            return None
-        maintained.update(name for name in written if name)
-    return maintained
+            return False
+    return True
 
 
 def _own_column(condition: Tokens) -> str:

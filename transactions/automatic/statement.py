@@ -50,8 +50,12 @@ class Assignment(NamedTuple):
 @dataclass(frozen=True, kw_only=True)
 class Statement:
     kind: Kind
-    is_plain: bool = True
-    """False if the statement calls a function, which could write rows or change settings, or if it is a SET."""
+    may_change_settings: bool = False
+    """True for SET, and for a query that calls a function."""
+    is_query: bool = True
+    """False for SET, SHOW and LOCK on PostgreSQL, which cannot write and must not be preceded by a query that takes the snapshot."""
+    sets: tuple[str, ...] = ()
+    """The names of the settings that it changes, or markers for them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +81,8 @@ class LockingRead(Statement):
     def text(self, *, columns: str = "", condition: str = "") -> str:
         """Returns the statement with further result columns and a further condition."""
         conditions = " AND ".join(f"({each})" for each in (self.where, condition) if each)
-        return f"{self.head}{columns and f', {columns}'} FROM {self.tables} {conditions and f'WHERE {conditions}'} {self.tail}"
+        separator = " " if self.head.upper().endswith("SELECT") else ", "  # PostgreSQL allows an empty list.
+        return f"{self.head}{columns and separator + columns} FROM {self.tables} {conditions and f'WHERE {conditions}'} {self.tail}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,12 +119,16 @@ class Modification(Write):
     with_clause: str
     head: str
     """The text before WHERE."""
+    first_assignment_index: int
+    """The position in `head` after SET."""
     where: str
     tail: str
     """The text after the condition."""
     targets: tuple[Source, ...]
     """The tables that it may write."""
     is_joined: bool
+    is_repeatable: bool
+    """True if the condition has no function, subquery or clock, so that it selects the same rows when it is evaluated again."""
     search: str
     """The clauses from FROM on of a SELECT that finds the same rows."""
     order: str

@@ -75,7 +75,7 @@ class Tokens(tuple[Token, ...]):
                 yield from token.inner.groups()
 
 
-def tokenize(text: str, dialect: str, style: str = "") -> tuple[Tokens, tuple[ParameterKey, ...]]:
+def tokenize(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> tuple[Tokens, tuple[ParameterKey, ...]]:
     """Returns the tokens, with a marker in place of each placeholder, and the parameter that each marker stands for.
 
     `dialect` is sqlglot's name of the language. `style` is the driver's parameter style, or empty if the statement has no parameters."""
@@ -87,7 +87,7 @@ def tokenize(text: str, dialect: str, style: str = "") -> tuple[Tokens, tuple[Pa
     if style in ("format", "pyformat"):  # These drivers substitute inside quotes and comments too.
         text = _FORMAT_PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else f" {marked(found[1])} ", text)
     flat: list[Token] = []
-    for token in _flat(text, dialect):
+    for token in _flat(text, dialect, backslash_escapes):
         previous = flat[-1] if flat and not token.gap else None
         if style == "numeric_dollar" and previous is not None and previous.text == "$" and token.text.isdigit():
             flat[-1] = Token(previous.gap, marked(int(token.text) - 1), "")
@@ -101,14 +101,16 @@ def tokenize(text: str, dialect: str, style: str = "") -> tuple[Tokens, tuple[Pa
 
 
 @cache
-def _tokenizer(dialect: str) -> type[Tokenizer]:
-    """By default sqlglot reads everything after REPLACE, SHOW and similar words as one string."""
-    return type("StatementTokenizer", (Dialect.get_or_raise(dialect).tokenizer_class,), {"COMMANDS": set()})
+def _tokenizer(dialect: str, backslash_escapes: bool) -> type[Tokenizer]:
+    options: dict[str, object] = {"COMMANDS": set()}  # By default, all that follows REPLACE, SHOW and similar words is one string.
+    if dialect == "mysql" and not backslash_escapes:
+        options["STRING_ESCAPES"] = ["'", '"']
+    return type("StatementTokenizer", (Dialect.get_or_raise(dialect).tokenizer_class,), options)
 
 
-def _flat(text: str, dialect: str) -> Iterator[Token]:
+def _flat(text: str, dialect: str, backslash_escapes: bool) -> Iterator[Token]:
     try:
-        found = _tokenizer(dialect)(dialect=dialect).tokenize(text)
+        found = _tokenizer(dialect, backslash_escapes)(dialect=dialect).tokenize(text)
     except SqlglotError:
         raise Unsupported("it cannot be parsed, because a quote or a comment is not closed") from None
     end, previous = 0, ""
@@ -116,13 +118,20 @@ def _flat(text: str, dialect: str) -> Iterator[Token]:
         raw = text[token.start : token.end + 1]
         if token.token_type is TokenType.HINT or token.start < end:
             continue
-        if token.token_type is TokenType.IDENTIFIER:
+        if token.token_type is TokenType.IDENTIFIER or raw.startswith('"'):  # With ANSI_QUOTES, MariaDB quotes names in this way too.
             word, name = "", token.text
         else:
             name = raw if _NAME.fullmatch(raw) else ""
-            word = "" if name and previous == "." else " ".join(raw.upper().split())
-        yield Token(text[end : token.start], raw, word, name)
-        end, previous = token.end + 1, raw
+            word = "" if name and previous in (".", "AS") else " ".join(raw.upper().split())
+        yield Token(_checked(text[end : token.start], dialect), raw, word, name)
+        end, previous = token.end + 1, raw.upper()
+    _checked(text[end:], dialect)
+
+
+def _checked(gap: str, dialect: str) -> str:
+    if dialect == "mysql" and ("/*!" in gap or "/*M!" in gap):
+        raise Unsupported("the server executes the contents of a comment with an exclamation mark")
+    return gap
 
 
 def _nested(flat: Iterator[Token], closing: str) -> tuple[Tokens, str]:

@@ -4,8 +4,8 @@ A row is written only if it is as the transaction left it, and the write stands 
 as it is and is reported, so that the outcome is `mixed`.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -38,6 +38,15 @@ def undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[
     """Undoes the steps within the connection's transaction. Errors that a retry can cure propagate.
 
     `later` are the changes of later branches that were not undone."""
+    for step in steps[:-1]:  # Other sessions lock these rows in the order of the statements, and the reverse order would deadlock.
+        with suppress(NotRestored), attempt(capture), capture.images.using(capture.sql, step.settings):
+            for recorded in step.tables:
+                if recorded.key:
+                    _lock(capture, table := _table(capture, recorded), _changes(table, recorded), recorded.written)
+    return _undo(capture, steps, rules, later)
+
+
+def _undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[Step]) -> "Undo":
     capture.sql.execute("SAVEPOINT quorate_undo")
     # The statements may have relied on deferred constraints. If one fails at the end, only an immediate check shows which row causes it.
     capture.images.defer_constraints(capture.sql, deferred=True)
@@ -46,8 +55,8 @@ def undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[
         return done
     try:
         with attempt(capture):
-            capture.audit.stop()
-            capture.audit.start(is_plain=not done.has_fired_triggers)
+            if done.has_fired_triggers:
+                capture.audit.start()
             capture.images.defer_constraints(capture.sql, deferred=False)
             if hidden := capture.audit.check():
                 raise NotRestored(hidden)
@@ -59,9 +68,25 @@ def undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[
     return done
 
 
-def rehearse(capture: Capture, steps: Sequence[Step]) -> str:
-    """Undoes the steps before they are committed, and then rolls the undo back. Returns what it could not restore, if anything."""
-    done = undo(capture, steps, Rules())
+def rehearse(capture: Capture, steps: Sequence[Step], keeping: Collection[Table]) -> str:
+    """Undoes the steps before they are committed, and then rolls the undo back. Returns what it could not restore, if anything.
+
+    The new rows of the tables in `keeping` stay, because finding them would scan and lock other rows. For these tables it only checks that
+    a DELETE is allowed."""
+    try:
+        for table in keeping:
+            with attempt(capture):
+                capture.catalogue.references(table)
+                capture.sql.execute(f"DELETE FROM {table.sql} WHERE 1 = 0")
+    except NotRestored as reason:
+        return str(reason)
+    capture.audit.stop()
+    places = {table.place for table in keeping}
+
+    def reduced(table: TableChanges) -> TableChanges:
+        return table._replace(changes=[change for change in table.changes if change.before or table.place not in places])
+
+    done = _undo(capture, [Step(settings, list(map(reduced, tables))) for settings, tables in steps], Rules(), ())
     capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
     return done.differences[0].text if done.differences else ""
 
@@ -76,6 +101,7 @@ def attempt(capture: Capture) -> Iterator[None]:
     except (NotRestored, BadRequest, sql.connection.dialect.loaded_dbapi.Error) as error:
         if not isinstance(error, NotRestored | BadRequest) and capture.images.is_transient(error):
             raise
+        capture.audit.stop()
         sql.execute("ROLLBACK TO SAVEPOINT quorate_attempt")
         sql.execute("RELEASE SAVEPOINT quorate_attempt")
         raise NotRestored(message_of(error)) from None
@@ -94,15 +120,13 @@ class Undo:
         self.has_fired_triggers = False
         self._capture = capture
         self._rules = rules
-        self._stuck: set[tuple[Place, Identity]] = {
-            (table.place, _key(table, row)) for step in later for table in step.tables for change in table.changes for row in change if row
-        }
+        self._stuck = {key for step in later for table in step.tables for key in _keys(table)}
         """Rows with a change that was not undone. Their earlier changes must stay too."""
         self._overridden: dict[tuple[Place, Identity], dict[str, Overridden]] = {}
         self._failed_count = 0
         for step in reversed(steps):
-            with capture.images.using(capture.sql, step.settings):
-                self._undo_step(self.adjusted(step))
+            with ExitStack() as settings:
+                self._undo_step(self.adjusted(step), settings)
 
     @property
     def description(self) -> str:
@@ -125,19 +149,27 @@ class Undo:
 
         return Step(step.settings, [table._replace(changes=[adjust(table, *each) for each in table.changes]) for table in step.tables])
 
-    def _undo_step(self, step: Step) -> None:
-        kept = [table._replace(changes=[]) for table in step.tables]
+    def _undo_step(self, step: Step, settings: ExitStack) -> None:
+        try:
+            with attempt(self._capture):
+                settings.enter_context(self._capture.images.using(self._capture.sql, step.settings))
+        except NotRestored as reason:  # The role may have been revoked.
+            self.remaining.insert(0, step)
+            for recorded in step.tables:
+                self._keep_all(recorded, str(reason))
+            return
+        kept = [recorded._replace(changes=[]) for recorded in step.tables]
         pending: list[Restoration] = []
         origins: dict[int, TableChanges] = {}
         for recorded, rest in zip(step.tables, kept):
             try:
                 with attempt(self._capture):
-                    table = self._table(recorded)
-                    changes = [Change(*(row and _known(table, row) for row in change)) for change in recorded.changes]
-                    now = self._lock(table, changes, recorded.written)
+                    table = _table(self._capture, recorded)
+                    changes = _changes(table, recorded)
+                    now = _lock(self._capture, table, changes, recorded.written)
             except NotRestored as reason:
                 rest.changes.extend(recorded.changes)
-                self.differences.append(Difference(f"{len(recorded.changes)} rows of {recorded.place[1]}: {reason}", False))
+                self._keep_all(recorded, str(reason))
                 continue
             for change in changes:
                 current = now.get(identity(table, change.after or change.before or {}), [])
@@ -151,35 +183,18 @@ class Undo:
             table, change = restoration[:2]
             table.rehearsed.clear()  # Something that no version covers has changed, such as a privilege.
             self._keep(origins[id(restoration)], table, change, not_restored(table, change, why))
-        if kept := [table for table in kept if table.changes]:
+        if kept := [rest for rest in kept if rest.changes]:
             self.remaining.insert(0, Step(step.settings, kept))
+
+    def _keep_all(self, table: TableChanges, why: str) -> None:
+        self._stuck.update(_keys(table))
+        self.differences.append(Difference(f"{len(table.changes)} of the rows of {table.place[1]}: {why}", False))
 
     def _keep(self, rest: TableChanges, table: Table, change: Change, difference: Difference) -> None:
         rest.changes.append(change)
         if difference.text or not self.differences:
             self.differences.append(difference if difference.text else not_restored(table, change, "a later change of it was not undone"))
         self._stuck.update((table.place, identity(table, row)) for row in change if row is not None)
-
-    def _table(self, recorded: TableChanges) -> Table:
-        """Returns the current definition, limited to what the record knows. Columns that were dropped since then need no value."""
-        table = self._capture.catalogue.table(recorded.place)
-        if table.stored == recorded.columns and table.key == recorded.key:
-            return table
-        dropped, added = set(recorded.columns) - table.columns.keys(), set(table.stored) - set(recorded.columns)
-        needed = {name for change in recorded.changes for name in change.before or () if added}.union(recorded.key)
-        if missing := dropped & needed:
-            raise NotRestored(f"the column {', '.join(sorted(missing))} was dropped or renamed")
-        columns = {name: column for name, column in table.columns.items() if name not in added or name in table.referenced}
-        return replace(table, key=recorded.key, columns=columns, foreign=table.foreign - added)
-
-    def _lock(self, table: Table, changes: Sequence[Change], written: Sequence[str]) -> dict[Identity, list[Row]]:
-        """Reads the current rows. The stronger lock prevents new references to them."""
-        images = self._capture.images
-        is_referenced = any(change.before is None for change in changes) or not table.referenced.isdisjoint(written)
-        wanted = [
-            identity(table, row) for before, after in changes if (row := after or before) and (after or not is_anonymous(table.key, row))
-        ]
-        return by_identity(table, self._capture.rows.read(table, wanted, images.locks if is_referenced else images.update_locks))
 
     def _compare(self, table: Table, change: Change, current: list[Row], written: Sequence[str]) -> Restoration | Difference | None:
         """Returns what to write, or why the row must stay, or None if there is nothing to do."""
@@ -193,7 +208,7 @@ class Undo:
         now = current[0] if current else None
         if after is None:
             if now is None or anonymous:
-                return Restoration(table, change, None, row, _exact(table, row))
+                return Restoration(table, change, None, row, frozenset(row))
             return changed_by_others(table, change, now)
         if now is None:
             return changed_by_others(table, change, None)
@@ -201,9 +216,9 @@ class Undo:
         if own := [name for name in different if before is None or name in written]:
             return changed_by_others(table, change, now, own)
         if before is None:
-            return Restoration(table, change, now, None, frozenset())
+            return Restoration(table, change, now, None, frozenset(), len(current))
         values = {name: image for name, image in before.items() if image != after[name] and name not in different}
-        return Restoration(table, change, now, values, _exact(table, values).intersection(written)) if values else None
+        return Restoration(table, change, now, values, frozenset(written)) if values else None
 
     def _restore_in_any_order(self, pending: list[Restoration]) -> list[Failure]:
         """Constraints decide in which order rows can be written. Rows that fail are tried again in reverse for as long as that helps."""
@@ -241,17 +256,42 @@ class Undo:
         return ""
 
 
+def _table(capture: Capture, recorded: TableChanges) -> Table:
+    """Returns the current definition, limited to what the record knows. Columns that were dropped since then need no value."""
+    table = capture.catalogue.table(recorded.place)
+    if table.stored == recorded.columns and table.key == recorded.key:
+        return table
+    dropped, added = set(recorded.columns) - table.columns.keys(), set(table.stored) - set(recorded.columns)
+    needed = {name for change in recorded.changes for name in change.before or () if added}.union(recorded.key)
+    needed.update(name for _, after in recorded.changes if after and is_anonymous(recorded.key, after) for name in after)
+    if missing := dropped & needed:
+        raise NotRestored(f"the column {', '.join(sorted(missing))} was dropped or renamed")
+    required = sorted(name for name in added if table.columns[name].is_required)
+    if required and any(change.after is None for change in recorded.changes):
+        raise NotRestored(f"the new column {', '.join(required)} has no default")
+    columns = {name: column for name, column in table.columns.items() if name not in added or name in table.referenced}
+    return replace(table, key=recorded.key, columns=columns, foreign=table.foreign - added)
+
+
+def _lock(capture: Capture, table: Table, changes: Sequence[Change], written: Sequence[str]) -> dict[Identity, list[Row]]:
+    """Reads the current rows. The stronger lock prevents new references to them."""
+    images = capture.images
+    is_referenced = any(change.before is None for change in changes) or not table.referenced.isdisjoint(written)
+    wanted = [identity(table, row) for before, after in changes if (row := after or before) and (after or not is_anonymous(table.key, row))]
+    return by_identity(table, capture.rows.read(table, wanted, images.locks if is_referenced else images.update_locks))
+
+
+def _changes(table: Table, recorded: TableChanges) -> list[Change]:
+    """Returns the changes without the columns that the table no longer stores."""
+    return [Change(*(row and {name: row[name] for name in row if name in table.stored} for row in change)) for change in recorded.changes]
+
+
 def _key(table: TableChanges, row: Row) -> Identity:
     return tuple((name, row[name]) for name in table.key)
 
 
-def _known(table: Table, row: Row) -> Row:
-    return {name: image for name, image in row.items() if name in table.columns}
-
-
-def _exact(table: Table, values: Row) -> frozenset[str]:
-    """A trigger may replace a timestamp that the undo writes."""
-    return frozenset(name for name in values if not (table.has_triggers and table.columns[name].is_timestamp))
+def _keys(table: TableChanges) -> Iterator[tuple[Place, Identity]]:
+    return ((table.place, _key(table, row)) for change in table.changes for row in change if row)
 
 
 def message_of(error: Any) -> str:

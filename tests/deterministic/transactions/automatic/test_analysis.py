@@ -63,15 +63,21 @@ def test_postgresql_folds_each_part_of_a_name_unless_it_is_quoted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "is_plain"),
+    "text",
     [
-        ("UPDATE t SET a = coalesce(a, 0)::NUMERIC(10, 2), at = now() WHERE id IN (1, 2)", True),
-        ("UPDATE t SET a = initcap(a)", False),
-        ("UPDATE t SET a = (SELECT a FROM some_view)", False),
+        "INSERT INTO permission (delete, id) VALUES (1, 2)",
+        "SELECT max(merge) AS from FROM t",
+        "UPDATE t SET s = '/*! x */' RETURNING n AS limit",
     ],
 )
-def test_any_function_or_subquery_may_write(text: str, is_plain: bool) -> None:
-    assert is_plain == analyse(text, "postgres").statement.is_plain
+def test_a_keyword_in_a_name_or_string_is_accepted(text: str) -> None:
+    assert analyse(text, "postgres").statement.kind.name == text.split()[0].replace("SELECT", "READ")
+
+
+def test_the_quoting_modes_of_mariadb_are_understood() -> None:
+    statement = analyse(r"""UPDATE "order" SET "key" = '/*!' WHERE a LIKE b ESCAPE '\'""" + " ", "mysql", backslash_escapes=False).statement
+
+    assert ("order", "key") == (statement.targets[0].name, statement.assignments[0].column)
 
 
 def test_a_string_function_named_like_a_statement_is_a_read() -> None:

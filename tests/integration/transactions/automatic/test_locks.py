@@ -8,8 +8,8 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
 from quorate.cluster.wire.errors import Refused
-from tests.support.transactions.automatic.shop import ITEM, ITEMS, SERVERS, Shop, change, run
-from tests.support.waiting import PATIENCE_S
+from tests.support.transactions.automatic.shop import ITEM, ITEMS, SERVERS, Shop, Stop, change, run
+from tests.support.waiting import PATIENCE_S, until
 
 NEXT = "SELECT id FROM item ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
 
@@ -78,3 +78,44 @@ async def test_upserts_of_neighbouring_new_keys_do_not_wait_for_each_other(shop:
         await change(shop, f"{upsert.format(5)} n = 1")
 
     assert [(5,)] == await shop.rows("SELECT count(*) FROM item")
+
+
+@pytest.mark.parametrize("shop", SERVERS, indirect=True)
+async def test_a_joined_update_does_not_lock_the_rows_that_it_only_reads_exclusively(shop: Shop) -> None:
+    await shop.execute(ITEM, ITEMS, "CREATE TABLE price (id INT PRIMARY KEY, cents INT)", "INSERT INTO price VALUES (1, 5)")
+    update = "UPDATE item JOIN price AS p ON p.id = 1 SET item.n = p.cents WHERE item.id = {}"
+    if shop.kind == "postgresql":
+        update = "UPDATE item SET n = p.cents FROM price AS p WHERE p.id = 1 AND item.id = {}"
+    async with shop.tx, shop.tx.begin(timeout=PATIENCE_S), shop.database.session() as session:
+        await run(session, update.format(1))
+        await change(shop, update.format(2))
+
+    assert [(5,), (5,), (30,)] == await shop.rows("SELECT n FROM item ORDER BY id")
+
+
+@pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
+async def test_the_undo_locks_rows_in_the_order_of_the_statements(shop: Shop) -> None:
+    """Another session has the first row and wants the second. An undo that held the second would deadlock with it."""
+    await shop.execute(ITEM, ITEMS)
+    async with shop.tx, shop.database.engine.connect() as other:
+
+        async def lock_second_row() -> None:
+            await until(
+                lambda: shop.rows(
+                    "SELECT 1 FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE NOT granted AND datname = current_database()"
+                ),
+                "the undo waits",
+            )
+            try:
+                await other.execute(text("SELECT id FROM item WHERE id = 2 FOR UPDATE NOWAIT"))
+            finally:
+                await other.rollback()
+
+        with pytest.raises(Stop):
+            async with shop.tx.begin(timeout=PATIENCE_S):
+                async with shop.database.session() as session:
+                    await run(session, "UPDATE item SET n = 0 WHERE id = 1", "DELETE FROM item WHERE id = 2", "INSERT INTO item VALUES (2)")
+                await other.execute(text("SELECT id FROM item WHERE id = 1 FOR UPDATE"))
+                locking = asyncio.create_task(lock_second_row())
+                raise Stop
+        await locking

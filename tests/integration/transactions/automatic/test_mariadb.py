@@ -171,3 +171,32 @@ async def test_a_subquery_of_a_write_reads_the_latest_rows_as_in_a_plain_transac
         result = await session.execute(text("DELETE FROM item WHERE id IN (SELECT id FROM sold)"))
 
     assert 1 == result.rowcount
+
+
+async def test_a_cascade_into_a_database_that_the_user_cannot_see_is_refused(mariadb: Server, tmp_path: Path) -> None:
+    name, other = await mariadb.new_database(), await mariadb.new_database()
+    await as_administrator(mariadb, ITEM, ITEMS, "CREATE TABLE free (id INT PRIMARY KEY)", "INSERT INTO free VALUES (1)", database=name)
+    await as_administrator(
+        mariadb, f"CREATE TABLE part (item INT, FOREIGN KEY (item) REFERENCES {name}.item (id) ON DELETE CASCADE)", database=other
+    )
+    shop = Shop("mariadb", mariadb.url(name, "asyncmy", await new_user(mariadb, f"ALL ON {name}.*")), tmp_path / "log")
+    async with shop.tx:
+        await shop.assert_undone("free", "DELETE FROM free")
+        await shop.assert_refused(r"GRANT REFERENCES ON \*\.\*", "DELETE FROM item")
+    await shop.close()
+
+
+async def test_an_insert_is_not_confused_with_an_older_row(shop: Shop) -> None:
+    await shop.execute(
+        "CREATE TABLE hidden_key (id INT AUTO_INCREMENT INVISIBLE PRIMARY KEY, a INT, b INT)",
+        "CREATE TABLE moved_key (id INT PRIMARY KEY, n INT)",
+        "INSERT INTO hidden_key VALUES (7, 7)",
+        "INSERT INTO moved_key VALUES (1, 1)",
+        "CREATE TRIGGER moved BEFORE INSERT ON moved_key FOR EACH ROW SET NEW.id = NEW.id + 10",
+    )
+    async with shop.tx:
+        await shop.assert_undone("hidden_key", "INSERT INTO hidden_key VALUES (1, 2)")
+        if shop.kind == "mysql":
+            await shop.assert_refused("could not be identified", "INSERT INTO moved_key VALUES (1, 2)")
+        else:
+            await shop.assert_undone("moved_key", "INSERT INTO moved_key VALUES (1, 2)")

@@ -33,10 +33,12 @@ async def test_an_undo_after_a_migration_ends_and_reports_what_it_cannot_restore
         dropped = await shop.rolled_back("DELETE FROM item WHERE id = 1", meanwhile=["ALTER TABLE item DROP COLUMN old"])
         added = await shop.rolled_back("DELETE FROM item WHERE id = 1", meanwhile=["ALTER TABLE item ADD COLUMN new INT DEFAULT 7"])
         renamed = await shop.rolled_back("DELETE FROM item WHERE id = 2", meanwhile=["ALTER TABLE item RENAME COLUMN n TO count"])
+        await shop.execute("CREATE TABLE log (a INT, b INT)", "INSERT INTO log VALUES (1, 5)")
+        keyless = await shop.rolled_back("INSERT INTO log VALUES (1, 7)", meanwhile=["ALTER TABLE log RENAME COLUMN b TO c"])
         rows = await shop.rows("SELECT * FROM item ORDER BY id")
         gone = await shop.rolled_back("DELETE FROM item WHERE id = 3", meanwhile=["DROP TABLE item"])
 
-    assert [Outcome.ROLLED_BACK] * 2 + [Outcome.MIXED] * 2 == [deal.outcome for deal in (dropped, added, renamed, gone)]
+    assert [Outcome.ROLLED_BACK] * 2 + [Outcome.MIXED] * 3 == [deal.outcome for deal in (dropped, added, renamed, keyless, gone)]
     assert [(1, 10, 7), (3, 30, 7)] == rows
     assert "the column n was dropped or renamed" in str(renamed.differences)
 

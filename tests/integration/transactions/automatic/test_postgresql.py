@@ -263,3 +263,64 @@ async def test_a_change_that_the_user_could_not_undo_is_refused_or_reported(tena
 
     assert Outcome.MIXED is deal.outcome
     assert "orders 3 is missing or is hidden by row-level security" in str(deal.differences)
+
+
+async def test_a_setting_with_a_computed_name_is_restored_and_a_revoked_role_is_reported(tenants: tuple[Shop, Shop, str]) -> None:
+    shop, administrator, role = tenants
+    await administrator.execute("ALTER POLICY own ON orders USING (tenant = current_setting('app.' || 'client', true))")
+    statements = [f"SET LOCAL ROLE {role}", "SET LOCAL app.client = 'a'", "UPDATE orders SET n = 2"]
+    async with shop.tx:
+        restored = await shop.rolled_back(statements)
+        with pytest.raises(Stop):
+            async with shop.tx.begin() as revoked:
+                async with shop.database.session() as session:
+                    await run(session, *statements)
+                await administrator.execute(f"REVOKE {role} FROM {shop.database.engine.url.username}")
+                raise Stop
+
+    assert (Outcome.ROLLED_BACK, Outcome.MIXED) == (restored.outcome, revoked.outcome)
+
+
+async def test_what_the_server_would_round_repeat_or_reject_is_handled(shop: Shop) -> None:
+    await shop.execute(
+        "CREATE TABLE job (id int PRIMARY KEY, weight float8, worker int)",
+        "INSERT INTO job SELECT n, 0.1::float8 + 0.2::float8 FROM generate_series(1, 1000) AS n",
+        "CREATE TABLE page (title text UNIQUE, slug text GENERATED ALWAYS AS (title || n::text) STORED PRIMARY KEY, n int)",
+        "INSERT INTO page (title, n) VALUES ('a', 1)",
+        "CREATE TABLE log (n int)",
+        "CREATE PUBLICATION everything FOR TABLE log",
+    )
+    pick = "SELECT id FROM job ORDER BY random() LIMIT 1 FOR UPDATE SKIP LOCKED"
+    take = f"WITH next AS ({pick}) UPDATE job SET worker = 1 FROM next WHERE job.id = next.id"
+    async with shop.tx:
+        await shop.assert_undone(
+            "job", ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "SET LOCAL extra_float_digits = 0", "DELETE FROM job"]
+        )
+        await shop.assert_undone("job", take)
+        await shop.assert_refused("changed the key", "INSERT INTO page (title, n) VALUES ('a', 1) ON CONFLICT (title) DO UPDATE SET n = 2")
+        await shop.assert_refused("replica identity", "INSERT INTO log VALUES (1)")
+
+
+async def test_a_write_on_the_drivers_own_connection_is_refused(shop: Shop) -> None:
+    await shop.execute(*TABLES)
+    async with shop.tx:
+        with pytest.raises(BadRequest, match="the driver's own connection"):
+            async with shop.tx.begin(), shop.database.session() as session:
+                raw = await (await session.connection()).get_raw_connection()
+                await raw.driver_connection.execute("DELETE FROM hidden")
+
+    assert [(10,)] == await shop.rows("SELECT n FROM hidden")
+
+
+@pytest.mark.full
+async def test_concurrent_upserts_that_lose_a_race_are_not_taken_for_hidden_writes(shop: Shop) -> None:
+    await shop.execute("CREATE TABLE counter (id int PRIMARY KEY, n int)")
+
+    async def count() -> None:
+        for id in range(150):
+            await change(shop, f"INSERT INTO counter VALUES ({id}, 1) ON CONFLICT (id) DO UPDATE SET n = counter.n + 1", lock_s=PATIENCE_S)
+
+    async with shop.tx:
+        await asyncio.gather(*(count() for _ in range(6)))
+
+    assert [(900,)] == await shop.rows("SELECT sum(n) FROM counter")

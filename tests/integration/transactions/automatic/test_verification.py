@@ -88,6 +88,7 @@ async def test_a_trigger_that_only_the_undo_would_fire_is_refused_or_reported(sh
     assert (Outcome.MIXED, [(1,)], []) == (deal.outcome, await shop.rows("SELECT id FROM item"), await shop.rows("SELECT n FROM history"))
 
 
+@pytest.mark.parametrize("shop", ["sqlite", "mariadb"], indirect=True)  # PostgreSQL checks at the end of the session.
 async def test_a_refusal_after_the_statement_has_run_lasts_until_a_savepoint_rolls_it_back(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS, HISTORY, *logging_trigger(shop, "UPDATE"))
     async with shop.tx:
@@ -102,3 +103,26 @@ async def test_a_refusal_after_the_statement_has_run_lasts_until_a_savepoint_rol
             await run(session, "DELETE FROM item WHERE id = 3")
 
     assert (START[:2], []) == (await shop.rows(ALL), await shop.rows("SELECT n FROM history"))
+
+
+async def test_a_trigger_may_not_keep_a_date_or_change_an_amount_during_the_undo(shop: Shop) -> None:
+    later = "CASE WHEN OLD.paid > NEW.paid THEN OLD.paid ELSE NEW.paid END"
+    for column, value in ("paid", later), ("n", "OLD.n - 5"):
+        await shop.execute(
+            "DROP TABLE IF EXISTS item",
+            *(["DROP FUNCTION IF EXISTS t"] if shop.kind == "postgresql" else []),
+            "CREATE TABLE item (id INT PRIMARY KEY, n INT, paid TIMESTAMP NULL)",
+            "INSERT INTO item VALUES (1, 100, '2001-01-01 00:00:00')",
+            *setting_trigger(shop, column, value),
+        )
+        async with shop.tx:
+            await shop.assert_refused(f"to {column}, and the database stored", "UPDATE item SET paid = '2002-01-01 00:00:00'")
+
+
+async def test_a_row_stays_if_a_later_session_could_not_undo_its_change(shop: Shop) -> None:
+    await shop.execute(ITEM, ITEMS)
+    first, second = "UPDATE item SET n = 1 WHERE id = 1", "UPDATE item SET n = 2 WHERE id = 1"
+    async with shop.tx:
+        deal = await shop.rolled_back(first, second, meanwhile=[first])
+
+    assert (Outcome.MIXED, [(1,)]) == (deal.outcome, await shop.rows("SELECT n FROM item WHERE id = 1"))
