@@ -6,7 +6,7 @@ image into a session variable. That takes no lock beyond the statement's own, an
 
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from quorate.transactions.automatic.capture import Capture, Captured, Written, differences
 from quorate.transactions.automatic.catalogue import Table, refused
@@ -117,15 +117,33 @@ def _insert_in_mariadb(capture: Capture, statement: Insert, table: Table) -> tup
         return result, new_rows.changes(result, copies)
     result, returned = _run_returning(capture, statement, table, text)
     copies = _copied_rows(capture, table) if statement.assignments else []
-    # A row is returned each time that it is written, and copied each time that it is updated.
-    written_count = Counter(identity(table, row) for row in returned)
-    written_count.subtract(identity(table, row) for row in copies)
-    before = {each: row for row in reversed(copies) if written_count[each := identity(table, row)] <= 0}
-    after = list({identity(table, row): row for row in returned}.values()) if copies else returned
-    rowcount, lastrowid = _as_without_returning(statement, table, returned, copies)
-    if not statement.returning:
-        result = result._replace(rowcount=rowcount, lastrowid=lastrowid)
-    return result, differences(table, list(before.values())[::-1], after)
+    events = list(_paired_with_copies(table, returned, copies, table.named(each.column for each in statement.assignments)))
+    if not statement.returning:  # With a result set, MariaDB reports neither the row count nor the insert id. A changed row counts twice.
+        rowcount = sum(1 if before is None or before == after else 2 for before, after in events)
+        result = result._replace(rowcount=rowcount, lastrowid=_insert_id(capture, statement, table, events))
+    if not copies:
+        return result, events
+    if sum(before is not None for before, _ in events) < len(copies):
+        raise refused(table.name, "an upsert changed the key of a row, or updated a row that has no key")
+    changes: dict[Identity, Change] = {}
+    for before, after in events:  # The statement may write a row several times.
+        key = identity(table, after or {})
+        changes[key] = Change(changes[key].before if key in changes else before, after)
+    return result, list(changes.values())
+
+
+def _paired_with_copies(table: Table, returned: Sequence[Row], copies: Sequence[Row], assigned: Sequence[str]) -> Iterator[Change]:
+    """A row is returned each time that it is written, and copied each time that it is updated, in the same order."""
+    waiting = list(reversed(copies))
+    compared = [name for name in table.stored if name in assigned or not table.columns[name].is_stamped]
+    inserted = Counter(identity(table, row) for row in returned) - Counter(identity(table, row) for row in copies)
+    for row in returned:
+        if inserted[identity(table, row)] or not waiting:
+            inserted[identity(table, row)] -= 1
+            yield Change(None, row)
+        else:
+            before = waiting.pop()  # RETURNING shows a new ON UPDATE timestamp even if the row was not written.
+            yield Change(before, row if any(before[name] != row[name] for name in compared) else before)
 
 
 def _copying_old_rows(capture: Capture, statement: Insert, table: Table) -> str:
@@ -149,23 +167,19 @@ def _copied_rows(capture: Capture, table: Table) -> list[Row]:
     return [capture.rows.decoded(table, table.imaged, [None if text == "-" else bytes.fromhex(text) for text in row]) for row in rows]
 
 
-def _as_without_returning(statement: Insert, table: Table, returned: Sequence[Row], copies: Sequence[Row]) -> tuple[int, int]:
-    """Computes the row count and the insert id, which MariaDB does not report together with a result. An updated row counts twice."""
-    waiting = list(reversed(copies))
-    inserted, changed = [], []
-    for row in returned:
-        if not waiting or identity(table, waiting[-1]) != identity(table, row):
-            inserted.append(row)
-        elif waiting.pop() != row:
-            changed.append(row)
+def _insert_id(capture: Capture, statement: Insert, table: Table, events: Sequence[Change]) -> int:
+    """Returns the first generated key, or else the key of the last row that the statement tried to write."""
     column = next((name for name, each in table.columns.items() if each.is_auto_increment), None)
-    if column is None or not returned:
-        lastrowid = 0
-    elif inserted and column not in given_columns(statement, table):
-        lastrowid = inserted[0][column]
-    else:
-        lastrowid = returned[-1][column] if inserted or changed or "LAST_INSERT_ID" in statement.tail.upper() else 0
-    return len(returned) + len(changed), lastrowid
+    keys = [(before, after[column]) for before, after in events if column and after]
+    inserted = [key for before, key in keys if before is None]
+    if column is None or not (any(before != after for before, after in events) or "LAST_INSERT_ID" in statement.tail.upper()):
+        return 0
+    given = constant_rows(capture, statement, table)
+    if inserted and (column not in given_columns(statement, table) or (given and column not in given[0])):
+        return int(inserted[0])
+    if statement.on_conflict is OnConflict.IGNORE and given and column in given[-1]:
+        return int(capture.sql.rows(f"SELECT {given[-1][column]}")[0][0])
+    return int(keys[-1][1])
 
 
 def _replace(capture: Capture, statement: Insert, table: Table) -> Captured | None:

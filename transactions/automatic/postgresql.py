@@ -90,11 +90,10 @@ SELECT DISTINCT (regexp_matches(source, $$current_setting\s*\(\s*'(\w+(?:\.\w+)+
 """
 # The system catalogues are included, so that TRUNCATE, DDL and large objects in a function are noticed too.
 COUNTS = """
-SELECT coalesce(pg_partition_root(oid), oid)::bigint, coalesce(pg_partition_root(oid), oid::regclass)::text, n, deleted FROM (
-    SELECT oid, pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid),
-        pg_stat_get_xact_tuples_deleted(oid)
+SELECT coalesce(pg_partition_root(oid), oid)::bigint, coalesce(pg_partition_root(oid), oid::regclass)::text, n, pg_stat_get_xact_tuples_deleted(oid) FROM (
+    SELECT oid, pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid)
     FROM pg_class WHERE relkind IN ('r', 'm') OFFSET 0
-) AS counts (oid, n, deleted) WHERE n > 0 UNION ALL SELECT NULL, NULL, NULL, NULL WHERE NOT current_setting('track_counts')::boolean
+) AS counts (oid, n) WHERE n > 0 UNION ALL SELECT NULL, NULL, NULL, NULL WHERE NOT current_setting('track_counts')::boolean
 """
 
 

@@ -18,7 +18,7 @@ FORMAT = 2
 
 
 class Change(NamedTuple):
-    """One row before and after a statement. For an update, both images have only the key and the columns that changed."""
+    """One row before and after a statement. An update that keeps the key has only the key and the changed columns."""
 
     before: Row | None
     after: Row | None

@@ -221,7 +221,8 @@ def _reduced(written: Written) -> TableChanges:
         if before is not None and after is not None:
             if before == after:
                 continue
-            names = [name for name in names if name in before and (name in table.key or before[name] != after[name])]
+            if identity(table, before) == identity(table, after):
+                names = [name for name in names if name in before and (name in table.key or before[name] != after[name])]
         changes.append(Change(*(row and {name: row[name] for name in names} for row in (before, after))))
     return TableChanges(table.place, table.stored, table.key, tuple(name for name in table.stored if name in written.columns), changes)
 

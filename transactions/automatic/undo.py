@@ -213,7 +213,7 @@ class Undo:
         if now is None:
             return changed_by_others(table, change, None)
         different = [name for name, image in after.items() if now[name] != image] if self._rules.compares() else []
-        if own := [name for name in different if before is None or name in written]:
+        if own := [name for name in different if before is None or name in written or identity(table, before) != identity(table, after)]:
             return changed_by_others(table, change, now, own)
         if before is None:
             return Restoration(table, change, now, None, frozenset(), len(current))
