@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.automatic.sql import Sql
-from quorate.transactions.automatic.statement import Kind
+from quorate.transactions.automatic.syntax.statement import Kind
 
 if TYPE_CHECKING:
-    from quorate.transactions.automatic.dialect import Images
+    from quorate.transactions.automatic.dialects.base import Images
 
 DEFINITIONS_MAX = 5_000
 """The number of table definitions that one database caches."""
@@ -85,7 +85,7 @@ class Table:
     key_index: str = ""
     """The index that a locking read by key must use, where a table scan would lock other rows too."""
     unique: tuple[tuple[str, ...], ...] = ()
-    """All unique keys, where REPLACE needs them. An empty name stands for an expression or a prefix."""
+    """The unique indexes, except on PostgreSQL. An empty name stands for an expression, a prefix or a partial index."""
     indexed: frozenset[str] = frozenset()
     foreign: frozenset[str] = frozenset()
     """The columns of the table's own foreign keys."""

@@ -13,16 +13,16 @@ from sqlalchemy.util import await_only
 from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.wire.errors import Refused, Uncertain
 from quorate.transactions.automatic.catalogue import Table
-from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.dialects.base import Images
+from quorate.transactions.automatic.dialects.mariadb import MariaDBImages
+from quorate.transactions.automatic.dialects.postgresql import PostgreSQLImages
+from quorate.transactions.automatic.dialects.sqlite import SQLiteImages
 from quorate.transactions.automatic.interception import attach, install
-from quorate.transactions.automatic.mariadb import MariaDBImages
-from quorate.transactions.automatic.postgresql import PostgreSQLImages
 from quorate.transactions.automatic.record import Step, pack
 from quorate.transactions.automatic.recorder import Recorder
 from quorate.transactions.automatic.rollback import BranchRollback
 from quorate.transactions.automatic.rows import Identity
 from quorate.transactions.automatic.sql import Sql
-from quorate.transactions.automatic.sqlite import SQLiteImages
 from quorate.transactions.automatic.undo import Rules
 from quorate.transactions.automatic.undo_table import UndoTable
 from quorate.transactions.databases.database import RUN_S, SqlDatabase

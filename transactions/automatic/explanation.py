@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from quorate.transactions.automatic.analysis import analyse
-from quorate.transactions.automatic.capture import Capture
+from quorate.transactions.automatic.capturing.capture import Capture
+from quorate.transactions.automatic.capturing.modifications import targets_of
 from quorate.transactions.automatic.catalogue import Action, Table
 from quorate.transactions.automatic.database import AutomaticDatabase
-from quorate.transactions.automatic.modifications import targets_of
-from quorate.transactions.automatic.statement import Insert, Kind, LockingRead, Modification, OnConflict
+from quorate.transactions.automatic.syntax.analysis import analyse
+from quorate.transactions.automatic.syntax.statement import Insert, Kind, LockingRead, Modification, OnConflict
 
 ROWS_MAX = 5
 """The number of selected rows whose keys are shown."""

@@ -5,24 +5,24 @@ record is known to be usable.
 """
 
 import re
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
 from quorate.cluster.wire.errors import BadRequest, Refused
-from quorate.transactions.automatic.analysis import analyse
-from quorate.transactions.automatic.capture import Capture, Written
-from quorate.transactions.automatic.catalogue import Settings, Table, refused
-from quorate.transactions.automatic.dialect import Images
-from quorate.transactions.automatic.inserts import insert
-from quorate.transactions.automatic.locking_reads import CheckFree, read_locking
-from quorate.transactions.automatic.modifications import modify
+from quorate.transactions.automatic.capturing.capture import Capture, Written
+from quorate.transactions.automatic.capturing.inserts import insert
+from quorate.transactions.automatic.capturing.locking_reads import CheckFree, read_locking
+from quorate.transactions.automatic.capturing.modifications import modify
+from quorate.transactions.automatic.catalogue import Settings, Table
+from quorate.transactions.automatic.dialects.base import Images
 from quorate.transactions.automatic.record import Change, Step, TableChanges
+from quorate.transactions.automatic.rehearsal import forms_of, needs_rehearsal, rehearse
 from quorate.transactions.automatic.rows import Identity, batches, identity
 from quorate.transactions.automatic.sql import MARKER, Result
-from quorate.transactions.automatic.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
-from quorate.transactions.automatic.undo import rehearse
+from quorate.transactions.automatic.syntax.analysis import analyse
+from quorate.transactions.automatic.syntax.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
 
 _CUSTOM_SETTING = re.compile(r"\w+(\.\w+)+")
 _ROW_OF_PLACEHOLDERS = re.compile(r"\bVALUES?\s*(\(\s*%s\s*(?:,\s*%s\s*)*\))(?!\s*,)", re.IGNORECASE)
@@ -167,7 +167,7 @@ class Recorder:
                 continue
             table, _, changes = written[0]
             rows = {identity(table, row) for change in changes for row in change if row is not None}
-            form = (settings, tables[0][:-1], _forms(written[0])) if len(written) == 1 else None
+            form = (settings, tables[0][:-1], forms_of(written[0])) if len(written) == 1 else None
             if form is not None and form == last_form and seen.isdisjoint(rows):
                 steps[-1].tables[0].changes.extend(tables[0].changes)
                 seen |= rows
@@ -180,30 +180,20 @@ class Recorder:
     def needs_finishing(self) -> bool:
         """Whether `finish` has to query the database."""
         audit = self._capture.audit
-        return audit.has_unchecked or audit.is_continuous or self._has_deferred_work() or any(map(_needs_rehearsal, self._written()))
+        return audit.has_unchecked or audit.is_continuous or self._has_deferred_work() or any(map(needs_rehearsal, self._written()))
 
     def finish(self, steps: Sequence[Step]) -> None:
         """Runs after the application's last statement. Raises BadRequest if the session cannot be undone."""
         capture = self._capture
-        unproven = [each for each in self._written() if _needs_rehearsal(each)]
-        if unproven or self._has_deferred_work():
+        is_unproven = any(map(needs_rehearsal, self._written()))
+        if is_unproven or self._has_deferred_work():
             if self._has_deferred_work():
                 capture.audit.start()
             capture.images.defer_constraints(capture.sql, deferred=False)
         self._check_audit()
-        if not unproven:
-            return
-        capture.audit.is_continuous = False
-        if problem := rehearse(capture, steps, self._tables_with_unrehearsed_inserts()):
-            raise refused(unproven[0].table.name, f"the session does not commit, because a trial of its undo failed: {problem}")
-        for each in unproven:
-            each.table.rehearsed.update(_forms(each))
-
-    def _tables_with_unrehearsed_inserts(self) -> set[Table]:
-        """The rows of a log stay during a rehearsal, so the new rows to which they may refer must stay too."""
-        inserted = {each.table for each in self._written() if Kind.DELETE in _forms(each)}
-        logs = set(filter(_is_plain_log, inserted))
-        return inserted if any(table.foreign for table in logs) else logs
+        if is_unproven:
+            capture.audit.is_continuous = False
+            rehearse(capture, steps, list(self._written()))
 
     def _has_deferred_work(self) -> bool:
         return self._capture.images.language == "postgres" and any(each.table.has_triggers for each in self._written())
@@ -225,23 +215,3 @@ def _reduced(written: Written) -> TableChanges:
                 names = [name for name in names if name in before and (name in table.key or before[name] != after[name])]
         changes.append(Change(*(row and {name: row[name] for name in names} for row in (before, after))))
     return TableChanges(table.place, table.stored, table.key, tuple(name for name in table.stored if name in written.columns), changes)
-
-
-def _forms(written: Written) -> set[Hashable]:
-    """Returns the kinds of statement that undo the changes. An UPDATE is represented by its columns."""
-    columns = frozenset(written.columns)
-    return {
-        Kind.DELETE if before is None else Kind.INSERT if after is None else columns for before, after in written.changes if before != after
-    }
-
-
-def _needs_rehearsal(written: Written) -> bool:
-    """An undo can fail for lack of a privilege, or fire triggers that the statement did not fire. One success for each form of change
-    rules this out, except where the result depends on the rows."""
-    table, forms = written.table, _forms(written)
-    return bool(forms) and (table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.rehearsed)
-
-
-def _is_plain_log(table: Table) -> bool:
-    """Whether the table has no key to find a row, and nothing that makes the undo depend on the row."""
-    return not (table.key or table.triggered or table.has_row_security)

@@ -8,17 +8,14 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from quorate.transactions.automatic.capture import Capture
+from quorate.transactions.automatic.attempts import NotRestored
+from quorate.transactions.automatic.capturing.capture import Capture
+from quorate.transactions.automatic.capturing.dependents import Affected, children
 from quorate.transactions.automatic.catalogue import Place, Table
-from quorate.transactions.automatic.dependents import Affected, children
 from quorate.transactions.automatic.differences import row_name, shown
 from quorate.transactions.automatic.record import Change
 from quorate.transactions.automatic.rows import Identity, Row, identity, is_anonymous
 from quorate.transactions.automatic.trigger_columns import may_set
-
-
-class NotRestored(Exception):
-    """The verification failed. The message is the reason."""
 
 
 class Restoration(NamedTuple):

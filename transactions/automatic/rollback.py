@@ -5,11 +5,11 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.cluster.wire.errors import Unavailable
 from quorate.transactions.automatic import record_format_1
-from quorate.transactions.automatic.capture import Capture
-from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.attempts import NotRestored, attempt
+from quorate.transactions.automatic.capturing.capture import Capture
+from quorate.transactions.automatic.dialects.base import Images
 from quorate.transactions.automatic.record import FORMAT, Step, decode, pack, steps_of
-from quorate.transactions.automatic.restoring import NotRestored
-from quorate.transactions.automatic.undo import Rules, Undo, attempt, undo
+from quorate.transactions.automatic.undo import Rules, Undo, undo
 from quorate.transactions.automatic.undo_table import PARKED, Found, UndoTable
 from quorate.transactions.resources import BranchId
 

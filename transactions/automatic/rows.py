@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from quorate.transactions.automatic.catalogue import Table
-from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.dialects.base import Images
 from quorate.transactions.automatic.sql import Sql
 
 T = TypeVar("T")

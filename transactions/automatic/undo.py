@@ -4,18 +4,17 @@ A row is written only if it is as the transaction left it, and the write stands 
 as it is and is reported, so that the outcome is `mixed`.
 """
 
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
-from typing import Any
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
 
-from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.automatic.capture import Capture
+from quorate.transactions.automatic.attempts import NotRestored, attempt
+from quorate.transactions.automatic.capturing.capture import Capture
+from quorate.transactions.automatic.capturing.dependents import by_identity
 from quorate.transactions.automatic.catalogue import Place, Table
-from quorate.transactions.automatic.dependents import by_identity
 from quorate.transactions.automatic.differences import Difference, changed_by_others, described, not_restored
+from quorate.transactions.automatic.migrations import current_table, stored_changes
 from quorate.transactions.automatic.record import Change, Step, TableChanges
-from quorate.transactions.automatic.restoring import NotRestored, Overridden, Restoration, restore
+from quorate.transactions.automatic.restoring import Overridden, Restoration, restore
 from quorate.transactions.automatic.rows import Identity, Row, identity, is_anonymous
 
 FAILED_ATTEMPTS_MAX = 5_000
@@ -42,15 +41,16 @@ def undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[
         with suppress(NotRestored), attempt(capture), capture.images.using(capture.sql, step.settings):
             for recorded in step.tables:
                 if recorded.key:
-                    _lock(capture, table := _table(capture, recorded), _changes(table, recorded), recorded.written)
-    return _undo(capture, steps, rules, later)
+                    _lock(capture, table := current_table(capture, recorded), stored_changes(table, recorded), recorded.written)
+    return undo_locked(capture, steps, rules, later)
 
 
-def _undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[Step]) -> "Undo":
+def undo_locked(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[Step]) -> "Undo":
+    """Undoes the steps after setting the savepoint `quorate_undo`."""
     capture.sql.execute("SAVEPOINT quorate_undo")
     # The statements may have relied on deferred constraints. If one fails at the end, only an immediate check shows which row causes it.
     capture.images.defer_constraints(capture.sql, deferred=True)
-    done = Undo(capture, rules, steps, later)
+    done = Undo(capture, rules, later).run(steps)
     if capture.images.language != "postgres":
         return done
     try:
@@ -64,56 +64,14 @@ def _undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence
         capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
         capture.catalogue.reset()
         capture.images.defer_constraints(capture.sql, deferred=False)
-        return Undo(capture, rules, steps, later)
+        return Undo(capture, rules, later).run(steps)
     return done
 
 
-def rehearse(capture: Capture, steps: Sequence[Step], keeping: Collection[Table]) -> str:
-    """Undoes the steps before they are committed, and then rolls the undo back. Returns what it could not restore, if anything.
-
-    The new rows of the tables in `keeping` stay, because finding them would scan and lock other rows. For these tables it only checks that
-    a DELETE is allowed."""
-    try:
-        for table in keeping:
-            with attempt(capture):
-                capture.catalogue.references(table)
-                capture.sql.execute(f"DELETE FROM {table.sql} WHERE 1 = 0")
-    except NotRestored as reason:
-        return str(reason)
-    capture.audit.stop()
-    places = {table.place for table in keeping}
-
-    def reduced(table: TableChanges) -> TableChanges:
-        return table._replace(changes=[change for change in table.changes if change.before or table.place not in places])
-
-    done = _undo(capture, [Step(settings, list(map(reduced, tables))) for settings, tables in steps], Rules(), ())
-    capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
-    return done.differences[0].text if done.differences else ""
-
-
-@contextmanager
-def attempt(capture: Capture) -> Iterator[None]:
-    """Runs the block in a savepoint. Any failure that would recur on a retry is rolled back and raised as NotRestored."""
-    sql = capture.sql
-    sql.execute("SAVEPOINT quorate_attempt")
-    try:
-        yield
-    except (NotRestored, BadRequest, sql.connection.dialect.loaded_dbapi.Error) as error:
-        if not isinstance(error, NotRestored | BadRequest) and capture.images.is_transient(error):
-            raise
-        capture.audit.stop()
-        sql.execute("ROLLBACK TO SAVEPOINT quorate_attempt")
-        sql.execute("RELEASE SAVEPOINT quorate_attempt")
-        raise NotRestored(message_of(error)) from None
-    finally:
-        sql.values = []
-    sql.execute("RELEASE SAVEPOINT quorate_attempt")
-
-
 class Undo:
-    """One pass over the steps of a record, which runs when the object is created."""
+    """One pass over the steps of a record."""
 
-    def __init__(self, capture: Capture, rules: Rules, steps: Sequence[Step], later: Sequence[Step]) -> None:
+    def __init__(self, capture: Capture, rules: Rules, later: Sequence[Step]) -> None:
         self.differences: list[Difference] = []
         self.remaining: list[Step] = []
         """The changes that were not undone."""
@@ -124,9 +82,12 @@ class Undo:
         """Rows with a change that was not undone. Their earlier changes must stay too."""
         self._overridden: dict[tuple[Place, Identity], dict[str, Overridden]] = {}
         self._failed_count = 0
+
+    def run(self, steps: Sequence[Step]) -> "Undo":
         for step in reversed(steps):
             with ExitStack() as settings:
                 self._undo_step(self.adjusted(step), settings)
+        return self
 
     @property
     def description(self) -> str:
@@ -164,8 +125,8 @@ class Undo:
         for recorded, rest in zip(step.tables, kept):
             try:
                 with attempt(self._capture):
-                    table = _table(self._capture, recorded)
-                    changes = _changes(table, recorded)
+                    table = current_table(self._capture, recorded)
+                    changes = stored_changes(table, recorded)
                     now = _lock(self._capture, table, changes, recorded.written)
             except NotRestored as reason:
                 rest.changes.extend(recorded.changes)
@@ -256,23 +217,6 @@ class Undo:
         return ""
 
 
-def _table(capture: Capture, recorded: TableChanges) -> Table:
-    """Returns the current definition, limited to what the record knows. Columns that were dropped since then need no value."""
-    table = capture.catalogue.table(recorded.place)
-    if table.stored == recorded.columns and table.key == recorded.key:
-        return table
-    dropped, added = set(recorded.columns) - table.columns.keys(), set(table.stored) - set(recorded.columns)
-    needed = {name for change in recorded.changes for name in change.before or () if added}.union(recorded.key)
-    needed.update(name for _, after in recorded.changes if after and is_anonymous(recorded.key, after) for name in after)
-    if missing := dropped & needed:
-        raise NotRestored(f"the column {', '.join(sorted(missing))} was dropped or renamed")
-    required = sorted(name for name in added if table.columns[name].is_required)
-    if required and any(change.after is None for change in recorded.changes):
-        raise NotRestored(f"the new column {', '.join(required)} has no default")
-    columns = {name: column for name, column in table.columns.items() if name not in added or name in table.referenced}
-    return replace(table, key=recorded.key, columns=columns, foreign=table.foreign - added)
-
-
 def _lock(capture: Capture, table: Table, changes: Sequence[Change], written: Sequence[str]) -> dict[Identity, list[Row]]:
     """Reads the current rows. The stronger lock prevents new references to them."""
     images = capture.images
@@ -281,20 +225,9 @@ def _lock(capture: Capture, table: Table, changes: Sequence[Change], written: Se
     return by_identity(table, capture.rows.read(table, wanted, images.locks if is_referenced else images.update_locks))
 
 
-def _changes(table: Table, recorded: TableChanges) -> list[Change]:
-    """Returns the changes without the columns that the table no longer stores."""
-    return [Change(*(row and {name: row[name] for name in row if name in table.stored} for row in change)) for change in recorded.changes]
-
-
 def _key(table: TableChanges, row: Row) -> Identity:
     return tuple((name, row[name]) for name in table.key)
 
 
 def _keys(table: TableChanges) -> Iterator[tuple[Place, Identity]]:
     return ((table.place, _key(table, row)) for change in table.changes for row in change if row)
-
-
-def message_of(error: Any) -> str:
-    """Returns the first line of a driver's error, without the error number."""
-    error = error.__cause__ or error
-    return str(error.args[1] if len(error.args) == 2 else error).strip().partition("\n")[0] or type(error).__name__

@@ -11,7 +11,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.dialects.base import Images
 from quorate.transactions.databases.dialect import Dialect, Failure, verbatim
 from quorate.transactions.databases.tables import REMOVED_MAX, RETENTION_MS, Tables
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId

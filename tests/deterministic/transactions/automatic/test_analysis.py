@@ -3,9 +3,9 @@
 import pytest
 
 from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.automatic.analysis import analyse
 from quorate.transactions.automatic.sql import marker
-from quorate.transactions.automatic.statement import Kind, OnConflict
+from quorate.transactions.automatic.syntax.analysis import analyse
+from quorate.transactions.automatic.syntax.statement import Kind, OnConflict
 
 
 def test_is_distinct_from_is_no_clause() -> None:

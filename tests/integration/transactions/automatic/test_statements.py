@@ -29,6 +29,7 @@ async def test_upserts_joins_and_key_changes_are_undone(shop: Shop) -> None:
     else:
         statements += [
             "INSERT INTO item (id, n) VALUES (1, 1), (2, 2), (4, 4) ON CONFLICT (id) DO UPDATE SET n = excluded.n WHERE item.n < 20",
+            "INSERT INTO item (id, n) VALUES (1, 1) ON CONFLICT (id) DO UPDATE SET id = excluded.id, n = excluded.n",
             "UPDATE item SET n = item.n - sold.n FROM sold WHERE sold.item = item.id",
             "WITH few AS (SELECT item FROM sold) UPDATE item SET n = 0 WHERE id IN (SELECT item FROM few)",
         ]

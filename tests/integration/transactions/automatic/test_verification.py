@@ -126,3 +126,12 @@ async def test_a_row_stays_if_a_later_session_could_not_undo_its_change(shop: Sh
         deal = await shop.rolled_back(first, second, meanwhile=[first])
 
     assert (Outcome.MIXED, [(1,)]) == (deal.outcome, await shop.rows("SELECT n FROM item WHERE id = 1"))
+
+
+@pytest.mark.parametrize("shop", ["sqlite", "postgresql"], indirect=True)
+async def test_a_deferred_foreign_key_that_rejects_the_undo_is_a_difference(shop: Shop) -> None:
+    await shop.execute(ITEM, "CREATE TABLE part (item INT REFERENCES item (id) DEFERRABLE INITIALLY DEFERRED)")
+    async with shop.tx:
+        deal = await shop.rolled_back("INSERT INTO item (id) VALUES (1)", meanwhile=["INSERT INTO part VALUES (1)"])
+
+    assert (Outcome.MIXED, [(1,)]) == (deal.outcome, await shop.rows("SELECT id FROM item"))

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from quorate.cluster.wire.errors import BadRequest
 from quorate.transactions.automatic.rows import UNLIMITED
-from quorate.transactions.automatic.statement import (
+from quorate.transactions.automatic.syntax.statement import (
     Assignment,
     Insert,
     Kind,
@@ -18,7 +18,7 @@ from quorate.transactions.automatic.statement import (
     Source,
     Statement,
 )
-from quorate.transactions.automatic.tokens import ParameterKey, Token, Tokens, Unsupported, tokenize
+from quorate.transactions.automatic.syntax.tokens import ParameterKey, Token, Tokens, Unsupported, tokenize
 
 CACHED_MAX = 2_000
 """The number of statements whose analysis is cached."""

@@ -7,12 +7,12 @@ from collections.abc import Hashable
 from itertools import groupby
 from typing import Any
 
-from quorate.transactions.automatic.analysis import Analyser
 from quorate.transactions.automatic.catalogue import Action, Column, Place, Reference, Table, Version, choose_key, refused
-from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.dialects.base import Images
 from quorate.transactions.automatic.sql import Sql
-from quorate.transactions.automatic.statement import Kind, Modification
-from quorate.transactions.automatic.tokens import Tokens, Unsupported, tokenize
+from quorate.transactions.automatic.syntax.analysis import Analyser
+from quorate.transactions.automatic.syntax.statement import Kind, Modification
+from quorate.transactions.automatic.syntax.tokens import Tokens, Unsupported, tokenize
 
 PERMANENT = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_MISMATCH, sqlite3.SQLITE_TOOBIG
 PRIMARY_CODE = 0xFF
@@ -24,8 +24,8 @@ NO_AFFINITY = "", "BLOB", "ANY"
 TABLE = "SELECT name, sql FROM sqlite_master WHERE name = {0} COLLATE NOCASE AND type = 'table' AND sql NOT LIKE 'CREATE VIRTUAL%'"
 COLUMNS = 'SELECT name, type, "notnull", pk, hidden FROM pragma_table_xinfo({0})'
 UNIQUE_KEYS = """
-SELECT list.name, info.name FROM pragma_index_list({0}) AS list, pragma_index_info(list.name) AS info
-WHERE list."unique" AND NOT list.partial ORDER BY list.name, info.seqno
+SELECT list.name, iif(list.partial, NULL, info.name) FROM pragma_index_list({0}) AS list, pragma_index_info(list.name) AS info
+WHERE list."unique" ORDER BY list.name, info.seqno
 """
 TRIGGERS = "SELECT sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = {0} COLLATE NOCASE"
 REFERENCES = """
@@ -60,7 +60,7 @@ class SQLiteImages(Images):
         rows = sql.rows(COLUMNS, name)
         columns = {column: Column(column, type, not (not_null or pk), hidden in GENERATED) for column, type, not_null, pk, hidden in rows}
         primary = tuple(column for column, _, _, pk, _ in sorted(rows, key=lambda row: row[3]) if pk)
-        unique = [tuple(column for _, column in parts) for _, parts in groupby(sql.rows(UNIQUE_KEYS, name), lambda part: part[0])]
+        unique = [tuple(column or "" for _, column in parts) for _, parts in groupby(sql.rows(UNIQUE_KEYS, name), lambda part: part[0])]
         key = primary or choose_key(unique, columns)
         columns |= {column: columns[column]._replace(is_in_key=True) for column in key}
         table = Table(name=name, place=("", name), sql=self.quoted("main", name), columns=columns, key=key)
@@ -72,6 +72,7 @@ class SQLiteImages(Images):
             sql=table.sql,
             columns=columns,
             key=key,
+            unique=tuple(unique),
             foreign=frozenset(table.named(column for (column,) in sql.rows('SELECT "from" FROM pragma_foreign_key_list({0})', name))),
             referenced=referenced,
             has_triggers=bool(triggers),

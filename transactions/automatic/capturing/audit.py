@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable
 
 from quorate.transactions.automatic.catalogue import Table
-from quorate.transactions.automatic.dialect import Deleted, Images
+from quorate.transactions.automatic.dialects.base import Deleted, Images
 from quorate.transactions.automatic.sql import Sql
 
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from quorate.cluster.wire.errors import Refused
-from quorate.transactions.automatic.capture import Capture
+from quorate.transactions.automatic.capturing.capture import Capture
 from quorate.transactions.automatic.catalogue import Table
 from quorate.transactions.automatic.rows import Identity, identity, labelled
 from quorate.transactions.automatic.sql import Result
-from quorate.transactions.automatic.statement import LockingRead
+from quorate.transactions.automatic.syntax.statement import LockingRead
 
 SKIPS_MAX = 100
 """How often SKIP LOCKED is repeated to pass rows that have global locks."""

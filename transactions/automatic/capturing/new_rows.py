@@ -7,13 +7,13 @@ after the statement. In both cases the rows must add up to the count that the se
 import re
 from collections.abc import Iterable, Sequence
 
-from quorate.transactions.automatic.capture import Capture, differences
+from quorate.transactions.automatic.capturing.capture import Capture, differences
 from quorate.transactions.automatic.catalogue import Table, refused
-from quorate.transactions.automatic.mariadb import INTEGERS
+from quorate.transactions.automatic.dialects.mariadb import INTEGERS
 from quorate.transactions.automatic.record import Change
 from quorate.transactions.automatic.rows import Row, any_of, identity
 from quorate.transactions.automatic.sql import MARKER, Result
-from quorate.transactions.automatic.statement import Insert
+from quorate.transactions.automatic.syntax.statement import Insert
 
 CANDIDATES_MAX = 100_000
 """The number of existing rows that are read to tell the new ones apart."""

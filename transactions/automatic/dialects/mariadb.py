@@ -14,9 +14,9 @@ from itertools import groupby
 from typing import Any
 
 from quorate.transactions.automatic.catalogue import Action, Column, Place, Reference, Settings, Table, Version, choose_key, refused
-from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.dialects.base import Images
 from quorate.transactions.automatic.sql import Sql
-from quorate.transactions.automatic.statement import Kind
+from quorate.transactions.automatic.syntax.statement import Kind
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 ZERO_TIMESTAMP = "0000-00-00 00:00:00"

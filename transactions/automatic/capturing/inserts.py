@@ -5,17 +5,18 @@ image into a session variable. That takes no lock beyond the statement's own, an
 """
 
 import json
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from quorate.transactions.automatic.capture import Capture, Captured, Written, differences
+from quorate.transactions.automatic.capturing.capture import Capture, Captured, Written, differences
+from quorate.transactions.automatic.capturing.dependents import Affected, dependents
+from quorate.transactions.automatic.capturing.new_rows import NewRows, constant_rows, equal_to, given_columns
 from quorate.transactions.automatic.catalogue import Table, refused
-from quorate.transactions.automatic.dependents import Affected, dependents
-from quorate.transactions.automatic.new_rows import NewRows, constant_rows, equal_to, given_columns
 from quorate.transactions.automatic.record import Change
 from quorate.transactions.automatic.rows import Identity, Row, any_of, identity, is_anonymous, labelled
 from quorate.transactions.automatic.sql import Result
-from quorate.transactions.automatic.statement import Insert, Kind, OnConflict
+from quorate.transactions.automatic.syntax.statement import Insert, Kind, OnConflict
 
 
 def insert(capture: Capture, statement: Insert) -> Captured:
@@ -26,11 +27,11 @@ def insert(capture: Capture, statement: Insert) -> Captured:
     if statement.on_conflict is OnConflict.REPLACE and (replaced := _replace(capture, statement, table)) is not None:
         return replaced
     if assigned and capture.images.language == "postgres":
-        result, changes = _upsert_in_postgresql(capture, statement, table, assigned)
+        result, changes = _upsert_in_postgresql(capture, statement, table)
     elif capture.images.language == "mysql":
         result, changes = _insert_in_mariadb(capture, statement, table)
     else:
-        before = _rows_that_sqlite_updates(capture, statement, table, assigned) if assigned else []
+        before = _rows_that_sqlite_updates(capture, statement, table) if assigned else []
         result, after = _run_returning(capture, statement, table, statement.text)
         if capture.images.language == "sqlite" and (table.has_triggers or assigned):  # RETURNING does not show the work of triggers.
             after = _read_again(capture, table, after)
@@ -64,7 +65,7 @@ def _check_updates(capture: Capture, table: Table, changes: Sequence[Change], *,
     capture.check_no_cascade(table, changes, followed=())
 
 
-def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table, assigned: Sequence[str]) -> tuple[Result, list[Change]]:
+def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table) -> tuple[Result, list[Change]]:
     """PostgreSQL evaluates the condition and then RETURNING for one row at a time, and RETURNING clears the variable."""
     rows, names = capture.rows, table.imaged
     images = rows.expressions(table, names, statement.target.qualifier)
@@ -89,11 +90,18 @@ def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table, ass
     return result.without_last(len(returned)), changes
 
 
-def _rows_that_sqlite_updates(capture: Capture, statement: Insert, table: Table, assigned: Sequence[str]) -> list[Row]:
+def _rows_that_sqlite_updates(capture: Capture, statement: Insert, table: Table) -> list[Row]:
     """SQLite has no variables, but a trial run has no lasting effect there, not even on generated keys."""
     sql, rows = capture.sql, capture.rows
-    if not table.key or not set(assigned).isdisjoint(table.key):
-        raise refused(table.name, "on SQLite an upsert needs a table with a key, and must not assign to that key")
+    # `id = excluded.id` changes nothing if the key is the only thing that can conflict.
+    changing = {
+        name
+        for assignment in statement.assignments
+        for name in table.named([assignment.column])
+        if any(key != table.key for key in table.unique) or re.sub(r'["\s]', "", assignment.value).lower() != f"excluded.{name.lower()}"
+    }
+    if not table.key or any(name in changing or table.columns[name].is_computed for name in table.key):
+        raise refused(table.name, "on SQLite an upsert needs a table with a key, and must not be able to change that key")
     capture.audit.stop()
     sql.execute("SAVEPOINT quorate_trial")
     try:

@@ -8,12 +8,12 @@ import json
 from typing import NamedTuple
 
 from quorate.cluster.wire.errors import Refused
-from quorate.transactions.automatic.capture import Capture, Captured, Written, differences
+from quorate.transactions.automatic.capturing.capture import Capture, Captured, Written, differences
+from quorate.transactions.automatic.capturing.dependents import Affected, check_row_count, dependents
 from quorate.transactions.automatic.catalogue import Table, refused
-from quorate.transactions.automatic.dependents import Affected, check_row_count, dependents
 from quorate.transactions.automatic.record import Change
 from quorate.transactions.automatic.rows import Identity, Row, identity, is_anonymous, labelled
-from quorate.transactions.automatic.statement import Kind, Modification, Source
+from quorate.transactions.automatic.syntax.statement import Kind, Modification, Source
 
 
 class Target(NamedTuple):

@@ -7,9 +7,9 @@ from typing import Any
 
 from quorate.cluster.wire.errors import BadRequest, Refused
 from quorate.transactions.automatic.catalogue import Action, Column, Place, Reference, Settings, Table, Version, choose_key, refused
-from quorate.transactions.automatic.dialect import Deleted, Images
+from quorate.transactions.automatic.dialects.base import Deleted, Images
 from quorate.transactions.automatic.sql import Sql
-from quorate.transactions.automatic.statement import Kind
+from quorate.transactions.automatic.syntax.statement import Kind
 
 SETTINGS = "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output", "lc_monetary", "search_path", "role"
 """The settings that determine the text of images, the tables that triggers mean, and privileges."""
@@ -90,7 +90,9 @@ SELECT DISTINCT (regexp_matches(source, $$current_setting\s*\(\s*'(\w+(?:\.\w+)+
 """
 # The system catalogues are included, so that TRUNCATE, DDL and large objects in a function are noticed too.
 COUNTS = """
-SELECT coalesce(pg_partition_root(oid), oid)::bigint, coalesce(pg_partition_root(oid), oid::regclass)::text, n, pg_stat_get_xact_tuples_deleted(oid) FROM (
+SELECT coalesce(pg_partition_root(oid), oid)::bigint, coalesce(pg_partition_root(oid), oid::regclass)::text, n,
+    pg_stat_get_xact_tuples_deleted(oid)
+FROM (
     SELECT oid, pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid)
     FROM pg_class WHERE relkind IN ('r', 'm') OFFSET 0
 ) AS counts (oid, n) WHERE n > 0 UNION ALL SELECT NULL, NULL, NULL, NULL WHERE NOT current_setting('track_counts')::boolean

@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from quorate.transactions.automatic.audit import Audit
+from quorate.transactions.automatic.capturing.audit import Audit
+from quorate.transactions.automatic.capturing.dependents import Dependents, by_identity
 from quorate.transactions.automatic.catalogue import Action, Catalogue, Table, refused
-from quorate.transactions.automatic.dependents import Dependents, by_identity
-from quorate.transactions.automatic.dialect import Images
+from quorate.transactions.automatic.dialects.base import Images
 from quorate.transactions.automatic.record import Change
 from quorate.transactions.automatic.rows import Row, Rows, is_anonymous
 from quorate.transactions.automatic.sql import Result, Sql

@@ -1,0 +1,1 @@
+"""What AT mode needs from each kind of database."""

@@ -1,0 +1,1 @@
+"""Finds the clauses of a SQL statement, or the reason why AT mode refuses it."""
