@@ -26,16 +26,18 @@ class BranchRollback:
     async def run(self, connection: AsyncConnection) -> str:
         """Returns a description of the rows that were not restored, if there are any."""
         table, branch = self._table, self._branch
-        if self._rules.leaves_tombstones() and await table.bury(connection, branch):
-            return ""
         # The undo of a later branch may update this record, so it must not find the record locked by an undo that waits for its rows.
         places = dict(await table.branches(connection, branch.gid, after=PARKED - 1))
         place = places.pop(branch.branch, PARKED)
         self._check_latest([name for name, other in places.items() if other > place != PARKED])
+        # A tombstone that fails as a duplicate takes a shared lock in InnoDB, with which two undos of one branch would deadlock.
         found = await table.find(connection, branch)
+        if found is None and self._rules.leaves_tombstones() and not await table.bury(connection, branch):
+            found = await table.find(connection, branch)  # The branch has committed in the meantime.
         if found is None or not found.changes:
             return ""
-        parked = [await table.find(connection, branch._replace(branch=name)) for name, other in places.items() if other == PARKED != place]
+        names = [name for name, other in places.items() if other == PARKED != found.place]
+        parked = [await table.find(connection, branch._replace(branch=name)) for name in names]
         try:
             done = await connection.run_sync(self._undo, found, [each for each in parked if each is not None])
         except NotRestored as reason:

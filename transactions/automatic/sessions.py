@@ -12,7 +12,7 @@ from quorate.transactions.resources import BranchId
 
 
 class AutomaticSessions:
-    """Of one database. A block inside another one of the same task and transaction joins it."""
+    """The sessions of one database. A block inside another one of the same task and transaction joins it."""
 
     def __init__(self, database: AutomaticDatabase) -> None:
         self._database = database

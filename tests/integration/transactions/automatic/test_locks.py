@@ -8,7 +8,8 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
 from quorate.cluster.wire.errors import Refused
-from tests.support.transactions.automatic.shop import ITEM, ITEMS, SERVERS, Shop, Stop, change, run
+from quorate.transactions.resources import BranchId
+from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, SERVERS, START, WAITING, Shop, Stop, change, run
 from tests.support.waiting import PATIENCE_S, until
 
 NEXT = "SELECT id FROM item ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
@@ -100,12 +101,7 @@ async def test_the_undo_locks_rows_in_the_order_of_the_statements(shop: Shop) ->
     async with shop.tx, shop.database.engine.connect() as other:
 
         async def lock_second_row() -> None:
-            await until(
-                lambda: shop.rows(
-                    "SELECT 1 FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE NOT granted AND datname = current_database()"
-                ),
-                "the undo waits",
-            )
+            await until(lambda: shop.rows(WAITING), "the undo waits")
             try:
                 await other.execute(text("SELECT id FROM item WHERE id = 2 FOR UPDATE NOWAIT"))
             finally:
@@ -119,3 +115,28 @@ async def test_the_undo_locks_rows_in_the_order_of_the_statements(shop: Shop) ->
                 locking = asyncio.create_task(lock_second_row())
                 raise Stop
         await locking
+
+
+@pytest.mark.parametrize("shop", SERVERS, indirect=True)
+async def test_two_processes_that_undo_the_same_branch_do_not_deadlock(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    await shop.execute(ITEM, ITEMS)
+    async with shop.tx:
+        database, both, arrived = shop.database._resource, asyncio.Barrier(2), []
+        find = database.undo_table.find
+
+        async def find_together(*arguments):
+            arrived.append(True)
+            if len(arrived) <= 2:
+                await both.wait()
+            return await find(*arguments)
+
+        monkeypatch.setattr(database.undo_table, "find", find_together)
+        with pytest.raises(Stop):
+            async with shop.tx.begin(timeout=PATIENCE_S) as deal:
+                async with shop.database.session() as session:
+                    await run(session, "DELETE FROM item")
+                branch = BranchId(deal.log.id, deal.gid, "shop.1")
+                assert ["", ""] == await asyncio.gather(database.undo(branch), database.undo(branch))
+                raise Stop
+
+    assert START == await shop.rows(ALL)

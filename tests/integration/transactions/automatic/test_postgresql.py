@@ -10,8 +10,8 @@ from sqlalchemy import text
 from quorate.cluster.wire.errors import BadRequest, Refused
 from quorate.transactions import Outcome
 from tests.support.databases import Server, as_administrator, new_user
-from tests.support.transactions.automatic.shop import Shop, Stop, change, run
-from tests.support.waiting import PATIENCE_S
+from tests.support.transactions.automatic.shop import WAITING, Shop, Stop, change, run
+from tests.support.waiting import PATIENCE_S, until
 
 FUNCTION = """
 CREATE FUNCTION spend() RETURNS int LANGUAGE sql AS 'UPDATE hidden SET n = n - 1; SELECT 1';
@@ -312,15 +312,21 @@ async def test_a_write_on_the_drivers_own_connection_is_refused(shop: Shop) -> N
     assert [(10,)] == await shop.rows("SELECT n FROM hidden")
 
 
-@pytest.mark.full
-async def test_concurrent_upserts_that_lose_a_race_are_not_taken_for_hidden_writes(shop: Shop) -> None:
-    await shop.execute("CREATE TABLE counter (id int PRIMARY KEY, n int)")
+async def test_an_upsert_that_loses_a_race_is_not_taken_for_a_hidden_write(shop: Shop) -> None:
+    """The older index pauses the upsert after its check for conflicts and before it reaches the primary key."""
+    await shop.execute(
+        "CREATE FUNCTION pause(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql "
+        "AS $$ BEGIN PERFORM pg_advisory_xact_lock(n); RETURN n; END $$",
+        "CREATE TABLE counter (id int, n int)",
+        "CREATE INDEX ON counter (pause(n))",
+        "ALTER TABLE counter ADD PRIMARY KEY (id)",
+    )
+    async with shop.tx, shop.database.engine.connect() as other:
+        await other.execute(text("SELECT pg_advisory_xact_lock(1)"))
+        upsert = asyncio.create_task(change(shop, "INSERT INTO counter VALUES (1, 1) ON CONFLICT (id) DO UPDATE SET n = counter.n + 1"))
+        await until(lambda: shop.rows(WAITING), "the upsert is paused")
+        await other.execute(text("INSERT INTO counter VALUES (1, 5)"))
+        await other.commit()
+        await upsert
 
-    async def count() -> None:
-        for id in range(150):
-            await change(shop, f"INSERT INTO counter VALUES ({id}, 1) ON CONFLICT (id) DO UPDATE SET n = counter.n + 1", lock_s=PATIENCE_S)
-
-    async with shop.tx:
-        await asyncio.gather(*(count() for _ in range(6)))
-
-    assert [(900,)] == await shop.rows("SELECT sum(n) FROM counter")
+    assert [(6,)] == await shop.rows("SELECT n FROM counter")

@@ -105,6 +105,8 @@ ITEM = "CREATE TABLE item (id INTEGER PRIMARY KEY, n INT CHECK (n >= 0), name VA
 ITEMS = "INSERT INTO item VALUES (1, 10, 'chair'), (2, 20, NULL), (3, 30, 'table')"
 START = [(1, 10, "chair"), (2, 20, None), (3, 30, "table")]
 ALL = "SELECT id, n, name FROM item ORDER BY id"
+WAITING = "SELECT 1 FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE NOT granted AND datname = current_database()"
+"""Returns a row if a session of a PostgreSQL database waits for a lock."""
 
 
 class Stop(Exception):
