@@ -137,6 +137,9 @@ def _insert_in_mariadb(capture: Capture, statement: Insert, table: Table) -> tup
     for before, after in events:  # The statement may write a row several times.
         key = identity(table, after or {})
         changes[key] = Change(changes[key].before if key in changes else before, after)
+    if any(column.is_stamped for column in table.columns.values()):  # Only the table shows whether a timestamp was updated.
+        for row in capture.rows.read(table, (identity(table, row) for row in copies), capture.images.locks):
+            changes[identity(table, row)] = changes[identity(table, row)]._replace(after=row)
     return result, list(changes.values())
 
 

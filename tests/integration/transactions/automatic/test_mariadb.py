@@ -200,3 +200,17 @@ async def test_an_insert_is_not_confused_with_an_older_row(shop: Shop) -> None:
             await shop.assert_refused("could not be identified", "INSERT INTO moved_key VALUES (1, 2)")
         else:
             await shop.assert_undone("moved_key", "INSERT INTO moved_key VALUES (1, 2)")
+
+
+async def test_a_timestamp_that_an_upsert_updates_without_a_visible_change_is_restored(shop: Shop) -> None:
+    """MariaDB takes NULL over NULL for a change if the column has a default."""
+    await shop.execute(
+        "CREATE TABLE item (id INT PRIMARY KEY, n BIGINT DEFAULT 7, at TIMESTAMP NULL ON UPDATE CURRENT_TIMESTAMP)",
+        "INSERT INTO item VALUES (1, 5, NULL)",
+        "UPDATE item SET n = NULL, at = '2020-01-01 00:00:00'",
+    )
+    before = await shop.rows("SELECT * FROM item")
+    async with shop.tx:
+        await shop.rolled_back("INSERT INTO item (id, n) VALUES (1, NULL) ON DUPLICATE KEY UPDATE n = VALUES(n)")
+
+    assert before == await shop.rows("SELECT * FROM item")
