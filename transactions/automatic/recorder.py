@@ -79,7 +79,13 @@ class Recorder:
                 (text[: row.start(1)] + ", ".join([row[1]] * len(batch)) + text[row.end(1) :], [value for each in batch for value in each])
                 for batch in batches(many, len(many[0]))
             ]
-        return Result(None, [], sum(max(0, self._write(self._analysed(*run)).rowcount) for run in runs))
+        write_count = self._capture.write_count
+        try:
+            return Result(None, [], sum(max(0, self._write(self._analysed(*run)).rowcount) for run in runs))
+        except BadRequest as refusal:
+            if self._capture.write_count != write_count:  # A part of the batch has run.
+                self.refusal = refusal
+            raise
 
     def watch_driver(self) -> None:
         """Audits the rest of the transaction, because the application has taken the driver's own connection."""

@@ -54,7 +54,7 @@ def restore(capture: Capture, group: Sequence[Restoration], *, breaks_cycles: bo
     capture.audit.start(tables)
     rows = capture.rows
     for table, restorations in reversed(tables.items()):
-        capture.audit.expect(table, sum(count for (place, _), count in reached.items() if place == table.place), statement_count=0)
+        capture.audit.allow(table, sum(count for (place, _), count in reached.items() if place == table.place))
         deleted = [(identity(table, each.now), each.copy_count) for each in reversed(restorations) if each.values is None and each.now]
         own_counts = Counter(row for row, _ in deleted)
         counts = rows.delete(table, [row for row, copy_count in deleted if copy_count <= own_counts[row]])

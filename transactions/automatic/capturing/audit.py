@@ -44,6 +44,11 @@ class Audit:
             self._expected[table.counter] += statement_count if self._images.counts_statements else row_count
             self._expected[Deleted(table.counter)] += deleted_count
 
+    def allow(self, table: Table, row_count: int) -> None:
+        """Tolerates writes that foreign keys may or may not make. Where all tables share one counter, that could hide a trigger's."""
+        if table.counter is not None:
+            self.expect(table, row_count, statement_count=0)
+
     def allow_reinsertions(self, table: Table) -> None:
         """Tolerates pairs of an insertion and a deletion, which PostgreSQL counts when an upsert loses a race."""
         self._reinserting.add(table.counter)

@@ -65,9 +65,9 @@ class Capture:
             before = [row for rows in reached.rows.values() for row in rows]
             after = self.rows.read(table, reached.rows, self.images.update_locks)
             changes = [change for change in differences(table, before, after) if change.before != change.after]
-            repeated_count = reached.reached.total() - len(before)
+            self.audit.allow(table, reached.reached.total() - len(before))
             deleted_count = sum(change.after is None for change in changes)
-            self.audit.expect(table, len(changes) + repeated_count, deleted_count=deleted_count, statement_count=0)
+            self.audit.expect(table, len(changes), deleted_count=deleted_count, statement_count=0)
             found.append(Written(table, reached.written, changes))
         return found
 

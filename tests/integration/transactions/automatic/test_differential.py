@@ -12,11 +12,12 @@ from tests.support.transactions.automatic.differential.twins import Twins, twins
 __all__ = ["twins"]
 
 SEEDS = range(5)
+FOUND_FAULTS = {"sqlite": (20, 1438, 1917), "postgresql": (133, 199), "mariadb": (54, 302, 380)}
 
 
 @pytest.mark.parametrize("twins", ["sqlite", "postgresql", "mariadb"], indirect=True)
 async def test_generated_transactions_commit_and_roll_back_like_plain_ones(twins: Twins) -> None:
-    verdicts = [await check(twins, generate_case(twins.kind, seed)) for seed in SEEDS]
+    verdicts = [await check(twins, generate_case(twins.kind, seed)) for seed in (*SEEDS, *FOUND_FAULTS.get(twins.kind, ()))]
 
     assert not failures(verdicts), failures(verdicts)
     assert accepted_share(verdicts) > 0.6, "refusing statements must not be a way to pass"

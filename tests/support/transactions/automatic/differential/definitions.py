@@ -55,7 +55,7 @@ def _dumped(table: Table) -> Dumped:
     return Dumped(
         table.name,
         [column.name for column in table.columns] + derived,
-        key=[column.name for column in table.key or [table.unique] if column and not column.is_nullable],
+        key=[column.name for column in table.key or [table.unique] if column],
         set_by_trigger=[] if table.stamp == "on update" else _stamp_columns(table),
         derived=derived,
         floats=[column.name for column in table.data if column.type.sql == "float"],

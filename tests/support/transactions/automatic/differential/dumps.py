@@ -47,7 +47,9 @@ def after_outsider(tables: list[Dumped], before: Dump, ours: Dump, theirs: Dump,
     """Requires that the outsider's change, from `ours` to `theirs`, is intact, and unless `is_mixed` that all else is as `before`."""
     for table in tables:
         versions = [dump[table.name] for dump in (before, ours, theirs, actual)]
-        yield from (_keyed if table.key else _unkeyed)(table, versions, is_mixed)
+        for compare, has_key in (_keyed, True), (_unkeyed, False):  # A unique key identifies only the rows in which it is not NULL.
+            rows = [[row for row in each if has_key == (bool(table.key) and "None" not in map(row.get, table.key))] for each in versions]
+            yield from compare(table, rows, is_mixed)
 
 
 def _unkeyed(table: Dumped, versions: list[list[dict[str, str]]], is_mixed: bool) -> Iterator[str]:
