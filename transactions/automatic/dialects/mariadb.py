@@ -212,6 +212,8 @@ class MariaDBImages(Images):
         match image:
             case str():
                 return f"_utf8mb4 x'{image.encode().hex()}'"
+            case int():  # Older versions of asyncmy cannot send every BIGINT UNSIGNED.
+                return f"{image:d}"
             case bytes():
                 return f"_binary x'{image.hex()}'"
             case datetime(tzinfo=zone) if zone is not None:
