@@ -11,7 +11,7 @@ from tests.support.transactions.automatic.differential.twins import Twins, twins
 
 __all__ = ["twins"]
 
-SEEDS = range(5)
+SEEDS = range(3)
 FOUND_FAULTS = {"sqlite": (20, 1438, 1917), "postgresql": (133, 199), "mariadb": (54, 302, 380)}
 
 

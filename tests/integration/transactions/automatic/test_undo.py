@@ -17,38 +17,35 @@ from quorate.transactions.participants import Participants
 from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop, Stop, change, run
 from tests.support.waiting import PATIENCE_S, until
 
-
-@pytest.mark.parametrize(
-    "statements",
+SESSIONS = [
+    ["UPDATE item SET n = n - 1, name = 'x' WHERE n > 10"],
+    ["UPDATE item SET n = n + 1", "UPDATE item SET n = n * 2, name = NULL WHERE id = 1", "UPDATE item SET name = 'y' WHERE id = 1"],
+    ["DELETE FROM item WHERE id > 1"],
+    ["INSERT INTO item (id, n) VALUES (4, 1), (5, 2)"],
+    ["INSERT INTO item (id, n) VALUES (4, 1)", "UPDATE item SET n = 7 WHERE id = 4", "DELETE FROM item WHERE id = 4"],
+    ["DELETE FROM item WHERE id = 1", "INSERT INTO item (id, n) VALUES (1, 1)", "UPDATE item SET n = 2"],
+    ["UPDATE item AS i SET n = (SELECT max(id) FROM (SELECT DISTINCT id FROM item) AS other) WHERE i.id = 3 OR i.name IS NULL"],
+    ["UPDATE item SET n = 0 WHERE id = 99", "DELETE FROM item WHERE id = 99"],
     [
-        ["UPDATE item SET n = n - 1, name = 'x' WHERE n > 10"],
-        ["UPDATE item SET n = n + 1", "UPDATE item SET n = n * 2, name = NULL WHERE id = 1", "UPDATE item SET name = 'y' WHERE id = 1"],
-        ["DELETE FROM item WHERE id > 1"],
-        ["INSERT INTO item (id, n) VALUES (4, 1), (5, 2)"],
-        ["INSERT INTO item (id, n) VALUES (4, 1)", "UPDATE item SET n = 7 WHERE id = 4", "DELETE FROM item WHERE id = 4"],
-        ["DELETE FROM item WHERE id = 1", "INSERT INTO item (id, n) VALUES (1, 1)", "UPDATE item SET n = 2"],
-        ["UPDATE item AS i SET n = (SELECT max(id) FROM (SELECT DISTINCT id FROM item) AS other) WHERE i.id = 3 OR i.name IS NULL"],
-        ["UPDATE item SET n = 0 WHERE id = 99", "DELETE FROM item WHERE id = 99"],
-        [
-            "-- one\nUPDATE item SET n = 1 -- why\nWHERE id = 1 -- which",
-            "INSERT INTO item (id) VALUES (4) -- new",
-            "DELETE FROM item -- all",
-        ],
+        "-- one\nUPDATE item SET n = 1 -- why\nWHERE id = 1 -- which",
+        "INSERT INTO item (id) VALUES (4) -- new",
+        "DELETE FROM item -- all",
     ],
-    ids=["update", "the same row again", "delete", "insert", "insert and delete", "delete and insert", "subquery", "nothing", "comments"],
-)
-async def test_what_was_changed_is_undone(shop: Shop, statements: list[str]) -> None:
+]
+
+
+async def test_what_was_changed_is_undone(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
-        with pytest.raises(Stop) as stopped:
-            async with shop.tx.begin():
-                async with shop.database.session() as session:
-                    await run(session, *statements)
-                raise Stop
-        left = await shop.rows(ALL), await shop.records()
+        for statements in SESSIONS:
+            with pytest.raises(Stop) as stopped:
+                async with shop.tx.begin():
+                    async with shop.database.session() as session:
+                        await run(session, *statements)
+                    raise Stop
 
-    assert "rolled back" in stopped.value.__notes__[0]
-    assert (START, 0) == left
+            assert "rolled back" in stopped.value.__notes__[0], statements
+            assert (START, 0) == (await shop.rows(ALL), await shop.records()), statements
 
 
 async def test_what_was_changed_stays_if_all_commits_and_no_record_is_left(shop: Shop) -> None:
