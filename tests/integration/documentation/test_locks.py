@@ -15,7 +15,7 @@ __all__ = ["redis_server", "zookeeper_server"]
 )
 async def test_the_example_prints_what_the_page_says(place: str, fixture: str, request: pytest.FixtureRequest) -> None:
     server: Server = request.getfixturevalue(fixture)
-    [code] = [block.body for block in blocks(page("docs/locks.md"), "python") if f"{place}(" in block.body]
+    [code] = [block.body for block in blocks(page("docs/locks-backends.md"), "python") if f"{place}(" in block.body]
     assert ELSEWHERE.search(code)
     addressed = code.replace("port=6379", f"port={server.port}").replace(":2181", f":{server.port}")
 
