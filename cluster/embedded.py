@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
 
-from quorate.cluster.client.client import TIMEOUT_S, Client, Connecting
+from quorate.cluster.client.client import TIMEOUT_S, Client
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.runtime import engines, logs
@@ -40,7 +40,7 @@ TIMER_TICKS = 10
 T = TypeVar("T")
 
 
-def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_once: bool = True) -> Connecting:
+def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_once: bool = True) -> Client:
     """A node in this process, with its data in the directory `data`, and a client of it.
 
         async with embedded("./.quorate") as client:
@@ -50,7 +50,7 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
     next, also after a crash. One process can have it at a time: DirectoryInUse names the one that has it. `timeout` and `exactly_once`
     are as with `connect`.
     """
-    return Connecting(EmbeddedClient(Path(data), timeout=timeout, exactly_once=exactly_once))
+    return EmbeddedClient(Path(data), timeout=timeout, exactly_once=exactly_once)
 
 
 class EmbeddedClient(Client):
@@ -60,6 +60,7 @@ class EmbeddedClient(Client):
         super().__init__(
             [PLACE], timeout=timeout, exactly_once=exactly_once, resolve=_resolve, connect=self._connect_pair, credentials=Credentials()
         )
+        self._starts_on_enter = True
         self._data = data
         self._node: Node | None = None
         self._running: asyncio.Task[None] | None = None
@@ -67,6 +68,11 @@ class EmbeddedClient(Client):
 
     async def start(self, *, timeout: float | None = None) -> Client:
         """Open the data directory, which takes as long as there is data, and reach the node. A StorageError says why it cannot be used."""
+        if self._network.is_closed:
+            await self._stop_node()
+            self._reopen_if_closed()
+        elif self._running is not None:
+            return await super().start(timeout=timeout)
         loop = asyncio.get_running_loop()
         hosts_or_ended: asyncio.Future[None] = loop.create_future()
 
@@ -123,7 +129,7 @@ class EmbeddedClient(Client):
 
     async def _connect_pair(self, make_protocol: Callable[[], Connection], _: Sequence[Address]) -> tuple[asyncio.Transport, Connection]:
         if self._node is None or self._running is None or self._running.done():
-            raise OSError("the node has ended")
+            raise OSError("the embedded node is not running; start it with `await client` or `async with client`")
         own, of_node = socket.socketpair()
         try:
             await self._node.attach(of_node)

@@ -23,27 +23,28 @@ def connect(
     only_given: bool = False,
     session_ttl: float = SESSION_TTL_S,
     credentials: Credentials | None = None,
-) -> Connecting:
+) -> Client:
     """A client of the cluster at "host:port,host:port" (some of its nodes are enough).
 
         async with connect("127.0.0.1:7001,127.0.0.1:7002") as client:
             await client.put("x", "1")
 
-    or `client = await connect(...)` and `await client.close()`. `timeout` is the default of every operation, in seconds.
+    or `client = await connect(...)` and `await client.close()`. The call itself needs no event loop, so a module can declare
+    `client = connect(...)` at import time; that client connects on first use. `timeout` is the default of every operation, in seconds.
     `group` is one of those that the nodes host; `client.group(name)` gives the others over the same connections.
     Without `exactly_once` an uncertain write is reported at once and never repeated. With `spread_reads` linearizable reads
     go to all nodes in turn, not to the leader. With `only_given` no other node is ever asked: what one node alone says, and no
     way to a leader that is not among them. `credentials` are for a cluster with TLS; left out, they are those of the environment.
     """
-    return Connecting(
-        Client(
-            endpoints,
-            timeout=timeout,
-            group=group,
-            exactly_once=exactly_once,
-            spread_reads=spread_reads,
-            only_given=only_given,
-            session_ttl=session_ttl,
-            credentials=credentials,
-        )
+    client = Client(
+        endpoints,
+        timeout=timeout,
+        group=group,
+        exactly_once=exactly_once,
+        spread_reads=spread_reads,
+        only_given=only_given,
+        session_ttl=session_ttl,
+        credentials=credentials,
     )
+    client._starts_on_enter = True
+    return client

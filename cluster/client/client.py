@@ -7,7 +7,8 @@ happened. Keys and values are bytes; text is sent as UTF-8. Timeouts are in seco
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 from types import TracebackType
 
@@ -18,7 +19,7 @@ from quorate.cluster.client.lease import Lease, LeaseRequest, renew
 from quorate.cluster.client.locked_keys import repeat_while_locked
 from quorate.cluster.client.network import Network, parse
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.scheduling import LoopTiming, Timing, to_ms
+from quorate.cluster.client.scheduling import BackgroundTasks, LoopTiming, Timing, to_ms
 from quorate.cluster.client.sessions import SessionKeeper, nonce
 from quorate.cluster.client.status import MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo
 from quorate.cluster.client.subscription import Subscription
@@ -78,8 +79,27 @@ class Shared:
     make_nonce: Callable[[], bytes]
 
 
-class Client:
-    """Use `connect` to make one. It belongs to the event loop and the process it was started in: after fork() the child needs its own."""
+class Connecting:
+    """Produces a connected client when it is awaited or entered with `async with`. Every Client is one."""
+
+    def __init__(self, client: "Client") -> None:
+        self._client = client
+
+    def __await__(self) -> Generator[object, None, "Client"]:
+        return self._client.start().__await__()
+
+    async def __aenter__(self) -> "Client":
+        return await self._client.start()
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        await self._client.close()
+
+
+class Client(Connecting):
+    """A client of a cluster, created by `connect`. Creating one needs no event loop.
+
+    It connects on first use, or when it is awaited or entered, and then belongs to that event loop and process. After `close`, and in a
+    forked child, it refuses requests until it is awaited or entered again."""
 
     def __init__(
         self,
@@ -98,31 +118,42 @@ class Client:
         connect: Connect[Connection] = connect,
         make_nonce: Callable[[], bytes] = nonce,
     ) -> None:
-        network = Network(
+        self._new_network = partial(
+            Network,
             parse(endpoints),
             timing=timing or LoopTiming(),
             rng=rng or Random(),
+            tasks=BackgroundTasks(),
             resolve=resolve,
             connect=connect,
             discovers=not only_given,
             credentials=credentials or Credentials.from_environment(),
         )
         self._groups: dict[str, Client] = {group: self}
-        self._begin(Shared(network, to_ms(timeout), exactly_once, spread_reads, to_ms(session_ttl), make_nonce), group)
+        self._begin(Shared(self._new_network(), to_ms(timeout), exactly_once, spread_reads, to_ms(session_ttl), make_nonce), group)
         call_in_forked_child(self)
 
     def _begin(self, shared: Shared, group: str) -> None:
+        """Creates the state that survives a restart."""
+        super().__init__(self)
+        self._starts_on_enter = False
+        """True for the result of `connect` until it has been started."""
         self.group_name = group
         self.timing = shared.network.timing
-        """Its clock and timers; with `rng` and `background` for what stands on the client, such as quorate.primitives."""
+        """The clock and timers of the client, for code that builds on it, such as quorate.primitives."""
         self.rng = shared.network.rng
-        """In a forked child it goes on otherwise than in the parent."""
+        """The random generator of the client. A forked child draws different numbers than its parent."""
         self.background = shared.network.tasks
-        """Tasks that end with it."""
+        """Tasks that are cancelled when the client closes."""
         self.kept: dict[object, object] = {}
-        """What others keep for as long as there is this client, each by a key of its own."""
+        """State that other packages attach to this client, each under its own key."""
         self.at_close: list[Callable[[], Awaitable[None]]] = []
-        """What they do before it closes, if the cluster can be reached, and not for long."""
+        """Clean-up functions that run for a limited time whenever the client closes while the cluster is reachable."""
+        self._use_network(shared)
+
+    def _use_network(self, shared: Shared) -> None:
+        """Creates the state that lasts until the client closes."""
+        group = self.group_name
         self._shared = shared
         self._network = network = shared.network
         self._timeout_ms = shared.timeout_ms
@@ -142,7 +173,8 @@ class Client:
 
     async def start(self, *, timeout: float | None = None) -> "Client":
         """Reach the leader, or where only given nodes may be asked any of these. Unavailable, with the state of each endpoint, if
-        no node answers in time."""
+        no node answers in time. A closed client is reopened."""
+        self._reopen_if_closed()
         try:
             await (self._leader.wait if self._network.discovers else self._leader.any_node)(self._deadline_ms(timeout))
         except BaseException as error:
@@ -150,7 +182,18 @@ class Client:
                 self.abort()  # reached nobody, or was cancelled: the caller never gets the client, and cannot close it
                 await self._network.tasks.close()
                 raise
+        self._starts_on_enter = False
         return self
+
+    async def __aenter__(self) -> "Client":
+        return await self.start() if self._starts_on_enter or self._network.is_closed else self
+
+    def _reopen_if_closed(self) -> None:
+        if self._network.is_closed:
+            shared = replace(self._shared, network=self._new_network())
+            shared.network.keeps_all = len(self._groups) > 1
+            for client in self._groups.values():
+                client._use_network(shared)
 
     async def close(self) -> None:
         """End the sessions, the background work and the connections. Requests under way fail."""
@@ -175,15 +218,19 @@ class Client:
     def _on_forked(self) -> None:
         """In a forked child: requests, which find neither leader nor session here, are refused."""
         loop = self._network.loop
+        self._network.rng.seed()
         if loop is None:  # not connected yet: the child may do so
-            self._network.rng.seed()
             return
         for client in self._groups.values():
             client._leader.connection = client._sessions.current = None
             client._watches.leave_to_parent()
         self._network.leave_to_parent()
         with suppress(RuntimeError):  # the loop is closed, or ran in a thread that the child does not have
-            loop.call_soon(self.abort)  # if the child runs the copied loop, what waits there ends
+            loop.call_soon(self._abort_if_closed)  # if the child runs the copied loop, what waits there ends
+
+    def _abort_if_closed(self) -> None:
+        if self._network.is_closed:  # otherwise the child has reopened the client
+            self.abort()
 
     def group(self, name: str) -> "Client":
         """The client of another group, over the same connections; the same one each time. It ends with this one; closing it
@@ -192,12 +239,6 @@ class Client:
             self._network.keeps_all = True
             self._groups[name] = GroupClient(self, name)
         return self._groups[name]
-
-    async def __aenter__(self) -> "Client":
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        await self.close()
 
     # Keys
 
@@ -497,6 +538,12 @@ class GroupClient(Client):
         self._first = first
         self._begin(first._shared, group)
 
+    async def start(self, *, timeout: float | None = None) -> Client:
+        """Wait for this group's leader, and reopen the first client if it is closed."""
+        if self._network.is_closed:
+            await self._first.start(timeout=timeout)
+        return await super().start(timeout=timeout)
+
     async def close(self) -> None:
         """End this group's session."""
         await self._end_session()
@@ -506,22 +553,6 @@ class GroupClient(Client):
 
     def group(self, name: str) -> Client:
         return self._first.group(name)
-
-
-class Connecting:
-    """What `connect` gives: a client that is not connected yet. `async with` it, or await it."""
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
-
-    def __await__(self) -> Generator[object, None, Client]:
-        return self._client.start().__await__()
-
-    async def __aenter__(self) -> Client:
-        return await self._client.start()
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        await self._client.close()
 
 
 def _lease_id(lease: "Lease | int") -> int:

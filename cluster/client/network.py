@@ -74,6 +74,7 @@ class Network:
         *,
         timing: Timing,
         rng: Random,
+        tasks: BackgroundTasks | None = None,
         resolve: Resolve = resolve,
         connect: Connect[Connection] = connect,
         discovers: bool = True,
@@ -82,7 +83,7 @@ class Network:
         self.endpoints = [Endpoint(host, port, given=True) for host, port in endpoints]
         self.timing = timing
         self.rng = rng
-        self.tasks = BackgroundTasks()
+        self.tasks = tasks or BackgroundTasks()
         self.discovers = discovers
         """Whether it may ask other nodes than the given ones."""
         self.cluster_id = ""
@@ -115,7 +116,7 @@ class Network:
         """The position of the endpoint that `any_connection` gave last."""
         self.is_sweeping = False
         self.is_closed = False
-        self.closed_because = "this client is closed; connect anew"
+        self.closed_because = "this client is closed; reopen it with `await client` or `async with client`"
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the connections, once the first was wanted."""
 
