@@ -11,6 +11,7 @@ from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.service.commands import Comparison, LimitReached, Operation, TxnResult
 from quorate.cluster.wire.errors import Forbidden, QuorateError, TooLarge, Uncertain
 from quorate.primitives.places.head_subscription import HeadSubscription
+from quorate.primitives.places.session_pool import SessionPool
 from quorate.primitives.places.store import Store, StoreLease
 
 WRITE_AGAIN_MS = 200
@@ -62,7 +63,21 @@ class Session:
         self._store = store
         self._loop = asyncio.get_running_loop()  # cached, because get_running_loop makes a system call
         self._joined = Joined()
-        store.background.start(self._watch())
+        self._watching = store.background.start(self._watch())
+
+    @property
+    def is_usable(self) -> bool:
+        """False once the lease is lost, or its client or event loop has ended."""
+        return not self.lease.lost.is_set() and not self._watching.done()
+
+    def retire(self) -> None:
+        if self.is_usable:
+            self._store.background.start(self.revoke())
+
+    async def revoke(self) -> None:
+        if self.is_usable:
+            with suppress(QuorateError):  # the lease then expires
+                await self.lease.revoke()
 
     def forget(self) -> None:
         """Its lease has ended in the cluster, though nothing told this process."""
@@ -146,28 +161,16 @@ class Session:
             dependent.cut_off()
 
 
-class Sessions:
-    """Those of one client, by their ttl."""
+class Sessions(SessionPool[Session]):
+    """The sessions of one client."""
 
     def __init__(self, store: Store) -> None:
+        super().__init__(store.timing, store.background)
         self._store = store
-        self._sessions: dict[float, Session] = {}
-        self._granting = asyncio.Lock()
 
-    async def get(self, ttl: float) -> Session:
-        """A new one where the last one was lost."""
-        session = self._sessions.get(ttl)
-        if session is not None and not session.lease.lost.is_set():
-            return session
-        async with self._granting:
-            session = self._sessions.get(ttl)
-            if session is None or session.lease.lost.is_set():
-                session = self._sessions[ttl] = Session(self._store, await self._store.lease(ttl=ttl))
-        return session
+    async def _open(self, ttl: float) -> Session:
+        return Session(self._store, await self._store.lease(ttl=ttl))
 
     async def close(self) -> None:
-        """Whatever is still on them is gone at once, and not when they end by themselves."""
-        for session in self._sessions.values():
-            if not session.lease.lost.is_set():
-                with suppress(QuorateError):
-                    await session.lease.revoke()
+        """Revoke the leases, so that their keys are deleted now and not when the leases expire."""
+        await asyncio.gather(*(session.revoke() for session in self.drain()))

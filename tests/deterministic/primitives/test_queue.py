@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from quorate import Busy, Here, JobLost, ManualClock, Queue
+from quorate.cluster.service import commands
 from quorate.cluster.service.commands import put
 from quorate.primitives.queue import IDS_KEPT, SEGMENT
 from tests.deterministic.primitives.log_entries import CountingPlace
@@ -89,8 +90,8 @@ async def test_an_end_that_comes_too_late_does_not_end_the_job_of_another(here: 
     await queue.put("1")
     with pytest.raises(JobLost):
         async with await queue.get():
-            here.cut_off()
-            again = await Queue("mail", on=here).get()
+            here.store.write(commands.lease_revoke(here.store.leases[0].id))  # the worker is not notified
+            again = await Queue("mail", on=here, ttl=20).get()
 
     assert 1 == await queue.size()
     async with again:
