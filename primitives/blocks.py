@@ -1,0 +1,213 @@
+"""`with` blocks on an object that many callers share: finding a block's state at its exit, and cancelling a block from outside.
+
+A block belongs to the frame that contains its `with` statement, not to a task, a thread or a context. A generator can be resumed by
+any task or thread, interleaved with other generators, or closed by the garbage collector, and its frame stays the same throughout.
+
+A task is cancelled only while it runs the block, never while the block's generator is suspended at a `yield`. PEP 789 describes the bug
+that this rule prevents.
+"""
+
+import asyncio
+import contextlib
+import gc
+import sys
+from collections.abc import Hashable
+from inspect import CO_ASYNC_GENERATOR
+from opcode import opmap, opname
+from threading import get_ident
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
+from typing import Any, Generic, TypeVar
+
+from quorate.cluster.wire.errors import BadRequest
+
+T = TypeVar("T")
+
+DELEGATING = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__", "enter_context", "enter_async_context"})
+"""Functions that enter or leave a context manager on behalf of their caller."""
+POLL_S_MIN, POLL_S_MAX = 0.001, 0.1
+"""Python does not report that a generator was resumed, so a deferred cancellation polls, at intervals that double between these bounds."""
+WRAPPER_TYPES = frozenset({"async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper"})
+"""Built-in awaitables that have no attribute for the object that they drive."""
+
+_CONTEXTLIB = vars(contextlib)
+
+
+class Blocks(Generic[T]):
+    """The state of each open block of one context manager. Safe across threads.
+
+    Call `begin` from `__enter__` or `__aenter__`, and `end` from `__exit__` or `__aexit__`. The match is exact and takes constant time for
+    `with` statements, exit stacks and context managers that delegate to this one. If a program calls the two methods itself from different
+    functions, `end` takes the latest block of the calling task or thread, or else the latest block whose function has returned."""
+
+    __slots__ = ("_open",)
+
+    def __init__(self) -> None:
+        self._open: dict[Hashable, tuple[T, object, Any]] = {}
+        """For each owner, its innermost block: the state, the task or thread that began it, and the same for the enclosing block."""
+
+    def __bool__(self) -> bool:
+        return bool(self._open)
+
+    def begin(self, state: T) -> None:
+        """Remembers `state` for the block that is being entered."""
+        owner = _owner(sys._getframe(2))
+        self._open[owner] = state, _task_or_thread(), self._open.get(owner)
+
+    def end(self) -> T:
+        """Returns and forgets the state of the block that is being left. Raises BadRequest if no block is open."""
+        owner = _owner(sys._getframe(2))
+        while (block := self._open.pop(owner, None)) is None:
+            owner = self._likeliest_owner()
+        state, _, enclosing = block
+        if enclosing is not None:
+            self._open[owner] = enclosing
+        return state
+
+    def _likeliest_owner(self) -> Hashable:
+        blocks, caller = self._open.copy(), _task_or_thread()
+        if not blocks:
+            raise BadRequest("a block was exited that had not been entered")
+        return max(reversed(blocks), key=lambda owner: (blocks[owner][1] == caller, _has_returned(owner)))
+
+
+def _owner(frame: FrameType) -> Hashable:
+    """The frame of the `with` statement, or the identity of the exit stack, on whose behalf `frame` runs."""
+    while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
+        if frame.f_globals is _CONTEXTLIB:
+            # `pop_all` moves the callbacks to another stack, so they identify the block better than the stack does.
+            stack = frame.f_locals.get("self")
+            return id(getattr(stack, "_exit_callbacks", stack))
+        frame = frame.f_back
+    return frame
+
+
+def _task_or_thread() -> object:
+    loop = asyncio._get_running_loop()
+    return get_ident() if loop is None else asyncio.current_task(loop)
+
+
+def _has_returned(owner: Hashable) -> bool:
+    return isinstance(owner, FrameType) and opname[owner.f_code.co_code[owner.f_lasti]].startswith("RETURN_")
+
+
+_deferred: dict[FrameType, list["BlockCancellation"]] = {}
+"""Cancellations that wait for a generator to be resumed, by the generator's frame."""
+
+
+class BlockCancellation:
+    """Cancels a block from outside, with the semantics of `asyncio.timeout`, and also works inside an async generator.
+
+    Create it while the block is being entered, and call `end` after the block's last await. Inside a generator, it cancels whichever
+    task is advancing the generator, as soon as the generator is found waiting at an `await`. A generator under `@asynccontextmanager`
+    does not count, because the body of its caller's `async with` is part of the block."""
+
+    def __init__(self, task: "asyncio.Task[object] | None" = None) -> None:
+        """`task`: the current task, if the caller has it at hand."""
+        task = task or asyncio.current_task()
+        assert task is not None, "a block runs in a task"
+        self._task = task
+        self._cancelling = task.cancelling()
+        self._generator = _enclosing_generator(sys._getframe(1), getattr(task.get_coro(), "cr_frame", None))
+        self._message: str | None = None
+        self._poll: asyncio.TimerHandle | None = None
+        self._is_armed = True
+        self.is_unwinding = False
+        """True from the moment that a task is cancelled until `end`."""
+
+    def interrupt(self, message: str | None = None) -> None:
+        """Cancels the block, at most once. Call it from a callback of the event loop, never from the block itself.
+
+        `message` becomes the argument of the CancelledError."""
+        if self._is_armed:
+            self._is_armed = False
+            self._message = message
+            self._cancel_or_defer(POLL_S_MIN)
+
+    def end(self, error: BaseException | None) -> bool:
+        """Returns whether `interrupt` ended the block, as opposed to its own error or somebody else's cancellation, which propagate."""
+        self._is_armed = False
+        self._stop_deferring()
+        if not self.is_unwinding:
+            return False
+        self.is_unwinding = False
+        is_last = self._task.uncancel() <= self._cancelling
+        return is_last and (error is None or isinstance(error, asyncio.CancelledError))
+
+    def _cancel_or_defer(self, poll_s: float) -> None:
+        generator = self._generator
+        if generator is None:
+            self._cancel(self._task)
+        elif _is_awaiting(generator):
+            self._cancel(self._task if _awaits(self._task, generator) else self._other_task(generator))
+        else:
+            if self._poll is None:
+                _deferred.setdefault(generator, []).append(self)
+            self._poll = asyncio.get_running_loop().call_later(poll_s, self._cancel_or_defer, min(2 * poll_s, POLL_S_MAX))
+
+    def _other_task(self, generator: FrameType) -> "asyncio.Task[object]":
+        """An awaitable written in C can hide the generator from every task. The task that entered the block is then the best guess."""
+        return next((task for task in asyncio.all_tasks() if _awaits(task, generator)), self._task)
+
+    def _cancel(self, task: "asyncio.Task[object]") -> None:
+        self._stop_deferring()
+        if task is not self._task:
+            self._task, self._cancelling = task, task.cancelling()
+        self.is_unwinding = True
+        task.cancel(self._message)
+
+    def _stop_deferring(self) -> None:
+        if self._poll is not None and self._generator is not None:
+            self._poll.cancel()
+            self._poll = None
+            _deferred[self._generator].remove(self)
+            if not _deferred[self._generator]:
+                del _deferred[self._generator]
+
+
+async def resumed() -> None:
+    """Delivers a deferred cancellation at once, without polling. An async generator may await this after each `yield`."""
+    if _deferred and (waiting := _deferred.get(sys._getframe(1))) and (task := asyncio.current_task()) is not None:
+        waiting[0]._cancel(task)
+        await asyncio.sleep(0)
+
+
+def _enclosing_generator(frame: FrameType | None, root: FrameType | None) -> FrameType | None:
+    """The innermost async generator between `frame` and the task's `root` that does not implement a context manager."""
+    while frame is not None and frame is not root:
+        caller = frame.f_back
+        if frame.f_code.co_flags & CO_ASYNC_GENERATOR and not _drives_context_manager(caller):
+            return frame
+        frame = caller
+    return None
+
+
+def _drives_context_manager(frame: FrameType | None) -> bool:
+    """Whether the frame is `@asynccontextmanager` itself, or a generator that forwards another generator to it."""
+    while frame is not None and frame.f_code.co_name == "forwarding_generator":
+        frame = frame.f_back
+    return frame is not None and frame.f_globals is _CONTEXTLIB and frame.f_code.co_name == "__aenter__"
+
+
+def _is_awaiting(generator: FrameType) -> bool:
+    """Whether a suspended generator is at an `await`. The RESUME instruction that follows says so: see the `dis` module."""
+    code, offset = generator.f_code.co_code, generator.f_lasti
+    if code[offset] == opmap["YIELD_VALUE"]:
+        offset += 2
+    return code[offset] == opmap["RESUME"] and code[offset + 1] & 3 == 3
+
+
+def _awaits(task: "asyncio.Task[object]", generator: FrameType) -> bool:
+    """Whether the chain of awaits of a suspended task leads through the generator."""
+    awaited: object = None if task.done() else task.get_coro()
+    while awaited is not None:
+        if isinstance(awaited, CoroutineType):
+            awaited = awaited.cr_await
+        elif isinstance(awaited, GeneratorType):
+            awaited = awaited.gi_yieldfrom
+        elif isinstance(awaited, AsyncGeneratorType):
+            if awaited.ag_frame is generator:
+                return True
+            awaited = awaited.ag_await
+        else:
+            awaited = next(iter(gc.get_referents(awaited)), None) if type(awaited).__name__ in WRAPPER_TYPES else None
+    return False
