@@ -7,8 +7,8 @@ Loads", 2016. When a node is removed, only its keys move; when one is added, key
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import md5
-from math import ceil
-from struct import unpack
+from math import ceil, fsum
+from struct import pack, unpack
 
 from xxhash import xxh64_intdigest
 
@@ -22,7 +22,7 @@ POINTS_MAX = 1_000_000
 PREFIX_BITS_MAX = 18
 """A table of 2 MB."""
 ROUNDING = 1e-9
-"""Keeps equal weights, such as 0.1, from being rounded down to fewer points, and a bound of 11 from being rounded up to 12."""
+"""Keeps a load bound of 11 from being rounded up to 12."""
 
 Table = tuple[list[str | None], int, list[int], list[str]]
 """For each beginning of a hash the node, or None if a point lies there; how many bits follow the beginning; all points; their nodes.
@@ -142,10 +142,14 @@ class Ring:
         points = [point for point in self._points if point[1] not in changed]
         for name in changed & counts.keys():
             points += ((point, name) for point in self._points_of(name, counts[name]))
-        points.sort()  # by name where two nodes have the same point, so that the order in which they were added does not matter
+        self._sort(points, weights)
         self._weights, self._point_counts, self._points = weights, counts, points
         self._zone_count = len({self._zones.get(name, name) for name in counts})
         self._table = self._index(points)
+
+    def _sort(self, points: list[tuple[int, str]], nodes: Iterable[str]) -> None:
+        """Breaks ties by name, so that the order in which nodes were added does not matter."""
+        points.sort()
 
     def _index(self, points: list[tuple[int, str]]) -> Table:
         if not points:
@@ -173,19 +177,33 @@ def first_word(key: bytes) -> int:
     return int.from_bytes(md5(key, usedforsecurity=False).digest()[:4], "little")
 
 
-class Ketama(Ring):
-    """The ring of libketama, for caches that its clients use too: of nodes "host:port", keys belong to the same ones.
+def float32(number: float) -> float:
+    """Rounds to the nearest C `float`."""
+    rounded: float = unpack("f", pack("f", number))[0]
+    return rounded
 
-    As there, points are shared out by weight: if weights differ, a node that comes or goes also moves a few keys of the others, and one of
-    less than a fortieth of the average has none."""
+
+class Ketama(Ring):
+    """The ring of libketama: given the same "host:port" names, weights and order, it maps every key to the same server.
+
+    As in libketama, a server's points depend on its share of the total weight. Adding or removing a server can therefore move a few keys
+    between the others, and a server with less than a fortieth of the average weight gets no keys."""
 
     _hash = staticmethod(first_word)
     _hash_bits = 32
 
     def _count_points(self, weights: Mapping[str, float]) -> dict[str, int]:
-        total = sum(weights.values())
-        digests = {name: int(POINTS / 4 * len(weights) * weight / total + ROUNDING) for name, weight in weights.items()}
+        # libketama computes a share in 32-bit floats and rounds the product to 32 bits again. Each of 61 equal servers gets 39 digests.
+        total = fsum(weights.values())
+        is_integral = total < 2**64 and all(weight % 1 == 0 for weight in weights.values())  # libketama has no other weights
+        shares = {name: float32(weight) / float32(total) if is_integral else weight / total for name, weight in weights.items()}
+        digests = {name: int(float32(float32(share) * (POINTS / 4) * len(weights))) for name, share in shares.items()}
         return {name: count * 4 for name, count in digests.items() if count}
+
+    def _sort(self, points: list[tuple[int, str]], nodes: Iterable[str]) -> None:
+        """Gives a point that two servers share to the one listed first, as libketama does with glibc's stable qsort."""
+        positions = {name: position for position, name in enumerate(nodes)}
+        points.sort(key=lambda point: point[0] << 32 | positions[point[1]])
 
     def _points_of(self, node: str, count: int) -> Iterable[int]:
         for number in range(count // 4):

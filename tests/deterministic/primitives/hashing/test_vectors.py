@@ -47,3 +47,19 @@ def test_ketama_shares_keys_out_by_weight_as_libketama_does():
 
     assert [4346, 1976, 1183, 2495, 0] == [keys[node] for node in weights]  # of the C library, version 0.1.1 on PyPI
     assert 4 == len(ring.nodes("foo0", count=5))
+
+
+def test_ketama_rounds_a_share_as_libketama_does():
+    """The expected values are the C library's. Exact arithmetic would give 160 points to each of 61 servers, and 480 to the three."""
+    equal = Ketama(f"10.0.1.{number}:11211" for number in range(1, 62))
+    weighted = Ketama({"10.0.1.1:11211": 1, "10.0.1.2:11211": 18, "10.0.1.3:11211": 21})
+
+    assert [f"10.0.1.{number}:11211" for number in (24, 31, 8, 24, 10)] == [equal.node(f"k{key}") for key in (6, 77, 103, 191, 194)]
+    keys = Counter(weighted.node(f"foo{number}") for number in range(10_000))
+    assert [344, 4076, 5580] == [keys[node] for node in weighted]
+
+
+def test_ketama_gives_a_point_that_two_servers_share_to_the_first_as_libketama_does():
+    servers = ["10.0.3.170:11211", "10.0.4.142:11211"]
+
+    assert servers == [Ketama(servers).node("k8"), Ketama(reversed(servers)).node("k8")]
