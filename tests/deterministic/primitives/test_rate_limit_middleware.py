@@ -8,9 +8,10 @@ from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse
-from starlette.routing import Route
+from starlette.routing import Route, WebSocketRoute
+from starlette.websockets import WebSocket
 
-from quorate import Here, Limiter, ManualClock, RateLimit, SharedLimiter
+from quorate import Here, Limiter, ManualClock, RateLimit, SharedLimiter, client_host
 
 
 def service(handled: list[str], **settings: object) -> Callable[..., httpx.AsyncClient]:
@@ -66,3 +67,50 @@ async def test_a_shared_limit_works_as_well(mode: str) -> None:
     make = service([], limiter=SharedLimiter("api", rate="1/min", on=Here(clock=ManualClock()), mode=mode))
     async with make("10.0.0.1") as client:
         assert [200, 429] == [(await client.get("/a")).status_code for _ in range(2)]
+
+
+@pytest.mark.parametrize(
+    ("client", "key"),
+    [
+        (("192.0.2.7", 1), "192.0.2.7"),
+        (("::ffff:192.0.2.7", 1), "192.0.2.7"),
+        (("::FFFF:c000:207", 1), "192.0.2.7"),
+        (("64:ff9b::192.0.2.7", 1), "192.0.2.7"),
+        (("2001:db8:0:1::7", 1), "2001:db8:0:1::/64"),
+        (("[2001:0DB8:0:1:ffff:1:2:3]", 1), "2001:db8:0:1::/64"),
+        (("2001:db8:0:2::7", 1), "2001:db8:0:2::/64"),
+        (("fe80::1%eth0", 1), "fe80::/64"),
+        (("::1", 1), "::1"),
+        (("testclient", 1), "testclient"),
+        (("unix:", 0), "unix:"),
+        ((None, 0), ""),
+        (None, ""),
+    ],
+)
+def test_a_caller_is_an_ipv4_address_or_an_ipv6_network(client: object, key: str) -> None:
+    assert key == client_host({"client": client})
+
+
+@pytest.mark.parametrize("can_deny", [True, False])
+async def test_a_websocket_over_the_limit_is_denied_before_the_handshake(can_deny: bool) -> None:
+    async def accept(websocket: WebSocket) -> None:
+        await websocket.accept()
+
+    async def receive() -> dict[str, str]:
+        return {"type": "websocket.connect"}
+
+    async def send(message: dict[str, object]) -> None:
+        sent.append(message)
+
+    sent: list[dict[str, object]] = []
+    limit = Middleware(RateLimit, limiter=Limiter("api", rate="1/min", clock=ManualClock()), draft_headers=True)
+    app = Starlette(routes=[WebSocketRoute("/", accept)], middleware=[limit])
+    extensions = {"websocket.http.response": {}} if can_deny else {}
+    for _ in range(2):
+        await app({"type": "websocket", "path": "/", "headers": [], "client": ("192.0.2.7", 1), "extensions": extensions}, receive, send)
+
+    denial = ["websocket.http.response.start", "websocket.http.response.body"] if can_deny else ["websocket.close"]
+    assert ["websocket.accept", *denial] == [message["type"] for message in sent]
+    assert b"ratelimit" in dict(sent[0]["headers"])
+    if can_deny:
+        assert (429, b"60") == (sent[1]["status"], dict(sent[1]["headers"])[b"retry-after"])
