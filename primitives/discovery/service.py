@@ -35,6 +35,7 @@ from quorate.primitives.guarding.guard import Guard
 from quorate.primitives.guarding.retrying import Retry, RetryBudget
 from quorate.primitives.interruption import time_limit
 from quorate.primitives.limiting.limiter import Limiter
+from quorate.primitives.limiting.rate import Rate
 from quorate.primitives.places.place import Place
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class Service:
         *,
         on: Client | Place | Gossip | Iterable[str | Instance],
         tag: str | None = None,
-        rate: str | Limiter | None = None,
+        rate: str | Rate | Limiter | None = None,
         concurrency: int | Bulkhead | None = None,
         timeout: float | None = None,
         attempts: int = 3,
@@ -88,7 +89,7 @@ class Service:
         self._breakers: dict[str, Breaker] = {}
         self._timing = clock or LoopTiming()
         self._attempt_timeout = attempt_timeout
-        rate = Limiter(name, rate=rate, clock=clock) if isinstance(rate, str) else rate
+        rate = Limiter(name, rate=rate, clock=clock) if isinstance(rate, str | Rate | int | float) else rate
         concurrency = Bulkhead(name, concurrency=concurrency) if isinstance(concurrency, int) else concurrency
         budget = RetryBudget()
 

@@ -23,7 +23,10 @@ def limit(
     context: typer.Context,
     name: NameArgument,
     rate: Annotated[
-        str, typer.Option("--rate", "-r", metavar="RATE", show_default=False, help="10/s, 100/min, 1000/15min: the same for all users.")
+        str,
+        typer.Option(
+            "--rate", "-r", metavar="RATE", show_default=False, help="10/s, '100 per minute', 1000/15min. All callers must give the same."
+        ),
     ],
     command: Annotated[
         list[str] | None, typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --. Without one: only wait.")
@@ -52,11 +55,14 @@ def limit(
     - `quorate limit their-api --rate 10/s -- curl https://example.com`
     - `quorate limit mail --rate 100/h --timeout 0 || echo later`
     """
+    from quorate.primitives.limiting.rate import parse_rate
+
+    parsed = parse_rate(rate)  # before connecting, so that a typo is reported even without a cluster
 
     async def wait(client: "Client") -> None:
         from quorate.primitives.limiting.shared import SharedLimiter
 
-        limiter = SharedLimiter(name, rate=rate, on=client, mode="owner", burst=burst, timeout=TIMEOUT_S, fallback=False)
+        limiter = SharedLimiter(name, rate=parsed, on=client, mode="owner", burst=burst, timeout=TIMEOUT_S, fallback=False)
         await limiter.wait(timeout=timeout)
 
     try:

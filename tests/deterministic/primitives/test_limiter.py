@@ -166,7 +166,7 @@ def test_its_repr_says_the_worst_period_and_where_it_holds() -> None:
     )
 
 
-@pytest.mark.parametrize("rate", ["100", "0/s", "1/0s", "5/fortnight", "-1/s", "1.5/s", "", "100/ms", "1/301day", "1" * 5_000 + "/s", 100])
+@pytest.mark.parametrize("rate", ["100", "0/s", "1/0s", "5/fortnight", "-1/s", "1../s", "", "100/ms", "1/301day", "1" * 5_000 + "/s", 100])
 def test_a_rate_that_is_none_is_refused(rate: str) -> None:
     with pytest.raises(BadRequest, match="a rate is "):
         Limiter("search", rate=rate)
