@@ -1,5 +1,6 @@
 """Waits of everything that is not a lock: for a change in the key-value service, and for so long."""
 
+import asyncio
 from collections.abc import Callable
 
 from quorate.cluster.client import Client
@@ -36,3 +37,8 @@ def found_in(result: TxnResult) -> RangeResult:
     found = result.results[-1]
     assert isinstance(found, RangeResult), found
     return found
+
+
+def is_running(task: "asyncio.Task[None] | None") -> bool:
+    """Whether a background task still runs in this event loop. It does not after its client was closed, or in a forked child."""
+    return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()

@@ -52,7 +52,7 @@ from quorate.cluster.service.commands import (
     to_bytes,
 )
 from quorate.cluster.tls.credentials import Credentials
-from quorate.cluster.wire.errors import BadRequest, Unavailable
+from quorate.cluster.wire.errors import BadRequest, Overloaded, Unavailable
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
 from quorate.protocols.core import Change, Member, Move, Promote, Remove
 
@@ -214,6 +214,11 @@ class Client(Connecting):
         self._network.close()
         for client in self._groups.values():
             client._leader.close()
+
+    @property
+    def _last_overload(self) -> Overloaded | None:
+        """The latest refusal that the client has retried. It lets a caller that stops waiting tell a busy cluster from an outage."""
+        return self._requests.last_overload
 
     def _on_forked(self) -> None:
         """In a forked child: requests, which find neither leader nor session here, are refused."""

@@ -30,6 +30,7 @@ class Requests:
         self.leader = leader
         self.group = group
         self.timing = network.timing
+        self.last_overload: Overloaded | None = None
 
     async def prepare_retry(self, error: QuorateError, connection: Connection | None, attempt: int, deadline_ms: int) -> None:
         """Get ready for another attempt, or raise `error` if no other attempt can cure it or the time is over."""
@@ -42,6 +43,7 @@ class Requests:
                 if connection is not None:
                     self.leader.refused(connection, error)
             case Overloaded():
+                self.last_overload = error
                 attempt += IMMEDIATE_RETRIES
             case ChangeRefused() if error.retry_after is not None:
                 attempt += IMMEDIATE_RETRIES  # another change is in flight, or the leader is new

@@ -8,6 +8,7 @@ Most of them count in units of a tick divided by `count`, in which a request cos
 
 from abc import ABC, abstractmethod
 from collections import deque
+from copy import copy
 from itertools import takewhile
 from math import gcd
 from typing import Generic, TypeVar
@@ -86,6 +87,14 @@ class Gcra(Meter[int]):
 
     def used(self, state: int | None, now: int) -> int:
         return max(0, (state or 0) - now * self.count)
+
+    def divided(self, parts: int) -> "Gcra":
+        """Returns one of `parts` equal shares of this limit. It counts in the same unit, so existing states stay valid."""
+        share = copy(self)
+        share.burst, share.period = max(1, self.burst // parts), self.period * parts
+        share.full = share.burst * share.period
+        share.memory = max(self.memory, -(-share.full // self.count))
+        return share
 
 
 class LeakyBucket(Meter[tuple[int, int]]):

@@ -7,8 +7,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import log10
+from threading import RLock
 from typing import Literal
 
+from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.runtime.clock import boot_ns
 from quorate.cluster.runtime.timing import Timing
 from quorate.cluster.wire.errors import BadRequest, Refused
@@ -99,7 +101,7 @@ class ConcurrencyLimiter:
     """`with limiter.request():` refuses what is more at once than can be answered quickly, and finds out by itself how much that is.
 
     A TimeoutError or a Refused in the block, or `request.drop()`, lowers the limit. Other errors say nothing, and neither does a
-    cancellation."""
+    cancellation. Any number of threads and event loops can share one limiter."""
 
     def __init__(
         self,
@@ -120,10 +122,12 @@ class ConcurrencyLimiter:
         self._limit = float(initial)
         self._least, self._most = least, most
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
-        self._under_way = 0
+        self._lock = RLock()  # reentrant, because the garbage collector may end an abandoned block while the lock is held
+        self._under_way: set[LimitedRequest] = set()
+        call_in_forked_child(self)
 
     def __repr__(self) -> str:
-        return f"<ConcurrencyLimiter {self.name} {self._under_way} of {self.limit} under way, in this process>"
+        return f"<ConcurrencyLimiter {self.name} {len(self._under_way)} of {self.limit} under way, in this process>"
 
     @property
     def limit(self) -> int:
@@ -132,11 +136,12 @@ class ConcurrencyLimiter:
 
     @contextmanager
     def request(self) -> Iterator[LimitedRequest]:
-        """BulkheadFull if as many as the limit are under way."""
-        if self._under_way >= self.limit:
-            raise BulkheadFull(f"{self.name} has as many requests under way as it answers quickly at the time: {self._under_way}")
-        self._under_way += 1
+        """Counts the block as one request in progress. Raises BulkheadFull if the limit is reached."""
         request, began = LimitedRequest(), self._now()
+        with self._lock:
+            if (count := len(self._under_way)) >= self.limit:
+                raise BulkheadFull(f"{self.name} has as many requests under way as it answers quickly at the time: {count}")
+            self._under_way.add(request)
         is_answered = False
         try:
             yield request
@@ -145,11 +150,19 @@ class ConcurrencyLimiter:
             request.is_dropped = True
             raise
         finally:
-            if request.is_dropped:
-                self._set(self._limit * AFTER_DROP)
-            elif is_answered and self._under_way * 2 >= self._limit:
-                self._set(self._adaptation.next(self._limit, max(1, self._now() - began) / self._second))
-            self._under_way -= 1
+            took = max(1, self._now() - began) / self._second
+            with self._lock:
+                count = len(self._under_way)
+                self._under_way.discard(request)
+                if request.is_dropped:
+                    self._set(self._limit * AFTER_DROP)
+                elif is_answered and count * 2 >= self._limit:
+                    self._set(self._adaptation.next(self._limit, took))
+
+    def _on_forked(self) -> None:
+        """The child has none of the threads that may hold the lock, and the parent's requests never end in it."""
+        self._lock = RLock()
+        self._under_way = set()
 
     def _set(self, limit: float) -> None:
         self._limit = max(self._least, min(self._most, limit))

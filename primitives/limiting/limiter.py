@@ -1,23 +1,27 @@
-"""Limits in one process: how many a second, a minute or a day, for each key.
+"""Rate limits within one process, for each key.
 
-The rules: `allow` and `take` answer at once; who waits is let in in the order of arrival, and one that is cancelled has used nothing;
-a key that nobody uses is forgotten without being looked for.
+`allow` and `take` answer immediately. Waiters are admitted in order of arrival, and a cancelled waiter has used nothing. A key is forgotten
+only after its usage has expired, never to make room for another. One lock guards all state, so threads and event loops can share a limiter.
 """
 
 import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import blake2b
 from math import ceil
+from threading import RLock
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, ParamSpec, Protocol, TypeVar
 
+from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.runtime.clock import boot_ns
 from quorate.cluster.runtime.timing import LoopTiming, Timing, sleep
 from quorate.cluster.wire.errors import BadRequest, Overloaded
 from quorate.primitives.errors import RateLimited
-from quorate.primitives.events import Events
+from quorate.primitives.events import Events, is_running_here
 from quorate.primitives.guarding.functions import Protection
 from quorate.primitives.limiting.algorithms import (
     Algorithm,
@@ -51,6 +55,10 @@ R = TypeVar("R")
 
 WAITERS_MAX = 100_000
 """Each is a task. Who comes later would wait for longer than anybody wants."""
+KEYS_MAX = 1_000_000
+"""The default for `max_keys`: about 130 MB with short keys."""
+KEY_LENGTH_MAX = 200
+"""A shared limiter remembers the hash of a longer key."""
 
 
 class Decision(NamedTuple):
@@ -94,11 +102,15 @@ observer: Observer | None = None
 """Told of what the limiters of this process refuse, and of who waits."""
 
 
-class Limiter(Protection):
-    """`rate` for each key: `allow(key)` and `take(key)` answer at once, `async with limiter` and `wait(key)` wait for their turn, and so do
-    calls of an `async def` with `@limiter` above it; those of other functions are refused with RateLimited.
+Turn = asyncio.Future[None]
+"""A waiter's place in the queue of a key. It is resolved when the waiter becomes first, or when its timeout expires."""
 
-    For the tasks of one event loop; each process has its own. SharedLimiter is for all of them together."""
+
+class Limiter(Protection):
+    """A rate limiter for one process, which allows `rate` for each key. Any number of threads and event loops can share it.
+
+    `allow`, `take` and `require` answer immediately. `wait`, `async with limiter` and a decorated `async def` wait for their turn. A
+    decorated plain function raises RateLimited instead. SharedLimiter enforces one limit across processes."""
 
     def __init__(
         self,
@@ -109,12 +121,16 @@ class Limiter(Protection):
         exact: bool = False,
         algorithm: AlgorithmName | None = None,
         warm_up: float | None = None,
+        max_keys: int = KEYS_MAX,
         clock: Timing | None = None,
     ) -> None:
-        """`burst`: so many at once after a pause; as many as in a period unless given. `exact`: never more than the rate in any period, at
-        the price of one number for each request of the last period. `warm_up`: seconds of pause after which it begins slowly."""
+        """`burst` is how many requests may pass at once after a pause, by default one period's. `exact` never exceeds the rate in any
+        period, and stores a timestamp for each request. `warm_up` is the idle time in seconds after which the limiter starts slowly.
+        `max_keys` bounds memory: while that many keys are remembered, new keys are refused. Raises BadRequest for invalid settings."""
         self.name = name
-        self.rate = rate if isinstance(rate, Rate) else parse_rate(rate)
+        self.rate = parse_rate(rate)
+        if max_keys < 1:
+            raise BadRequest(f"max_keys must be at least 1, got {max_keys}")
         if algorithm is None:
             algorithm = "sliding-log" if exact else "gcra" if warm_up is None else "warm-up"
         self.algorithm = algorithm
@@ -131,17 +147,22 @@ class Limiter(Protection):
         self._timing = clock or LoopTiming()
         period, burst = self.rate.period_s * self._second, burst or self.rate.count
         if warm_up is None:
-            self._algorithm = ALGORITHMS[algorithm](self.rate.count, period, burst)
+            self._use(ALGORITHMS[algorithm](self.rate.count, period, burst))
         else:
-            self._algorithm = WarmUp(self.rate.count, period, burst, round(warm_up * self._second))
-        self._take = self._algorithm.take
-        self._recent: dict[str, object] = {}
-        self._older: dict[str, object] = {}
-        """Keys that were last used before `_recent` was begun. Once that was long ago they are dropped together."""
+            self._use(WarmUp(self.rate.count, period, burst, round(warm_up * self._second)))
+        self._max_keys = max_keys
+        self._lock = RLock()  # reentrant, because the garbage collector may finalize an abandoned waiter while the lock is held
+        self._recent: dict[str, Any] = {}
+        self._older: dict[str, Any] = {}
+        """The keys that were last used before `_recent` was started. They are dropped together at `_drop_at`."""
         self._drop_at = 0
-        self._lines: dict[str, OrderedDict[asyncio.Future[None], None]] = {}
+        self._warned_of_drop_at = -1
+        self._lines: dict[str, OrderedDict[Turn, None]] = {}
         self._refused: dict[str, int] = {}
         self._events: Events[LimitingStarted | LimitingEnded] = Events()
+        self._unlogged: list[tuple[int, object]] = []
+        """Log levels and messages. They are logged after the lock is released, because a log handler may itself use a limiter."""
+        call_in_forked_child(self)
 
     def __repr__(self) -> str:
         burst = f" burst={self._algorithm.burst}" if self.algorithm in WITH_BURST else ""
@@ -149,37 +170,56 @@ class Limiter(Protection):
         return f"<Limiter {self.name} {self.rate}{burst} {self.algorithm}: {worst}, in this process>"
 
     def allow(self, key: str = "", cost: int = 1) -> bool:
-        """Whether it may happen now. The fastest way to ask."""
-        now = self._now()
-        if now >= self._drop_at:
-            self._drop_unused(now)
-        if not self._lines or key not in self._lines:
-            state = self._take(self._recent.get(key) or self._older.get(key), now, cost)
-            if state is not None:
-                if cost < 0:
-                    raise negative(cost)
-                self._recent[key] = state
-                if self._refused and key in self._refused:
-                    self._tell(LimitingEnded(key, self._refused.pop(key)))
-                return True
+        """Uses `cost` units of the limit for `key` and returns True, or uses nothing and returns False. This is the fastest way to ask.
+
+        Raises BadRequest if `cost` is negative."""
+        if cost == 1 and self._gcra is not None:
+            # Gcra.take and the two common outcomes of _decide, inlined, which saves most of the time that the lock takes.
+            count, period, room = self._gcra
+            if key not in self._refused:
+                try:
+                    self._lock.acquire()  # faster than `with`; inside `try`, so that a signal cannot leave it locked
+                    now, state = self._now(), self._recent.get(key)
+                    if state is not None and now < self._drop_at and not (self._lines and key in self._lines):
+                        if count != 1:
+                            now *= count
+                        if state <= now:
+                            self._recent[key] = now + period
+                            return True
+                        if state - now <= room:
+                            self._recent[key] = state + period
+                            return True
+                finally:
+                    self._lock.release()
+            elif observer is None and self._recent.get(key, 0) - self._now() * count > room:
+                # This refusal needs no lock: the state was read before the clock, and other threads can only have raised it.
+                try:
+                    self._refused[key] += 1
+                    return False
+                except KeyError:
+                    pass
         if cost < 0:
             raise negative(cost)
-        try:
-            self._refused[key] += 1
-        except KeyError:
-            self._refused[key] = 1
-            self._tell(LimitingStarted(key, self._retry_after(key, cost)))
-        if observer is not None:
-            observer.refused(self.name)
-        return False
+        with self._lock:
+            allowed = self._decide(key, cost, self._now())
+        if self._unlogged:
+            self._log()
+        return allowed
 
     def take(self, key: str = "", *, cost: int = 1) -> Decision:
-        """The same, with what is left and when it is free again. While tasks wait for the key they come first."""
-        allowed = self.allow(key, cost)
-        algorithm, now = self._algorithm, self._now()
-        state = self._state(key)
-        retry_after = 0.0 if allowed else self._retry_after(key, cost)
-        return Decision(allowed, algorithm.remaining(state, now), retry_after, algorithm.reset(state, now) / self._second)
+        """Like `allow`, but returns a Decision, which also says what remains and when to retry. Waiters for the key have priority."""
+        if cost < 0:
+            raise negative(cost)
+        with self._lock:
+            algorithm, now = self._algorithm, self._now()
+            allowed = self._decide(key, cost, now)
+            state = self._state(key)
+            retry_after = 0.0 if allowed else self._retry_after(key, cost, now)
+            remaining = algorithm.remaining(state, now) if state is not None or self._has_room(key) else 0
+            reset = algorithm.reset(state, now)
+        if self._unlogged:
+            self._log()
+        return Decision(allowed, remaining, retry_after, reset / self._second)
 
     def require(self, key: str = "", *, cost: int = 1) -> None:
         """RateLimited unless it may happen now."""
@@ -223,72 +263,167 @@ class Limiter(Protection):
 
         return limited
 
-    def _allow_first(self, key: str, cost: int) -> bool:
-        """For the first of its line. It had to wait, so the limit still holds, and no event says otherwise."""
-        state = self._take(self._state(key), self._now(), cost)
-        if state is not None:
-            self._recent[key] = state
-        return state is not None
+    @property
+    def _key_count(self) -> int:
+        return len(self._recent) + len(self._older)
+
+    def _forget_expired(self) -> None:
+        """Frees memory without a request, which otherwise does it."""
+        with self._lock:
+            self._drop_unused(self._now())
+
+    def _on_forked(self) -> None:
+        """The child has none of the threads that may hold the lock, and none of the event loops that run the waiters."""
+        self._lock = RLock()
+        self._lines = {}
+
+    def _log(self) -> None:
+        with self._lock:
+            unlogged, self._unlogged = self._unlogged, []
+        for level, message in unlogged:
+            LOG.log(level, "limiter %s: %s", self.name, message)
+
+    def _refusal(self, key: str, cost: int) -> RateLimited:
+        with self._lock:
+            return refusal(self.name, self.rate, key, cost, self._retry_after(key, cost, self._now()))
+
+    async def _wait_in_line(self, key: str, cost: int, timeout: float | None) -> None:
+        """Only the first waiter of a line asks the algorithm. Each waiter that leaves wakes the first."""
+        turn: Turn = asyncio.get_running_loop().create_future()
+        began, give_up_at, timer = self._now(), None, None
+        with self._lock:
+            line = self._lines.setdefault(key, OrderedDict())
+            if len(line) >= WAITERS_MAX:
+                raise Overloaded(f"{self.name}: {WAITERS_MAX:,} tasks wait for it already{f' for {key}' if key else ''}")
+            if not line:
+                wake(turn)
+            line[turn] = None
+        try:
+            if timeout is not None:
+                give_up_at = began + ceil(timeout * self._second)
+                timer = self._timing.call_later(ceil(timeout * 1000), lambda: wake(turn))
+            await turn
+            while True:
+                with self._lock:
+                    now = self._now()
+                    if next(iter(line)) is not turn:
+                        raise self._refusal(key, cost)
+                    self._drop_unused(now)
+                    if self._admit(key, cost, now):
+                        return
+                    wait = self._wait(key, cost, now)
+                    if give_up_at is not None and now + wait > give_up_at:
+                        raise self._refusal(key, cost)
+                await sleep(self._timing, ceil(wait * 1000 / self._second))
+        finally:
+            with self._lock:
+                line.pop(turn, None)
+                self._advance_line(key)
+            if timer is not None:
+                timer.cancel()
+            if observer is not None:
+                observer.waited(self.name, (self._now() - began) / self._second)
+            if self._unlogged:
+                self._log()
+
+    # The methods below are called with the lock held.
+
+    def _use(self, algorithm: Algorithm[Any]) -> None:
+        self._algorithm = algorithm
+        self._gcra = (algorithm.count, algorithm.period, algorithm.full - algorithm.period) if isinstance(algorithm, Gcra) else None
+
+    def _decide(self, key: str, cost: int, now: int) -> bool:
+        """Admits or refuses a request that does not wait, and reports the outcome."""
+        if now >= self._drop_at:
+            self._drop_unused(now)
+        if key in self._lines:
+            self._advance_line(key)
+        if key not in self._lines and self._admit(key, cost, now):
+            if key in self._refused:
+                self._tell(LimitingEnded(key, self._refused.pop(key)))
+            return True
+        if key in self._refused:
+            self._refused[key] += 1
+        elif self._has_room(key) and len(self._refused) < self._max_keys:
+            self._refused[key] = 1
+            self._tell(LimitingStarted(key, self._retry_after(key, cost, now)))
+        if observer is not None:
+            observer.refused(self.name)
+        return False
+
+    def _admit(self, key: str, cost: int, now: int) -> bool:
+        state = self._recent.get(key)
+        if state is None:
+            if not self._has_room(key):
+                if self._warned_of_drop_at != self._drop_at:
+                    self._warned_of_drop_at = self._drop_at
+                    self._unlogged.append((logging.WARNING, f"refusing new keys, because max_keys={self._max_keys} are in use"))
+                return False
+            state = self._older.get(key)
+        state = self._algorithm.take(state, now, cost)
+        if state is None:
+            return False
+        self._recent[key] = state
+        if key in self._older:
+            del self._older[key]
+        return True
 
     def _state(self, key: str) -> object | None:
         return self._recent.get(key) or self._older.get(key)
 
+    def _has_room(self, key: str) -> bool:
+        return key in self._recent or key in self._older or self._key_count < self._max_keys
+
     def _drop_unused(self, now: int) -> None:
-        """What is in `_older` was last used before `_drop_at` was set, and that is as long ago as a state means anything."""
-        self._older, self._recent = self._recent, {}
-        self._drop_at = now + self._algorithm.memory
-        for key in [key for key in self._refused if key not in self._older]:
+        """Every key in `_older` has been unused for `memory` ticks at `_drop_at`, and every key in `_recent` that much later."""
+        if now < self._drop_at:
+            return
+        memory = self._algorithm.memory
+        older = self._recent if now < self._drop_at + memory else {}
+        self._drop_at = now + memory  # first, so that a child forked in between cannot drop two generations
+        self._older, self._recent = older, {}
+        for key in [key for key in list(self._refused) if key not in older]:
             self._tell(LimitingEnded(key, self._refused.pop(key)))
 
     def _tell(self, event: LimitingStarted | LimitingEnded) -> None:
-        LOG.info("limiter %s: %s", self.name, event)
+        self._unlogged.append((logging.INFO, event))
         self._events.tell(event)
 
-    def _retry_after(self, key: str, cost: int) -> float | None:
-        if cost > self._algorithm.burst:
-            return None
-        # There may be room, and somebody who waits for it.
-        return max(1, self._algorithm.wait(self._state(key), self._now(), cost)) / self._second
+    def _wait(self, key: str, cost: int, now: int) -> int:
+        """Ticks until a refused request may be admitted. At least 1, because the room that exists may belong to a waiter."""
+        state = self._state(key)
+        return max(1, self._algorithm.wait(state, now, cost) if state is not None or self._has_room(key) else self._drop_at - now)
 
-    def _refusal(self, key: str, cost: int) -> RateLimited:
-        return refusal(self.name, self.rate, key, cost, self._retry_after(key, cost))
+    def _retry_after(self, key: str, cost: int, now: int) -> float | None:
+        return None if cost > self._algorithm.burst else self._wait(key, cost, now) / self._second
 
-    async def _wait_in_line(self, key: str, cost: int, timeout: float | None) -> None:
-        """Only the first of a line asks, and leaves it once it was let in. Whoever leaves wakes the first."""
-        line = self._lines.setdefault(key, OrderedDict())
-        if len(line) >= WAITERS_MAX:
-            raise Overloaded(f"{self.name}: {WAITERS_MAX:,} tasks wait for it already{f' for {key}' if key else ''}")
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        line[turn] = None
-        began, give_up_at, timer = self._now(), None, None
-        if timeout is not None:
-            give_up_at = began + ceil(timeout * self._second)
-            timer = self._timing.call_later(ceil(timeout * 1000), lambda: wake(turn))
-        try:
-            if len(line) > 1:
-                await turn
-            while True:
-                wait = self._algorithm.wait(self._state(key), self._now(), cost)
-                if next(iter(line)) is not turn or (give_up_at is not None and self._now() + wait > give_up_at):
-                    raise self._refusal(key, cost)
-                if not wait and self._allow_first(key, cost):
-                    return
-                await sleep(self._timing, max(1, ceil(wait * 1000 / self._second)))
-        finally:
-            if observer is not None:
-                observer.waited(self.name, (self._now() - began) / self._second)
-            if timer is not None:
-                timer.cancel()
-            del line[turn]
-            if line:
-                wake(next(iter(line)))
-            else:
-                del self._lines[key]
+    def _advance_line(self, key: str) -> None:
+        """Wakes the first waiter for the key. Waiters whose event loop was closed are removed, since they would block the line forever."""
+        line = self._lines.get(key)
+        while line:
+            first = next(iter(line))
+            loop = first.get_loop()
+            if loop.is_closed():
+                line.pop(first, None)
+                continue
+            if not first.done():
+                if is_running_here(loop):
+                    wake(first)
+                else:
+                    with suppress(RuntimeError):  # the loop has just been closed, which the next request will find
+                        loop.call_soon_threadsafe(wake, first)
+            return
+        self._lines.pop(key, None)
 
 
-def wake(turn: "asyncio.Future[None]") -> None:
+def wake(turn: Turn) -> None:
     if not turn.done():
         turn.set_result(None)
+
+
+def short_key(key: str) -> str:
+    """Returns the key, or its hash if it is long. A key may be whatever a caller has sent."""
+    return key if len(key) <= KEY_LENGTH_MAX else blake2b(key.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
 
 
 def negative(cost: int) -> BadRequest:

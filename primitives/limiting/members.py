@@ -1,24 +1,33 @@
-"""The processes that share a limit, and the part of it that each may use without asking the others.
+"""The processes that share a limit, and the share that each may use without asking the others.
 
-Each has a key on its lease, and watches those of the others: so a part grows when a process dies, and shrinks when one comes.
+Each process has a key on its lease and counts the keys of all. A few processes watch for changes. Many processes poll the count instead,
+because with watches every join would cost one notification for each process.
 """
 
 import asyncio
+from copy import copy
 
 from quorate.cluster.client.scheduling import Timing, sleep
 from quorate.cluster.service import commands
-from quorate.cluster.wire.errors import Forbidden, QuorateError
+from quorate.cluster.service.commands import WatchEvent
+from quorate.cluster.wire.errors import Forbidden, LeaseNotFound, QuorateError
 from quorate.primitives.limiting.algorithms import Gcra
+from quorate.primitives.limiting.contact import REFUSALS, Contact
 from quorate.primitives.limiting.limiter import Limiter
 from quorate.primitives.limiting.rate import Rate
 from quorate.primitives.places.keys import KeyPlace
 from quorate.primitives.places.place import prefix_of
-from quorate.primitives.waiting import found_in
+from quorate.primitives.places.sessions import Session
+from quorate.primitives.waiting import change, found_in, is_running
 
 TTL_S = 10.0
 """After that the part of a dead process goes to the others."""
 AGAIN_MS = 500
 """After an error of the cluster."""
+WATCHING_MAX = 16
+"""Up to this many processes watch each other. Beyond it, one more process changes a share by less than 6%."""
+POLL_MS = 3_000
+"""About as often as a lease is renewed, so polling at most doubles the requests of an idle process."""
 
 
 class Share(Limiter):
@@ -28,67 +37,85 @@ class Share(Limiter):
 
     def __init__(self, name: str, rate: Rate, burst: int, clock: Timing) -> None:
         super().__init__(name, rate=rate, burst=burst, clock=clock)
-        self._whole_burst = burst
+        self._whole = Gcra(rate.count, rate.period_s * self._second, burst)
 
     def divide(self, parts: int) -> None:
-        """What was used stays used."""
-        before, self.parts = self._algorithm, parts
-        self._algorithm = after = Gcra(self.rate.count, self.rate.period_s * self._second * parts, max(1, self._whole_burst // parts))
-        self._take = after.take
-        if after.count != before.count:  # the unit in which they count
-            for states in (self._recent, self._older):
-                states.update({key: state * after.count // before.count for key, state in states.items() if isinstance(state, int)})
+        """Makes this one of `parts` equal shares. What was used stays used."""
+        with self._lock:
+            self.parts = parts
+            self._use(self._whole.divided(parts))
 
 
 class Members:
-    """Keeps a share in step with how many there are."""
+    """Keeps a share in step with the number of processes."""
 
-    def __init__(self, place: KeyPlace, name: str, share: Share) -> None:
+    def __init__(self, place: KeyPlace, name: str, share: Share, contact: Contact) -> None:
         self._place = place
         self._share = share
+        self._contact = contact
         self._prefix = prefix_of("limit", name) + b"member/"
-        self._key = self._prefix + f"{place.store.rng.getrandbits(64):016x}".encode()
         self._following: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
-        self._refusal = ""
-        """Why the user may not take part: unlike an outage, that is the caller's error."""
+        self._refusal: QuorateError | None = None
+        """Why the cluster does not let this process join."""
 
     @property
     def are_known(self) -> bool:
-        return self._answered.is_set() and not self._refusal
+        return is_running(self._following) and self._answered.is_set() and self._refusal is None
 
     async def join(self) -> None:
-        """Returns once it is known how many there are."""
-        if self._following is None:
+        """Returns once the number of processes is known. Raises the error with which the cluster refuses this one."""
+        if not is_running(self._following):
+            self._answered, self._refusal = asyncio.Event(), None
             self._following = self._place.store.background.start(self._follow())
         await self._answered.wait()
-        if self._refusal:
-            raise Forbidden(self._refusal)
+        if self._refusal is not None:
+            raise copy(self._refusal)
+
+    def cut_off(self) -> None:
+        """Does nothing: `_count` notices that the lease is lost."""
 
     async def _follow(self) -> None:
         store = self._place.store
-        start, end = commands.prefix(self._prefix)
+        key = self._prefix + f"{store.rng.getrandbits(64):016x}".encode()  # drawn here, so that forked workers count separately
         while True:
             try:
                 session = await self._place.sessions.get(TTL_S)
-                joined = await store.transaction(
-                    [],
-                    [commands.put(self._key, self._place.id, lease=session.lease.id), commands.range(prefix=self._prefix, keys_only=True)],
-                )
-                members = {item.key for item in found_in(joined).items}
-                async with store.watch(start=start, end=end, from_revision=joined.revision + 1) as changes:
-                    self._share.divide(len(members))
-                    self._refusal = ""
-                    self._answered.set()
-                    async for event in changes:
-                        members.discard(event.key)
-                        if event.current is not None:
-                            members.add(event.key)
-                        if self._key not in members:
-                            break  # it was cut off for longer than its lease lives
-                        self._share.divide(len(members))
+                session.dependents[self] = None
+                try:
+                    await self._count(session, key)
+                except LeaseNotFound:
+                    session.forget()
+                finally:
+                    session.dependents.pop(self, None)
             except QuorateError as error:
-                if isinstance(error, Forbidden):
-                    self._refusal = error.message
+                if isinstance(error, Forbidden) or (isinstance(error, REFUSALS) and not self.are_known):
+                    self._refusal = error
                     self._answered.set()
+                elif self._refusal is not None:  # an outage has followed the refusal
+                    self._refusal = None
+                    self._answered.clear()
                 await sleep(store.timing, AGAIN_MS)
+
+    async def _count(self, session: Session, key: bytes) -> None:
+        """Joins, and keeps the share up to date until this process has to join again."""
+        store = self._place.store
+        start, end = commands.prefix(self._prefix)
+        joining = [commands.put(key, self._place.id, lease=session.lease.id), commands.range(start, end, count_only=True)]
+        found = found_in(await self._contact.answer(store.transaction([], joining)))
+        is_member = True
+
+        def note(event: WatchEvent) -> bool:
+            nonlocal is_member
+            is_member = event.key != key or event.current is not None
+            return True
+
+        self._refusal = None
+        self._answered.set()
+        while is_member and found.total and not session.lease.lost.is_set():
+            self._share.divide(found.total)
+            if found.total <= WATCHING_MAX:
+                await change(store, start, end, found.revision, note)
+            else:
+                await sleep(store.timing, POLL_MS)
+            found = await store.range(start, end, limit=1, keys_only=True)

@@ -1,17 +1,20 @@
 """Limits that one process decides about: the node that leads, in its memory, without the log.
 
-The rule: only a node that has just confirmed that it leads lets anything through. A new leader begins with nothing used.
+The rule: only a node that has just confirmed that it leads lets anything through. A new leader begins with nothing used. A node
+that has no room for another key refuses it, and never forgets usage to make room.
 """
 
-from typing import TYPE_CHECKING
+from collections import OrderedDict
+from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.runtime.logs import logger
 from quorate.cluster.runtime.services import HostingNode
 from quorate.cluster.runtime.timing import LoopTiming
-from quorate.cluster.wire.errors import Overloaded, ProtocolError
+from quorate.cluster.wire.errors import ProtocolError
 from quorate.cluster.wire.needs import Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
-from quorate.primitives.limiting.limiter import Decision, Limiter
+from quorate.primitives.limiting.limiter import Decision, Limiter, short_key
 from quorate.primitives.limiting.rate import Rate
 from quorate.primitives.places.place import prefix_of
 
@@ -20,16 +23,35 @@ if TYPE_CHECKING:
 
 METHOD = "limit_take"
 LIMITS_MAX = 10_000
-"""Names of limits. Each may have any number of keys, which are forgotten when they are not used."""
+"""Limits that a node tracks at once. A limit is dropped once the usage of all its keys has expired."""
+KEYS_MAX = 1_000_000
+"""Keys of all limits on one node: about 130 MB with short keys."""
+FULL_RETRY_S = 1.0
+"""The `retry_after` of a request that the node has no room for."""
+WARNING_MS = 60_000
+"""The time between two log lines about such requests."""
+
+
+class Definition(NamedTuple):
+    """Identifies a limit. It includes the term, because other leaders may have admitted requests since an earlier one."""
+
+    group: str
+    term: int
+    name: str
+    rate: Rate
+    burst: int
 
 
 class OwnedLimits:
-    """Those that this node decides about while it leads."""
+    """The limits that this node decides while it leads."""
 
     def __init__(self, node: HostingNode) -> None:
         self._node = node
         self._timing = LoopTiming(node.clock)
-        self._limiters: dict[tuple[str, int, str, Rate, int], Limiter] = {}
+        self._limiters: OrderedDict[Definition, Limiter] = OrderedDict()
+        self._terms: dict[str, int] = {}
+        self._key_count = 0
+        self._warning_due_ms = 0
 
     def method(self) -> Method:
         return Method(self._take, (str, str, int, int, int, str, int), _needs)
@@ -42,22 +64,47 @@ class OwnedLimits:
         def decide() -> object:
             if not replica.serving:
                 raise replica.not_leader()
-            return list(self._limiter(group, replica.applier.term, name, Rate(count, period_s), burst).take(key, cost=cost))
+            return list(self._decide(Definition(group, replica.applier.term, name, Rate(count, period_s), burst), key, cost))
 
         if not replica.serving:
             raise replica.not_leader()
         replica.read_for(connection, id, decide, Consistency.LINEARIZABLE)
 
-    def _limiter(self, group: str, term: int, name: str, rate: Rate, burst: int) -> Limiter:
-        """Of this term: what was used in an earlier one says nothing about what others let through since."""
-        limiter = self._limiters.get(defined := (group, term, name, rate, burst))
+    def _decide(self, limit: Definition, key: str, cost: int) -> Decision:
+        self._terms[limit.group] = limit.term
+        self._sweep_one()
+        key = short_key(key)
+        limiter = self._limiters.get(limit)
+        if limiter is None and len(self._limiters) >= LIMITS_MAX:
+            return self._refuse(limit, f"this node tracks {LIMITS_MAX:,} limits already: use keys of one limit instead of many names")
+        if self._key_count >= KEYS_MAX and (limiter is None or limiter._state(key) is None):
+            return self._refuse(limit, f"this node tracks {KEYS_MAX:,} keys already: spread them over groups, or shorten the period")
         if limiter is None:
-            if len(self._limiters) >= LIMITS_MAX:
-                self._limiters = {each: limiter for each, limiter in self._limiters.items() if each[0] != group or each[1] == term}
-            if len(self._limiters) >= LIMITS_MAX:
-                raise Overloaded(f"{self._node.name} decides about {LIMITS_MAX:,} limits already: use keys of one limit instead of names")
-            limiter = self._limiters[defined] = Limiter(name, rate=rate, burst=burst, clock=self._timing)
-        return limiter
+            limiter = Limiter(limit.name, rate=limit.rate, burst=limit.burst, max_keys=KEYS_MAX, clock=self._timing)
+            self._limiters[limit] = limiter
+        before = limiter._key_count
+        try:
+            return limiter.take(key, cost=cost)
+        finally:
+            self._key_count += limiter._key_count - before
+
+    def _sweep_one(self) -> None:
+        """Frees the expired keys of one limit, each in turn, so that limits which nobody uses any more make room."""
+        if not self._limiters:
+            return
+        limit, limiter = self._limiters.popitem(last=False)
+        self._key_count -= limiter._key_count
+        limiter._forget_expired()
+        if limiter._key_count and limit.term == self._terms[limit.group]:
+            self._limiters[limit] = limiter
+            self._key_count += limiter._key_count
+
+    def _refuse(self, limit: Definition, reason: str) -> Decision:
+        """Answers with a decision and not an error, which older clients would take for an outage."""
+        if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
+            self._warning_due_ms = now_ms + WARNING_MS
+            logger().warning("rate limit refuses new keys", name=limit.name, reason=reason)
+        return Decision(False, 0, FULL_RETRY_S, limit.rate.period_s)
 
 
 def _needs(group: str, name: str, *_: object) -> tuple[Need, ...]:

@@ -1,27 +1,27 @@
-"""Limits for all processes of a cluster together.
+"""Rate limits that all processes of a cluster share.
 
-The rule: whatever happens to processes, nodes and links, no more gets through than `most` says; and what cannot be asked is not waited for:
-then each process goes on with its equal part of the rate.
+While the cluster is reachable, no more is admitted than `most` says, and a request that the cluster cannot account for is refused. Only
+during an outage (see contact.py) does each process fall back to its equal share of the rate.
 """
 
-import asyncio
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from functools import partial
 from math import ceil
 from types import TracebackType
 from typing import Literal, ParamSpec, TypeVar, get_args
-from weakref import WeakValueDictionary
 
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import sleep, to_ms
+from quorate.cluster.client.scheduling import sleep
+from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, TooLarge, Unavailable
+from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, TooLarge
 from quorate.primitives.events import Events
 from quorate.primitives.guarding.functions import Protection, name_of
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.limiting import limiter, owner
-from quorate.primitives.limiting.limiter import Decision, negative, refusal
+from quorate.primitives.limiting.contact import REFUSALS, Contact, Semaphores
+from quorate.primitives.limiting.limiter import Decision, negative, refusal, short_key
 from quorate.primitives.limiting.members import Members, Share
 from quorate.primitives.limiting.rate import COUNT_MAX, Rate, parse_rate
 from quorate.primitives.limiting.uses import Uses
@@ -38,8 +38,12 @@ AGAIN_MS = 1_000
 """So long a cluster that has not answered is not asked again."""
 CHUNKS = 20
 """Of a period's rate, in the mode quota. What a process has left of one when it stops asking is lost to the others for a period."""
+CHUNKS_MAX = 100_000
+"""Keys of which a process keeps unused quota, about 30 MB. Beyond that the oldest quota is discarded, and stays counted as used."""
+WARNING_MS = 60_000
+"""The time between two log lines about requests that the cluster has no capacity for."""
 STRICT_COUNT_MAX = 10_000
-"""Keys that there may be on one lease. Where so much happens in a period, nobody can tell it from a quota."""
+"""Where so much happens in a period, nobody can tell it from a quota."""
 STRICT_COST_MAX = 500
 """Keys that one transaction writes."""
 
@@ -85,17 +89,17 @@ class SharedLimiter(Protection):
         timeout: float = ANSWER_S,
         fallback: bool = True,
     ) -> None:
-        """`burst`, for local and owner: so many at once after a pause; as many as in a period unless given. `groups`, for owner: each key
-        belongs to the leader of one of them. `timeout`: seconds in which the cluster has to answer. Without `fallback` there is an error if
-        it does not, and nothing gets through."""
+        """`burst` (modes local and owner) is how many requests may pass at once after a pause, by default one period's. `groups` (mode
+        owner) spreads the keys over the leaders of these groups. After `timeout` seconds without any answer the cluster counts as
+        unreachable: with `fallback` this process then uses its share of the rate, and without it requests raise Unavailable.
+
+        Needs no event loop and no connection. Raises BadRequest for invalid settings."""
         self.name = name
-        self.rate = rate if isinstance(rate, Rate) else parse_rate(rate)
+        self.rate = parse_rate(rate)
         self.mode = mode
         self._place = key_place(on)
         self._timing = self._place.store.timing
-        self._timeout = timeout
         self._fallback = fallback
-        to_ms(timeout)
         if mode not in get_args(Mode):
             raise BadRequest(f"a mode is one of {', '.join(get_args(Mode))}, not {mode!r}")
         if burst is not None and (mode in ("quota", "strict") or not 1 <= burst <= COUNT_MAX):
@@ -104,28 +108,31 @@ class SharedLimiter(Protection):
             raise BadRequest(f"the mode strict counts up to {STRICT_COUNT_MAX:,} in a period, not {self.rate.count:,}: use quota")
         if groups and mode != "owner":
             raise BadRequest(f"groups go with the mode owner, not with {mode}")
-        self._owners: dict[str, Client] = {}
-        """By the name of their group."""
-        if mode == "owner":
-            client = self._place.store
-            if not isinstance(client, Client):
-                raise BadRequest("in the mode owner the leader of a cluster decides, and there is none here: use another mode in tests")
-            self._owners = {name: client.group(name) for name in groups or [client.group_name]}
+        store = self._place.store
+        if mode == "owner" and not isinstance(store, Client):
+            raise BadRequest("in the mode owner the leader of a cluster decides, and there is none here: use another mode in tests")
+        self._owners = {group: store.group(group) for group in groups or [store.group_name]} if isinstance(store, Client) else {}
+        """The clients that the mode owner asks, by the name of their group."""
         self._hashing = Rendezvous(list(self._owners))
         self._burst = burst or self.rate.count
         self._share = Share(name, self.rate, self._burst, self._timing)
-        self._members = Members(self._place, name, self._share)
-        self._uses = Uses(self._place.store, prefix_of("limit", name) + b"use/", self.rate.period_s * 1000)
+        self._contact = Contact(self._timing, timeout, [store] if isinstance(store, Client) else [])
+        self._group_contacts = {group: Contact(self._timing, timeout, [self._owners[group]]) for group in groups}
+        """One for each group, because the answers of one leader say nothing about another."""
+        self._members = Members(self._place, name, self._share, self._contact)
+        self._uses = Uses(store, prefix_of("limit", name) + b"use/", self.rate.period_s * 1000, self._contact)
         self._chunk_size = max(1, self.rate.count // CHUNKS)
-        self._chunks: dict[str, Chunk] = {}
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """Of those that wait, for each key."""
-        self._taking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """One takes a chunk for all."""
-        self._ask_again_ms = 0
-        self._is_alone = False
-        """The cluster has not answered."""
+        self._chunks: OrderedDict[str, Chunk] = OrderedDict()
+        """Unused quota by key, oldest first."""
+        self._turns = Semaphores()
+        """Orders the waiters for each key."""
+        self._taking = Semaphores()
+        """Lets one request for each key take a chunk on behalf of all."""
+        self._warning_due_ms = 0
+        self._outages: dict[Contact, int] = {}
+        """The contacts that are cut off, each with the time at which to try it again."""
         self._events: Events[LimiterCutOff | LimiterReconnected] = Events()
+        call_in_forked_child(self)
 
     def __repr__(self) -> str:
         return f"<SharedLimiter {self.name} {self.rate} {self.mode}: at most {self.most} in any {self.rate.period}, on {self._place!r}>"
@@ -142,33 +149,35 @@ class SharedLimiter(Protection):
         }[self.mode]
 
     async def take(self, key: str = "", *, cost: int = 1) -> Decision:
-        """Whether it may happen now, after at most `timeout` seconds. With quota and strict `retry_after` is when to look again."""
+        """Uses `cost` units of the limit for `key` if they are free, and returns the Decision. In the modes quota and strict,
+        `retry_after` is when to ask again.
+
+        Raises BadRequest for an invalid cost, and Forbidden if the user lacks the rights. Without `fallback`, it also raises Unavailable
+        during an outage, and Overloaded or LimitReached if the cluster has no capacity."""
         if cost < 0:
             raise negative(cost)
         if self._use_chunk(key, cost):
             return self._let_through(self._left_of(key))
-        if (self.mode == "local" and self._members.are_known) or self._timing.now_ms() < self._ask_again_ms:
-            return self._share.take(key, cost=cost)
+        if self.mode == "local" and self._members.are_known and not self._is_alone:
+            return self._share.take(short_key(key), cost=cost)
+        group = ""
+        if self.mode == "owner":
+            key = key.encode("utf-8", "backslashreplace").decode()  # a lone surrogate cannot be sent
+            group = self._hashing.node(key)
+        contact = self._group_contacts.get(group, self._contact)
+        if contact in self._outages and self._timing.now_ms() < self._outages[contact]:
+            return self._share.take(short_key(key), cost=cost)
         try:
-            async with time_limit(self._timing, self._timeout, lambda: Unavailable(f"no answer within {self._timeout:g} s")):
-                if self._fallback or self.mode in ("local", "quota"):  # else it does not matter how many there are
-                    await self._members.join()
-                decision = await self._ask(key, cost)
+            decision = await self._ask(contact, group, key, cost)
         except (BadRequest, Forbidden, TooLarge):
             raise
         except QuorateError as error:
             if not self._fallback:
                 raise
-            self._ask_again_ms = self._timing.now_ms() + AGAIN_MS
-            if not self._is_alone:
-                self._is_alone = True
-                program_logger().warning("limiter is cut off", name=self.name, reason=str(error), parts=self._share.parts)
-                self._events.tell(LimiterCutOff(str(error), self._share.parts))
-            return self._share.take(key, cost=cost)
-        if self._is_alone:
-            self._is_alone = False
-            program_logger().info("limiter is reconnected", name=self.name)
-            self._events.tell(LimiterReconnected())
+            if not isinstance(error, REFUSALS):
+                self._on_outage(contact, error)
+                return self._share.take(short_key(key), cost=cost)
+            decision = self._refuse_for_capacity(error)
         if not decision.allowed and self.mode != "local" and limiter.observer is not None:
             limiter.observer.refused(self.name)
         return decision
@@ -181,7 +190,7 @@ class SharedLimiter(Protection):
 
     async def wait(self, key: str = "", *, cost: int = 1, timeout: float | None = None) -> None:
         """Until it may happen: in the order of arrival in this process, in none among processes. RateLimited after `timeout` seconds."""
-        turn = self._turns.setdefault(key, asyncio.Lock())
+        turn = self._turns.of(key)
         decision = self._refused() if turn.locked() else await self.take(key, cost=cost)
         if decision.allowed:
             return
@@ -217,12 +226,49 @@ class SharedLimiter(Protection):
     def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
         raise BadRequest(f"{name_of(function)} is no `async def`, and cannot wait for a cluster: use a Limiter")
 
-    async def _ask(self, key: str, cost: int) -> Decision:
-        if self.mode == "owner":
-            client = self._owners[self._hashing.node(key)]
-            return await owner.ask(client, self.name, self.rate, self._burst, key, cost)
+    def _on_forked(self) -> None:
+        """The unused quota belongs to the parent."""
+        self._chunks.clear()
+
+    @property
+    def _is_alone(self) -> bool:
+        return bool(self._outages)
+
+    def _on_outage(self, contact: Contact, error: QuorateError) -> None:
+        if not self._is_alone:
+            program_logger().warning("limiter is cut off", name=self.name, reason=str(error), parts=self._share.parts)
+            self._events.tell(LimiterCutOff(str(error), self._share.parts))
+        self._outages[contact] = self._timing.now_ms() + AGAIN_MS
+
+    def _on_answer(self, contact: Contact) -> None:
+        if self._outages.pop(contact, None) is not None and not self._is_alone:
+            program_logger().info("limiter is reconnected", name=self.name)
+            self._events.tell(LimiterReconnected())
+
+    def _refuse_for_capacity(self, error: QuorateError) -> Decision:
+        if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
+            self._warning_due_ms = now_ms + WARNING_MS
+            program_logger().warning("limiter refuses requests that the cluster has no capacity for", name=self.name, reason=str(error))
+        return Decision(False, 0, AGAIN_MS / 1000, self.rate.period_s)
+
+    async def _ask(self, contact: Contact, group: str, key: str, cost: int) -> Decision:
+        answer_count = contact.answer_count
+        if not self._members.are_known and (self._fallback or self.mode in ("local", "quota")):  # otherwise their number is not needed
+            async with self._contact.attempt():
+                await self._members.join()
         if self.mode == "local":
-            return self._share.take(key, cost=cost)
+            self._on_answer(contact)
+            return self._share.take(short_key(key), cost=cost)
+        async with contact.attempt():
+            if self.mode == "owner":
+                decision = await contact.answer(owner.ask(self._owners[group], self.name, self.rate, self._burst, key, cost))
+            else:
+                decision = await self._ask_log(key, cost)
+        if contact.answer_count > answer_count:  # a refusal from memory does not show that the cluster is back
+            self._on_answer(contact)
+        return decision
+
+    async def _ask_log(self, key: str, cost: int) -> Decision:
         if cost > self.rate.count:
             return Decision(False, 0, None, self.rate.period_s)
         if not cost:
@@ -232,7 +278,7 @@ class SharedLimiter(Protection):
                 raise BadRequest(f"in the mode strict a cost is at most {STRICT_COST_MAX}, not {cost}: use quota")
             left = await self._uses.add(key, cost, self.rate.count)
             return self._refused() if left is None else self._let_through(left)
-        async with self._taking.setdefault(key, asyncio.Lock()):
+        async with self._taking.of(key):
             return await self._take_chunks(key, cost)
 
     async def _take_chunks(self, key: str, cost: int) -> Decision:
@@ -245,25 +291,31 @@ class SharedLimiter(Protection):
             taken = number * self._chunk_size
             if not free:
                 taken -= chunks * self._chunk_size - self.rate.count  # the last chunk is what the others leave
-            period_ms, left = self.rate.period_s * 1000, self._left_of(key)
-            until_ms = self._chunks[key].until_ms if left else self._timing.now_ms() + period_ms
-            self._chunks[key] = chunk = Chunk(left + taken, until_ms)
-            self._timing.call_later(period_ms, partial(self._drop, key, chunk))
+            self._keep_chunk(key, taken)
         return self._let_through(self._left_of(key))
 
+    def _keep_chunk(self, key: str, taken: int) -> None:
+        chunks, now_ms = self._chunks, self._timing.now_ms()
+        if self._left_of(key):
+            chunks[short_key(key)].left += taken
+            return
+        chunks.pop(short_key(key), None)
+        while chunks and (len(chunks) >= CHUNKS_MAX or next(iter(chunks.values())).until_ms <= now_ms):
+            chunks.popitem(last=False)
+        chunks[short_key(key)] = Chunk(taken, now_ms + self.rate.period_s * 1000)
+
     def _left_of(self, key: str) -> int:
-        chunk = self._chunks.get(key)
+        chunk = self._chunks.get(short_key(key))
         return 0 if chunk is None or chunk.until_ms <= self._timing.now_ms() else chunk.left
 
     def _use_chunk(self, key: str, cost: int) -> bool:
         if not cost or self._left_of(key) < cost:
             return False
-        self._chunks[key].left -= cost
+        chunk = self._chunks[short_key(key)]
+        chunk.left -= cost
+        if not chunk.left:
+            del self._chunks[short_key(key)]
         return True
-
-    def _drop(self, key: str, chunk: Chunk) -> None:
-        if self._chunks.get(key) is chunk:
-            del self._chunks[key]
 
     def _let_through(self, left: int) -> Decision:
         return Decision(True, left, 0.0, self.rate.period_s)

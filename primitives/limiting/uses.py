@@ -1,12 +1,12 @@
-"""What all processes together have used of a limit in the last period, in the log: a key for each use.
+"""The uses of a limit by all processes in the last period, stored in the cluster as one key for each use.
 
-The rule: a key is there from before its use until a period after it, whatever becomes of the process. So there are never more uses in a
-period than there may be keys. Time is counted by the process that uses, and by the lease that its keys are on if it has died.
-
-Keys that are made soon after one another are on one lease, and go together.
+A key exists from before its use until a period after it, whatever happens to the process, so a period never has more uses than there may
+be keys. The process that made a use measures that time, and if it dies, the lease of the key does. Keys that are written close together
+form a batch, which shares a lease and expires with it.
 """
 
 import asyncio
+from collections import OrderedDict, deque
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -15,17 +15,23 @@ from itertools import count
 from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import RangeResult
-from quorate.cluster.wire.errors import LeaseNotFound, QuorateError, Unavailable
+from quorate.cluster.wire.errors import LeaseNotFound, Overloaded, QuorateError
+from quorate.primitives.limiting.contact import Contact, Semaphores
 from quorate.primitives.places.store import Store, StoreLease
+from quorate.primitives.waiting import found_in, is_running
 
 BATCHES = 20
 """Of one period. By half a batch, a fortieth of the period, a key is there for longer than it need be."""
+BATCH_KEYS_MAX = 5_000
+"""Half of what a lease may hold. Every node deletes these keys in one step, in about 15 ms."""
+USES_MAX = 1_000_000
+"""Keys of one limit in the cluster. It is checked once for each batch, so each process may exceed it by one batch."""
 SPARE_MS = 2_000
 """A lease lives for so much longer than a period, so that a use may take a while, and a failover does not end it."""
-
-
+WRITES_MAX = 3
+"""Attempts at one use. A write is repeated if its lease has ended, or is too close to its end when the answer arrives."""
 FULL_MAX = 10_000
-"""Beyond so many, all are forgotten: then a refusal costs writes again."""
+"""Exhausted keys that a process remembers. Forgetting one loses no usage: its next refusal merely costs a write."""
 LOOKS = 4
 """In the time of a batch, while nothing is left: however many ask, the cluster is not asked more often."""
 KEY_BYTES_MAX = 200
@@ -38,92 +44,140 @@ class Batch:
     open_until_ms: int
     last_ms: int = 0
     """The last use on it."""
+    key_count: int = 0
     pending_count: int = 0
     """Keys that are being written."""
 
 
 class Uses:
-    """Of one limit, by one process."""
+    """One process's access to the uses of one limit."""
 
-    def __init__(self, store: Store, prefix: bytes, period_ms: int) -> None:
+    def __init__(self, store: Store, prefix: bytes, period_ms: int, contact: Contact) -> None:
         self._store = store
         self._timing = store.timing
         self._prefix = prefix
         self._period_ms = period_ms
+        self._contact = contact
         self.batch_ms = max(1, period_ms // BATCHES)
-        self._batch: Batch | None = None
-        self._granting = asyncio.Lock()
+        self._batches: deque[Batch] = deque()
+        """Oldest first. New keys go into the last."""
+        self._granting = Semaphores()
+        self._expiring: asyncio.Task[None] | None = None
         self._numbers = count()
-        self._full: dict[bytes, int] = {}
-        """Where too little was left when last asked, and when to look again: that is done first there, because it writes nothing."""
+        self._full: OrderedDict[bytes, int] = OrderedDict()
+        """The prefixes that had no room, each with the time to look again. Looking is a read, which is cheaper than a refused write."""
+        self._crowded_until_ms: int | None = None
+        """Set while the limit has USES_MAX keys: the time to count them again."""
 
     async def add(self, key: str, number: int, most: int) -> int | None:
-        """Use it so many times, if there are at most `most` then. How many more there may be, or None if there were too many."""
+        """Records `number` uses if the key then has at most `most`. Returns how many more fit, or None if these did not.
+
+        Raises Overloaded if the cluster cannot store them."""
+        if self._batches and not is_running(self._expiring):  # the client was restarted, or this is a forked child
+            self._expiring = self._store.background.start(self._keep_expiring())
+            await self._expire()
         prefix = self._prefix + name_of(key) + b"\0"
         if prefix in self._full:
             if self._timing.now_ms() < self._full[prefix]:
                 return None
-            found = await self._store.range(prefix=prefix, limit=1, keys_only=True)
-            if found.total + number > most:
+            if await self._count(prefix) + number > most:
                 self._look_later(prefix)
                 return None
             self._full.pop(prefix, None)
-        while (left := await self._write(prefix, number, most)) is None:
-            self._batch = None  # its lease has ended
-        if left < 0:
-            self._look_later(prefix)
-            return None
-        return left
+        await self._require_room()
+        for _ in range(WRITES_MAX):
+            left = await self._write(prefix, number, most)
+            if left is not None and left < 0:
+                self._look_later(prefix)
+                return None
+            if left is not None:
+                return left
+        raise Overloaded(f"the cluster answered {WRITES_MAX} writes too late for their leases")
+
+    async def _count(self, prefix: bytes) -> int:
+        return (await self._contact.answer(self._store.range(prefix=prefix, limit=1, keys_only=True))).total
 
     def _look_later(self, prefix: bytes) -> None:
-        if len(self._full) >= FULL_MAX:
-            self._full.clear()
         self._full[prefix] = self._timing.now_ms() + self.batch_ms // LOOKS
+        if len(self._full) > FULL_MAX:
+            self._full.popitem(last=False)
+
+    async def _require_room(self) -> None:
+        if self._crowded_until_ms is not None and self._crowded_until_ms <= self._timing.now_ms():
+            self._note_total(await self._count(self._prefix))
+        if self._crowded_until_ms is not None:
+            raise Overloaded(f"the cluster stores {USES_MAX:,} uses of this limit, which is the maximum: shorten the period")
+
+    def _note_total(self, total: int) -> None:
+        self._crowded_until_ms = self._timing.now_ms() + self.batch_ms // LOOKS if total >= USES_MAX else None
 
     async def _write(self, prefix: bytes, number: int, most: int) -> int | None:
-        """How many more there may be, below 0 if there were too many; None if the lease has ended."""
-        batch = await self._open_batch()
+        """Returns how many more uses fit, which is negative if these did not, or None if the write has to be repeated."""
+        batch = await self._open_batch(number)
         own = [prefix + f"{batch.lease.id:x}/{next(self._numbers)}".encode() for _ in range(number)]
-        puts = [commands.put(each, b"", lease=batch.lease.id) for each in own]
+        operations = [commands.range(prefix=prefix, count_only=True), *(commands.put(each, b"", lease=batch.lease.id) for each in own)]
+        is_first = not batch.key_count
+        if is_first:
+            operations.append(commands.range(prefix=self._prefix, count_only=True))
+        batch.key_count += number
         batch.pending_count += 1
         try:
-            result = await self._store.transaction([], [commands.range(prefix=prefix, count_only=True), *puts])
+            result = await self._contact.answer(self._store.transaction([], operations))
         except LeaseNotFound:
+            batch.open_until_ms = 0
             return None
         finally:
             batch.pending_count -= 1
             batch.last_ms = self._timing.now_ms()
+        if is_first:
+            self._note_total(found_in(result).total)
         before = result.results[0]
         assert isinstance(before, RangeResult), before
         left = most - before.total - number
         if left < 0:
             self._store.background.start(self._take_back(own))
-        elif batch.lease.left_ms < self._period_ms:
-            raise Unavailable("the answer came too late")  # were this process to die now, others would not know of the use for long enough
+        elif batch.lease.left_ms < self._period_ms:  # if this process died now, the others would forget the use too early
+            await self._take_back(own)
+            return None
         return left
 
     async def _take_back(self, keys: list[bytes]) -> None:
         with suppress(QuorateError):  # they end with their lease
             await self._store.transaction([], [commands.delete(key) for key in keys])
 
-    async def _open_batch(self) -> Batch:
-        async with self._granting:
-            timing = self._timing
-            if self._batch is None or self._batch.open_until_ms <= timing.now_ms() or self._batch.lease.left_ms < self._period_ms:
-                lease = await self._store.lease(ttl=(self._period_ms + 2 * self.batch_ms + SPARE_MS) / 1000)
-                self._batch = Batch(lease, timing.now_ms() + self.batch_ms)
-                self._store.background.start(self._end(self._batch))
-            return self._batch
+    def _has_open_batch(self, number: int) -> bool:
+        if not self._batches:
+            return False
+        batch = self._batches[-1]
+        is_fresh = batch.open_until_ms > self._timing.now_ms() and batch.lease.left_ms >= self._period_ms
+        return is_fresh and batch.key_count + number <= BATCH_KEYS_MAX
 
-    async def _end(self, batch: Batch) -> None:
-        """A period after the last use."""
-        timing = self._timing
-        while batch is self._batch or batch.pending_count or batch.last_ms + self._period_ms > timing.now_ms():
-            if batch.open_until_ms <= timing.now_ms() and batch is self._batch:
-                self._batch = None
-            await sleep(timing, max(self.batch_ms, batch.last_ms + self._period_ms - timing.now_ms()))
-        with suppress(QuorateError):  # it is not kept alive any more
-            await batch.lease.revoke()
+    async def _open_batch(self, number: int) -> Batch:
+        """Returns a batch that has room for `number` more keys."""
+        if not self._has_open_batch(number):
+            async with self._granting.of():
+                if not self._has_open_batch(number):
+                    lease = await self._contact.answer(self._store.lease(ttl=(self._period_ms + 2 * self.batch_ms + SPARE_MS) / 1000))
+                    now_ms = self._timing.now_ms()
+                    self._batches.append(Batch(lease, open_until_ms=now_ms + self.batch_ms, last_ms=now_ms))
+                    if not is_running(self._expiring):
+                        self._expiring = self._store.background.start(self._keep_expiring())
+        return self._batches[-1]
+
+    async def _keep_expiring(self) -> None:
+        while self._batches:
+            due_in_ms = self._batches[0].last_ms + self._period_ms - self._timing.now_ms()
+            await sleep(self._timing, due_in_ms if due_in_ms > 0 else self.batch_ms)
+            await self._expire()
+
+    async def _expire(self) -> None:
+        """Revokes the leases of the batches whose last use was a period ago."""
+        batches = self._batches
+        while batches and not batches[0].pending_count and batches[0].last_ms + self._period_ms <= self._timing.now_ms():
+            lease = batches.popleft().lease
+            if not lease.lost.is_set():  # in a forked child it is lost, and may hold later uses of the parent
+                with suppress(QuorateError):  # the lease is no longer renewed, and expires by itself
+                    await lease.revoke()
 
 
 def name_of(key: str) -> bytes:
