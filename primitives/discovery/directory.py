@@ -19,7 +19,7 @@ from quorate.primitives.discovery.records import SERVICES, Record, by_service, c
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.primitives.places.place import Place
 from quorate.primitives.places.store import Store
-from quorate.primitives.waiting import key_place, time_limit
+from quorate.primitives.waiting import is_running, key_place, time_limit
 from quorate.protocols.gossip import Peer
 
 FIRST_S_MAX = 5.0
@@ -116,6 +116,8 @@ class KeyDirectory(Directory):
         self._start, self._end = commands.prefix(SERVICES + (f"{service}\0".encode() if service else b""))
         self._what = service or "which services there are"
         self._items: dict[bytes, KeyValue] = {}
+        self._records: dict[bytes, Record] = {}
+        """The decoded items, in the order in which they were last written."""
         self._services: Services | None = None
         """None after a change."""
         self._changed = asyncio.Event()
@@ -128,7 +130,8 @@ class KeyDirectory(Directory):
         self._failure: QuorateError | None = None
 
     async def ready(self) -> None:
-        if self._following is None:
+        if not is_running(self._following):  # the first call, or the first since the client was restarted
+            self._changed, self._is_known, self._failure = asyncio.Event(), asyncio.Event(), None
             self._following = self._store.background.start(self._follow())
         if not self._is_known.is_set():
             async with time_limit(self._store.timing, FIRST_S_MAX, self._unknown):
@@ -137,9 +140,7 @@ class KeyDirectory(Directory):
     @property
     def services(self) -> Services:
         if self._services is None:
-            items = sorted(self._items.values(), key=attrgetter("mod_revision"))
-            records = (decode(item.key.removeprefix(SERVICES).partition(b"\0")[0].decode("utf-8", "replace"), item.value) for item in items)
-            self._services = by_service(record for record in records if record is not None)
+            self._services = by_service(self._records.values())
         return self._services
 
     async def watch(self) -> AsyncIterator[Services]:
@@ -198,7 +199,9 @@ class KeyDirectory(Directory):
     def _replace(self, items: dict[bytes, KeyValue], revision: int) -> None:
         self._revision = self._read_revision = revision
         if items != self._items or not self._is_known.is_set():
-            self._items = items
+            self._items, self._records = {}, {}
+            for item in sorted(items.values(), key=attrgetter("mod_revision")):
+                self._add(item)
             self._tell()
 
     def _apply(self, event: WatchEvent) -> None:
@@ -206,9 +209,16 @@ class KeyDirectory(Directory):
             return
         self._revision = event.revision
         self._items.pop(event.key, None)
+        self._records.pop(event.key, None)
         if event.current is not None:
-            self._items[event.key] = event.current
+            self._add(event.current)
         self._tell()
+
+    def _add(self, item: KeyValue) -> None:
+        self._items[item.key] = item
+        record = decode(item.key.removeprefix(SERVICES).partition(b"\0")[0].decode("utf-8", "replace"), item.value)
+        if record is not None:
+            self._records[item.key] = record
 
     def _tell(self) -> None:
         self._services = None

@@ -3,7 +3,8 @@
 The `Host` header, and the name that a certificate has to be for, stay those of the URL. Requests for other hosts go there.
 """
 
-from collections.abc import AsyncIterator
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import ExitStack
 
 import httpx
@@ -47,12 +48,44 @@ class Body(httpx.AsyncByteStream):
             await self._body.aclose()
 
 
+class PoolPerLoop(httpx.AsyncBaseTransport):
+    """httpx's default transport with one connection pool for each event loop, since a connection cannot be used in another loop."""
+
+    def __init__(self) -> None:
+        self._tls = httpx.create_ssl_context()  # here, because loading the certificates would block an event loop
+        self._pools: dict[asyncio.AbstractEventLoop, tuple[httpx.AsyncHTTPTransport, AsyncGenerator[None, None]]] = {}
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        loop = asyncio.get_running_loop()
+        if loop not in self._pools:
+            await anext(self._open(loop))
+        return await self._pools[loop][0].handle_async_request(request)
+
+    async def aclose(self) -> None:
+        if (opened := self._pools.get(asyncio.get_running_loop())) is not None:
+            await opened[1].aclose()
+
+    def _open(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
+        """Returns a generator that owns the pool. An event loop closes its suspended generators when it shuts down."""
+        pool = httpx.AsyncHTTPTransport(verify=self._tls)
+
+        async def own() -> AsyncGenerator[None, None]:
+            try:
+                yield
+            finally:
+                del self._pools[loop]
+                await pool.aclose()
+
+        self._pools[loop] = pool, (owner := own())
+        return owner
+
+
 class ServiceTransport(httpx.AsyncBaseTransport):
     """See Service.httpx."""
 
     def __init__(self, service: Service, transport: httpx.AsyncBaseTransport | None) -> None:
         self._service = service
-        self._transport = transport or httpx.AsyncHTTPTransport()
+        self._transport = transport or PoolPerLoop()
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if request.url.host != self._service.name:

@@ -68,7 +68,8 @@ class Registration:
         self._ttl = ttl
         self._place = key_place(on)
         self._store = self._place.store
-        self._key = SERVICES + f"{name}\0{self._store.rng.getrandbits(64):016x}".encode()
+        self._key = b""
+        """Empty outside the block. Each entry draws a new one, so that forked workers do not share a key."""
         self._session: Session | None = None
         self._writing: Joined | None = None
         """What has its key in it."""
@@ -80,9 +81,12 @@ class Registration:
         return f"<Registration {self.name} at {self.instance}{'' if self.is_healthy else ', unhealthy'} on {self._place!r}>"
 
     async def __aenter__(self) -> "Registration":
-        """Unavailable if the cluster cannot be reached."""
-        if self._tasks:
-            raise BadRequest("a Registration is entered once: make another one")
+        """Registers the instance. Raises Unavailable if the cluster cannot be reached, and BadRequest if the block is already running."""
+        if self._key:
+            raise BadRequest("a Registration is entered once at a time: leave its block first, or make another one")
+        self._key = SERVICES + f"{self.name}\0{self._store.rng.getrandbits(64):016x}".encode()
+        self._is_outdated = asyncio.Event()
+        self.is_healthy = self._check is None
         try:
             await self._write()
         except BaseException:
@@ -94,8 +98,8 @@ class Registration:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        for task in self._tasks:
-            task.cancel()
+        while self._tasks:
+            self._tasks.pop().cancel()
         await self._remove()
 
     def cut_off(self) -> None:
@@ -149,14 +153,15 @@ class Registration:
 
     async def _remove(self) -> None:
         """Whatever has become of the request that wrote it."""
-        session, writing = self._session, self._writing
+        key, session, writing = self._key, self._session, self._writing
+        self._key, self._session, self._writing = b"", None, None
         if session is None or writing is None:
             return
         session.dependents.pop(self, None)
 
         async def remove() -> None:
             await writing.has_ended.wait()
-            await session.write([], [commands.delete(self._key)])
+            await session.write([], [commands.delete(key)])
 
         removing = self._store.background.start(remove())
         with suppress(TimeoutError):
