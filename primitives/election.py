@@ -84,8 +84,7 @@ class Election:
     async def observe(self) -> AsyncIterator[Contender | None]:
         """Who leads now, then each new leader and each new note of it; None while nobody does."""
         seen: tuple[int, str] | None = (0, "")
-        async for contenders in self._place.observe(self._wanted.kind, self._wanted.name):
-            leader = contenders[0] if contenders else None
+        async for leader in self._place.observe_first(self._wanted.kind, self._wanted.name):
             now = (leader.token, leader.note) if leader is not None else None
             if now != seen:
                 seen = now

@@ -9,7 +9,7 @@ from quorate.cluster.runtime.services import Fact, HostingNode, Service
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.wire.rpc import Method
 from quorate.primitives.limiting.owner import METHOD, OwnedLimits
-from quorate.primitives.queue_heads import LockMethods
+from quorate.primitives.lock_methods import LockMethods
 
 if TYPE_CHECKING:
     from pydantic import BaseModel

@@ -150,7 +150,7 @@ class KeyValueMachine:
     def _adopt(self, store: Store) -> None:
         self.store = store
         self.deadlines = Deadlines(store.leases)
-        self.queues = queues.Queues(store)
+        self._queues = queues.Queues(store)
         self._put = store.put
         self._prepared = store.locks.branches
 
@@ -170,7 +170,7 @@ class KeyValueMachine:
         match command:
             case [commands.TXN, comparisons, then, otherwise]:
                 has_queues = in_force is None or in_force >= queues.VERSION
-                return transact(self.store, self.queues if has_queues else None, comparisons, then, otherwise)
+                return transact(self.store, self._queues if has_queues else None, comparisons, then, otherwise)
             case [commands.PREPARE, id, began, reads, ranges, writes]:
                 result = prepare(self.store, id, began, reads, ranges, writes)
                 if self.on_prepared is not None:

@@ -1,7 +1,7 @@
 """Ranges read as queues: the keys that have a lease and a value, in the order in which they were created. Locks are such queues.
 
 The rule: the answer depends on the records alone. The order of a queue that was read lately is kept, and brought up to date from the
-history where that is less work than reading its keys again. Neither joining a busy lock nor finding its next holder reads every waiter.
+history where that is less work than reading its keys again. So joining a busy lock does not read all who wait for it.
 """
 
 from quorate.cluster.service.answers import EMPTY_RANGE, Answer, pack_pair, pack_pairs
@@ -34,23 +34,14 @@ class Queues:
             return EMPTY_RANGE
         if not KEYS_MIN <= key_count <= KEYS_MAX:
             return None
-        order = self._kept_order(start, end, key_count)
-        keys = [next(iter(order)), next(reversed(order))] if len(order) > 1 else order
-        return 5, pack(len(order)) + pack(False) + pack_pairs([pack_pair(key, store.records[key]) for key in keys])
-
-    def order(self, start: bytes, end: bytes) -> Order:
-        """The keys of the whole queue in order. The result is valid until the next write."""
-        key_count = self._store.index.count(start, end)
-        return self._read(start, end) if key_count < KEYS_MIN else self._kept_order(start, end, key_count)
-
-    def _kept_order(self, start: bytes, end: bytes, key_count: int) -> Order:
         revision, order = self._kept.pop((start, end), (-1, {}))
-        if revision < self._store.history.compacted or not self._update(order, start, end, revision, key_count):
+        if revision < store.history.compacted or not self._update(order, start, end, revision, key_count):
             order = self._read(start, end)
         if len(self._kept) >= KEPT_MAX:
             del self._kept[next(iter(self._kept))]
-        self._kept[start, end] = self._store.revision, order
-        return order
+        self._kept[start, end] = store.revision, order
+        keys = [next(iter(order)), next(reversed(order))] if len(order) > 1 else order
+        return 5, pack(len(order)) + pack(False) + pack_pairs([pack_pair(key, store.records[key]) for key in keys])
 
     def _read(self, start: bytes, end: bytes) -> Order:
         found = sorted([(_joined_at(self._store.records[key]), key) for key in self._store.index.ascending(start, end)])

@@ -5,21 +5,22 @@ It is the state machine of the key-value service without a log: the recipes on k
 
 import asyncio
 from collections import deque
+from functools import partial
 from random import Random
 from types import TracebackType
-from typing import TypeVar
+from typing import Self
 
 from quorate.cluster.client.scheduling import BackgroundTasks, LoopTiming, Timing
-from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import Comparison, DeleteResult, Operation, RangeResult, Text, TxnResult, WatchEvent
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.service.watches import WatchHub
 from quorate.cluster.wire.errors import QuorateError
 from quorate.primitives.places.keys import KeyPlace
+from quorate.primitives.places.place import DESCRIBE, SUBSCRIBE
+from quorate.primitives.places.turns import TurnTracker
 from quorate.protocols.core import Entry, Kind
-
-T = TypeVar("T")
 
 
 class MemoryLease:
@@ -43,6 +44,8 @@ class MemoryLease:
 class MemoryStore:
     """See places.store.Store."""
 
+    group_name = DEFAULT_GROUP
+
     def __init__(self, timing: Timing) -> None:
         self.timing = timing
         self.rng = Random()
@@ -50,6 +53,7 @@ class MemoryStore:
         self.leases: list[MemoryLease] = []
         self._machine = KeyValueMachine()
         self._hub = WatchHub(self._machine)
+        self._tracker = TurnTracker(self._machine)
         self._index = 0
 
     def __repr__(self) -> str:
@@ -60,6 +64,7 @@ class MemoryStore:
         result = self._machine.apply(Entry(self._index, 1, self._index, Kind.COMMAND, commands.encode(operation)))
         while self._hub.advance():
             pass
+        self._tracker.advance()
         return result
 
     async def transaction(
@@ -96,6 +101,44 @@ class MemoryStore:
         lease = MemoryLease(self, granted.id, granted.ttl_ms)
         self.leases.append(lease)
         return lease
+
+    async def call(self, method: str, *params: object, repeatable: bool = False) -> object:
+        _, prefix, key = params
+        assert method == DESCRIBE and isinstance(prefix, bytes) and isinstance(key, bytes), (method, params)
+        return self._tracker.describe(prefix, key)
+
+    def notify(self, method: str, *params: object) -> None:
+        """Does nothing: announcing a release saves no time where a write takes effect at once."""
+
+    def subscribe(self, method: str, *params: object, end: str) -> "MemorySubscription":
+        _, lease = params
+        assert method == SUBSCRIBE and isinstance(lease, int), (method, params)
+        return MemorySubscription(self._tracker, lease)
+
+
+class MemorySubscription:
+    """An asynchronous iterator over the notifications about one lease."""
+
+    def __init__(self, tracker: TurnTracker, lease: int) -> None:
+        self._notifications: asyncio.Queue[list[object]] = asyncio.Queue()
+
+        def notify(*what: object) -> None:
+            self._notifications.put_nowait(list(what))
+
+        self.reply: object = tracker.subscribe(lease, notify)
+        self._unsubscribe = partial(tracker.unsubscribe, lease, notify)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._unsubscribe()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> list[object]:
+        return await self._notifications.get()
 
 
 class MemoryWatch:

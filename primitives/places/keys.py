@@ -4,12 +4,12 @@ Each contender has one key on a lease: `_quorate/KIND/NAME`, a NUL, and an ID. T
 token: the oldest key holds the lock, or the oldest `permits` keys. So to release the lock and to let the next one in is one and the same
 write; and a dead process loses its locks and its places when its lease ends.
 
-A waiter watches the `permits` keys before its own, and reads the queue again when one of them is deleted. A release therefore wakes one
-waiter, or as many as there are permits. Older contenders never return, so a read from the leader without a quorum is enough to acquire.
+The leader follows each queue and notifies a waiter when its turn has come (turns.py), so no waiter reads the queue. A holder of a plain
+lock that had to wait announces its release to the leader, and the next waiter acquires without waiting for the commit. This is safe because
+that waiter's key is committed and the previous holder never returns. Until the released key is deleted, it can only delay other waiters.
 
-For a plain lock on a cluster, the leader does that work and notifies the waiter when its key is first (queue_heads.py). A holder that had
-to wait announces its release to the leader, and the next waiter acquires without waiting for the commit. This is safe because that waiter's
-key is committed and the previous holder never returns. Until the released key is deleted, it can only delay other waiters.
+Nodes of older releases send no notifications. There, a waiter watches the `permits` keys before its own, and reads the queue again when one
+of them is deleted. Older contenders never return, so a read from the leader without a quorum is enough to acquire.
 
 A key with an empty value has left its queue. Clients of older releases release a lock in that way.
 """
@@ -27,18 +27,20 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import KeyValue, Operation, RangeResult, TxnResult
-from quorate.cluster.wire.errors import Compacted, LeaseNotFound, Overloaded, QuorateError, Uncertain
+from quorate.cluster.wire.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.errors import LockLost
-from quorate.primitives.places.head_subscription import HeadSubscription
-from quorate.primitives.places.place import Contender, Hold, Place, Wanted, prefix_of
+from quorate.primitives.places.place import DELETED, DESCRIBE, Contender, Hold, Place, QueueState, Wanted, prefix_of
 from quorate.primitives.places.sessions import Joined, Session, Sessions
 from quorate.primitives.places.store import Store
-from quorate.primitives.places.waiter import Waiter, contender_of
+from quorate.primitives.places.turns import state_of
+from quorate.primitives.places.waiter import LONG_WAIT_MS, Waiter, contender_of
 
 MARK = b"mark"
 """Instead of an ID: stands while somebody holds a lock with a delay, and is left behind by a dead holder."""
 SETTLED_MS = 1_000
 """Whoever holds a lock for so long notes when it got in, and watches whether an operator breaks it. Shorter holds cost nothing more."""
+SAMPLE_COUNT = 2
+"""The keys that a newcomer reads together with the length of the queue. If there are more, it asks the leader about them."""
 TAKEN_AWAY = "was taken away by an operator"
 
 
@@ -79,13 +81,13 @@ class KeyPlace(Place):
         return await KeyWaiter(self, wanted).enter()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
-        return [contender for _, contender in queue_of(await self.store.range(prefix=prefix_of(kind, name)))]
+        return [contender for _, contender in queue_of(await self.read_queue(prefix_of(kind, name)))]
 
     async def observe(self, kind: str, name: str) -> AsyncIterator[Sequence[Contender]]:
         prefix = prefix_of(kind, name)
         start, end = commands.prefix(prefix)
         while True:
-            found = await self.store.range(prefix=prefix)
+            found = await self.read_queue(prefix)
             yield [contender for _, contender in queue_of(found)]
             items = {item.key: item for item in found.items}
             try:
@@ -97,6 +99,37 @@ class KeyPlace(Place):
                         yield [contender for _, contender in queue_of(found._replace(items=tuple(items.values())))]
             except Compacted:
                 continue  # it was cut off for long
+
+    async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
+        prefix = prefix_of(kind, name)
+        while True:
+            state = await self.describe(prefix)
+            yield _first_of(state)
+            start, end = commands.single(state.first_key) if state.first_key else commands.prefix(prefix)
+            with suppress(Compacted):
+                async with self.store.watch(start=start, end=end, from_revision=state.revision + 1) as changes:
+                    await anext(changes)
+
+    async def describe(self, prefix: bytes, key: bytes = b"") -> QueueState:
+        """Return the current state of a queue, as the contender with this key sees it."""
+        found = await self.store.range(prefix=prefix, limit=SAMPLE_COUNT)
+        if found.more:
+            with suppress(BadRequest):  # a node of an older release
+                reply = await self.store.call(DESCRIBE, self.store.group_name, prefix, key, repeatable=True)
+                assert isinstance(reply, list | tuple), reply
+                if (state := QueueState(*reply)).revision >= found.revision:
+                    return state
+            found = await self.read_queue(prefix)
+        return state_of(in_order(found), found.revision, key)
+
+    async def read_queue(self, prefix: bytes, consistency: Consistency = Consistency.LINEARIZABLE) -> RangeResult:
+        """Read all keys of a queue. The result has the revision of the first page; later pages may reflect later changes."""
+        start, end = commands.prefix(prefix)
+        found = page = await self.store.range(start, end, consistency=consistency)
+        while page.more:
+            page = await self.store.range(page.items[-1].key + b"\0", end)
+            found = found._replace(items=found.items + page.items, more=False)
+        return found
 
 
 class KeyWaiter(Waiter):
@@ -111,63 +144,88 @@ class KeyWaiter(Waiter):
         self._writing: Joined | None = None
         """What has its key in it."""
         self._older: list[KeyValue] = []
-        """As last seen."""
-        self._unseen_count = 0
-        """Older ones between the ends of the queue."""
-        self._heads: HeadSubscription | None = None
-        """The subscription through which the leader reports this waiter's turn, if it uses one."""
+        """The older contenders as last seen, if all of them have been read."""
+        self._is_write_repeated = False
+        """True if an earlier attempt may have written the key, so that the last write does not reveal its position."""
         self.has_waited = False
 
     async def _line_up(self) -> Hold:
-        store, wanted = self.place.store, self.wanted
-        if wanted.timeout == 0:  # do not write only to find that others are in
-            self._older = in_order(await store.range(prefix=self.prefix))
-            if self._blocking():
+        wanted = self.wanted
+        if wanted.timeout == 0:  # do not write only to find that the lock is held
+            state = await self._describe()
+            if state.exclusive_count if wanted.is_shared else state.contender_count >= wanted.permits:
                 raise self.why_not()
         try:
             before = await self._write()
-            is_free = not before.total and not wanted.delay  # as nearly always
+            is_free = before.total < wanted.permits and not self._is_write_repeated  # as nearly always
             token = before.revision if is_free else await self._wait_behind(before)
         finally:
-            self._forget_heads()
+            if self._session is not None:
+                self._session.turns.forget(self.key)
         assert self._session is not None, self
+        if wanted.delay:
+            await self._wait_after_death(token, may_have_mark=not is_free)
         if self.has_waited:
             self.entered_ms = unix_ms()
         return KeyHold(self, self._session, token)
 
     async def _wait_behind(self, before: RangeResult) -> int:
-        """Wait for this contender's turn and return its token."""
+        """Wait for this contender's turn and return its token. `before` is a sample of the queue just before the key was written."""
         assert self._session is not None, self
-        if self._heads is None or before.more:
-            return await self._watch_queue(self._queue_after(before))
-        self._older, self._unseen_count = in_order(before), before.total - len(before.items)
-        self.has_waited = True
-        if not self.place.rules.waits_for_older() or (await self._heads.until_first(self.key) and self._session.lease.left_ms > 0):
+        if before.more or self._is_write_repeated:
+            self.saw(None, before.total)
+        else:
+            self._older = in_order(before)
+            if not self._blocking():
+                return before.revision
+        if not self.place.rules.waits_for_older():
             return before.revision
+        if self.wanted.timeout == 0:
+            if token := (await self._describe()).token:
+                return token
+            raise self.why_not()
+        self.has_waited = True
+        answer = await self._notification(before.revision)
+        if answer == DELETED:
+            raise self._removed()
+        if answer is not None and self._session.lease.left_ms > 0:
+            return answer
         return await self._watch_queue(await self._queue_since(before.revision))
+
+    async def _notification(self, revision: int) -> int | None:
+        """Wait for the leader's notification. Halfway to a timeout, find out who holds the lock, so that the error can name the holder."""
+        assert self._session is not None, self
+        store = self.place.store
+
+        async def find_holder() -> None:
+            with suppress(QuorateError):
+                state = await self.place.describe(self.prefix)
+                self.saw(_first_of(state), min(self._ahead_count, state.contender_count - 1))
+
+        patience_ms = min(LONG_WAIT_MS, to_ms(self.wanted.timeout)) if self.wanted.timeout else LONG_WAIT_MS
+        timer = None if self._older else store.timing.call_later(patience_ms // 2, lambda: store.background.start(find_holder()))
+        try:
+            return await self._session.turns.wait_for_turn(self.key, revision)
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    async def _describe(self) -> QueueState:
+        state = await self.place.describe(self.prefix, self.key)
+        self.saw(_first_of(state), state.contender_count - (self._writing is not None))
+        return state
 
     async def _watch_queue(self, found: RangeResult) -> int:
         """Wait for the turn with watches instead of the leader's notifications. `found` is the whole queue. Returns the token."""
-        wanted = self.wanted
         while True:
-            if found.more:
-                raise Overloaded(f"{wanted}: {found.total} wait for it already, more than there may be")
             queue = in_order(found)
-            place = next((place for place in reversed(range(len(queue))) if queue[place].key == self.key), None)
-            if place is None:
+            position = next((position for position in reversed(range(len(queue))) if queue[position].key == self.key), None)
+            if position is None:
                 raise self._removed()
-            self._older, self._unseen_count = queue[:place], 0
-            blocking = self._blocking()
-            if not blocking or not self.place.rules.waits_for_older():
-                break
-            if wanted.timeout == 0:
-                raise self.why_not()
-            self.has_waited = True
+            self._older = queue[:position]
+            if not (blocking := self._blocking()):
+                return queue[position].create_revision
             found = await self._wait_for_one_of(blocking, found.revision)
-        token = queue[place].create_revision
-        if wanted.delay:
-            await self._wait_after_death(found, token)
-        return token
 
     def _removed(self) -> LockLost:
         return LockLost(f"{self.wanted}: somebody has removed this process from the queue")
@@ -180,49 +238,30 @@ class KeyWaiter(Waiter):
         return {item.key for item in self._older[-permits:]} if len(self._older) >= permits else set()
 
     async def _write(self) -> RangeResult:
-        """Into the queue; who was in it, with the revision of this write. The same key if it has to be repeated: it is one place."""
-        asks_leader = self.is_plain_lock and self.wanted.timeout != 0
+        """Join the queue. Returns a sample of the queue as it was before, with the revision of the write. A retry writes the same key."""
         while True:
             session = await self.place.sessions.get(self.wanted.ttl)
-            if self._session is not None:
+            if self._session is not None and self._session is not session:
                 self._session.dependents.pop(self, None)
+                self._session.turns.forget(self.key)
             self._session = session
             session.dependents[self] = None
-            if asks_leader and session.heads is not None:
-                self._heads = session.heads
-                self._heads.expect(self.key)
-            others = commands.range(prefix=self.prefix) if self._heads is None else commands.queue_ends(self.prefix)
+            session.turns.expect(self.key)
+            sample = commands.range(prefix=self.prefix, limit=SAMPLE_COUNT)
             put = commands.put(self.key, self.description(), lease=session.lease.id)
             try:
-                # Others are looked for first: nearly always there are none, and to find that costs each node little.
-                answer, self._writing = session.join(self.prefix, (put,), (others,))
+                # The read comes first because the queue is nearly always empty then, which costs each node the least.
+                answer, self._writing = session.join(self.prefix, (put,), (sample,))
                 result = await answer
             except LeaseNotFound:
                 session.dependents.pop(self)
                 session.forget()
             except Uncertain:
-                asks_leader = False  # its key may be anywhere in the queue by now, and its token with it
+                self._is_write_repeated = True
             else:
                 found = result.results[0]
                 assert isinstance(found, RangeResult), found
                 return found
-            self._forget_heads()
-
-    def _forget_heads(self) -> None:
-        if self._heads is not None:
-            self._heads.forget(self.key)
-            self._heads = None
-
-    def _queue_after(self, before: RangeResult) -> RangeResult:
-        """The queue as it was immediately after `_write`, including this contender."""
-        assert self._session is not None and self._writing is not None, self
-        if before.more:
-            return before
-        # A release is joined under the name of its key. These have left in the same entry, after its reads: no watch would tell of it.
-        items, revision = [item for item in before.items if item.key not in self._writing.names], before.revision
-        if self.key not in map(attrgetter("key"), items):  # else the first try succeeded
-            items.append(KeyValue(self.key, self.description().encode(), revision, revision, 1, self._session.lease.id))
-        return RangeResult(revision, len(items), False, tuple(items))
 
     @property
     def is_plain_lock(self) -> bool:
@@ -239,17 +278,16 @@ class KeyWaiter(Waiter):
                         revision = event.revision
                         break
         except Compacted:
-            return await store.range(prefix=self.prefix)
+            return await self.place.read_queue(self.prefix)
         return await self._queue_since(revision)
 
     async def _queue_since(self, revision: int) -> RangeResult:
-        store = self.place.store
-        found = await store.range(prefix=self.prefix, consistency=Consistency.LEADER)
-        return found if found.revision >= revision else await store.range(prefix=self.prefix)
+        found = await self.place.read_queue(self.prefix, Consistency.LEADER)
+        return found if found.revision >= revision else await self.place.read_queue(self.prefix)
 
-    async def _wait_after_death(self, found: RangeResult, token: int) -> None:
+    async def _wait_after_death(self, token: int, *, may_have_mark: bool) -> None:
         mark = self.prefix + MARK
-        if any(item.key == mark for item in found.items):
+        if may_have_mark and (await self.place.store.range(*commands.single(mark))).items:
             await sleep(self.place.store.timing, to_ms(self.wanted.delay))
         # If an operator has deleted the key during the delay, the next waiter is about to acquire the lock.
         if not (await self.place.store.transaction([create_revision(self.key).equals(token)], [commands.put(mark, self.key)])).succeeded:
@@ -263,7 +301,8 @@ class KeyWaiter(Waiter):
                 self._session.write_later([], [commands.delete(self.key)], after=self._writing)
 
     def why_not(self) -> QuorateError:
-        self.saw(_contender(self._older[0]) if self._older else None, len(self._older) + self._unseen_count)
+        if self._older:
+            self.saw(_contender(self._older[0]), len(self._older))
         return super().why_not()
 
 
@@ -322,8 +361,8 @@ class KeyHold(Hold):
         try:
             if self.lost.is_set():
                 return  # its key has gone, or goes with the lease; a cluster that cannot be reached is not waited for
-            if self._is_contended and self._session.heads is not None:
-                self._session.heads.announce(self._waiter.key)
+            if self._is_contended:
+                self._session.turns.announce(self._waiter.key)
             if self._waiter.wanted.delay:
                 await self._place.store.transaction([], self.removal)
             else:
@@ -353,11 +392,9 @@ class KeyHold(Hold):
 
     async def _delete_older(self) -> None:
         """Delete keys whose release was announced but never committed. They would be shown as the holder until their leases expire."""
-        store = self._place.store
         with suppress(QuorateError):
-            for item in in_order(await store.range(prefix=self._waiter.prefix)):
-                if item.create_revision < self.token:
-                    await store.delete(item.key)
+            while 0 < (state := await self._place.describe(self._waiter.prefix)).first_token < self.token:
+                await self._place.store.delete(state.first_key)
 
     async def _look(self) -> None:
         """Whether the key is still there. It can only go with the lease, or by an operator's hand."""
@@ -393,6 +430,10 @@ def has_left(item: KeyValue | None) -> bool:
 
 def _contender(item: KeyValue) -> Contender:
     return contender_of(item.value, item.create_revision)
+
+
+def _first_of(state: QueueState) -> Contender | None:
+    return contender_of(state.first_description, state.first_token) if state.first_key else None
 
 
 def ahead(older: Sequence[tuple[bytes, Contender]], wanted: Wanted | Contender) -> set[bytes]:

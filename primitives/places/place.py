@@ -10,13 +10,16 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from quorate.cluster.wire.errors import BadRequest
 
 PREFIX = "_quorate/"
 """Of all keys that primitives keep."""
-SUBSCRIBE, UNSUBSCRIBE, ANNOUNCE = "locks_subscribe", "locks_unsubscribe", "locks_announce"
-"""The methods of a node that report the head of a lock's queue (see queue_heads.py)."""
+SUBSCRIBE, UNSUBSCRIBE, ANNOUNCE, DESCRIBE = "locks_subscribe", "locks_unsubscribe", "locks_announce", "locks_describe"
+"""The RPC methods in lock_methods.py."""
+DELETED = 0
+"""Reported in place of a token when a waiter's key has left its queue."""
 OBSERVE_S = 1.0
 """A place that does not tell of changes is asked so often."""
 
@@ -67,6 +70,20 @@ class Contender:
     @property
     def since_ms(self) -> int:
         return self.entered_ms or self.asked_ms
+
+
+class QueueState(NamedTuple):
+    """A summary of one queue in a key-value service. Its size does not depend on the length of the queue."""
+
+    revision: int
+    contender_count: int = 0
+    exclusive_count: int = 0
+    """The number of contenders that are not readers."""
+    first_key: bytes = b""
+    first_description: bytes = b""
+    first_token: int = 0
+    token: int = 0
+    """The token of the contender that was asked about if its turn has come, and otherwise 0."""
 
 
 class Hold(ABC):
@@ -124,6 +141,11 @@ class Place(ABC):
                 yield found
                 seen = found
             await asyncio.sleep(OBSERVE_S)
+
+    async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
+        """Yield the oldest contender, or None if there is none, now and after each change. A contender may be repeated."""
+        async for contenders in self.observe(kind, name):
+            yield contenders[0] if contenders else None
 
 
 def prefix_of(kind: str, name: str) -> bytes:

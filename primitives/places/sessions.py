@@ -6,13 +6,12 @@ from contextlib import suppress
 from copy import copy
 from typing import NamedTuple, Protocol
 
-from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.service.commands import Comparison, LimitReached, Operation, TxnResult
 from quorate.cluster.wire.errors import Forbidden, QuorateError, TooLarge, Uncertain
-from quorate.primitives.places.head_subscription import HeadSubscription
 from quorate.primitives.places.session_pool import SessionPool
 from quorate.primitives.places.store import Store, StoreLease
+from quorate.primitives.places.turn_subscription import TurnSubscription
 
 WRITE_AGAIN_MS = 200
 """What could not be written is tried again for as long as its lease lives."""
@@ -58,8 +57,7 @@ class Session:
     def __init__(self, store: Store, lease: StoreLease) -> None:
         self.lease = lease
         self.dependents: dict[Dependent, None] = {}
-        self.heads = HeadSubscription(store, lease.id) if isinstance(store, Client) else None
-        """None if the store is in memory and so has no leader."""
+        self.turns = TurnSubscription(store, lease.id)
         self._store = store
         self._loop = asyncio.get_running_loop()  # cached, because get_running_loop makes a system call
         self._joined = Joined()

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from random import Random
 from types import TracebackType
-from typing import Protocol
+from typing import Protocol, Self
 
 from quorate.cluster.client.scheduling import BackgroundTasks, Timing
 from quorate.cluster.replicated_log import Consistency
@@ -34,8 +34,23 @@ class Changes(Protocol):
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None: ...
 
 
+class Notifications(Protocol):
+    """A subscription, which begins with the block."""
+
+    reply: object
+
+    async def __aenter__(self) -> Self: ...
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None: ...
+
+    def __aiter__(self) -> AsyncIterator[list[object]]: ...
+
+
 class Store(Protocol):
     """See Client."""
+
+    @property
+    def group_name(self) -> str: ...
 
     @property
     def timing(self) -> Timing: ...
@@ -71,3 +86,9 @@ class Store(Protocol):
     def watch(self, *, start: Text = "", end: Text = "", from_revision: int = 0, from_leader: bool = False) -> Changes: ...
 
     def lease(self, *, ttl: float) -> Awaitable[StoreLease]: ...
+
+    async def call(self, method: str, *params: object, repeatable: bool = False) -> object: ...
+
+    def notify(self, method: str, *params: object) -> None: ...
+
+    def subscribe(self, method: str, *params: object, end: str) -> Notifications: ...

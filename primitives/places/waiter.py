@@ -19,6 +19,9 @@ from quorate.primitives.places.place import Contender, Hold, Wanted
 LONG_WAIT_MS = 30_000
 """A wait that takes so long is logged, once."""
 
+DESCRIPTION_START = b'{"who": '
+"""Every description of a contender begins with this."""
+
 quoted = json.JSONEncoder().encode
 
 
@@ -139,18 +142,18 @@ def contender_of(description: str | bytes, token: int) -> Contender:
             permits=int(value["permits"]),
             note=str(value["note"]),
         )
-    except (ValueError, TypeError, LookupError):
+    except (ValueError, TypeError, LookupError, OverflowError, RecursionError):
         return Contender("somebody", token)
 
 
 def busy(wanted: Wanted, first: Contender | None, ahead_count: int) -> Busy:
     """Says who is in the way."""
-    if first is None:
+    if first is None and not ahead_count:
         return Busy(f"{wanted}: there was no answer in {wanted.timeout or 0:g} s")
     waiting_count = ahead_count - wanted.permits
-    since_s = max(0, unix_ms() - first.since_ms) / 1000
+    holder = "" if first is None else f" by {first.who} since {max(0, unix_ms() - first.since_ms) / 1000:.0f} s"
     others = f"; {waiting_count} wait before you" if waiting_count > 0 else ""
-    return Busy(f"{wanted} is held by {first.who} since {since_s:.0f} s{others}")
+    return Busy(f"{wanted} is held{holder}{others}")
 
 
 def refuse_what_only_clusters_have(wanted: Wanted, place: str) -> None:

@@ -4,9 +4,9 @@ import pytest
 
 from quorate import Election, Lock, LockLost, ReadWriteLock, Semaphore
 from quorate.cluster.simulation.cluster import quiet_cluster
+from quorate.primitives.lock_methods import LockMethods
 from quorate.primitives.places.keys import in_order
 from quorate.primitives.places.place import PREFIX
-from quorate.primitives.queue_heads import LockMethods
 from quorate.protocols.simulation.schedule import SECOND
 
 

@@ -122,6 +122,7 @@ def counting_in_memory() -> Iterator[Cost]:
         patch.object(KeyValueMachine, "apply", counted_apply),
         patch.object(KeyValueMachine, "query", lambda machine, data: count(data, query(machine, data))),
         _observing(MemoryStore, "watch", lambda *_, **__: count(b"", b"")),
+        _observing(MemoryStore, "call", lambda *_, **__: count(b"", b"")),
         _observing(MemoryWatch, "deliver", on_batch),
     ):
         yield total

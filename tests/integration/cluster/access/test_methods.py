@@ -90,6 +90,8 @@ TABLE = [
     ({"elsewhere"}, ("query", "orders", 0, c.encode(c.get("app/x")))),
     (READERS, watch(b"app/", b"app0")),
     (WRITERS, ("locks_announce", "default", b"app/x")),
+    (READERS, ("locks_describe", "default", b"app/x", b"")),
+    (NONE, ("locks_describe", "default", b"_quorate/lock/x\0", b"")),
     (NONE, watch(b"app/", b"")),
     (READERS, read(c.get("app/x", revision=1))),
     (READERS, read(c.range(prefix="app/"))),

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from quorate import Busy, Lock, LockLost, Semaphore
-from quorate.cluster.service.queues import Queues
 from quorate.cluster.simulation.cluster import quiet_cluster
-from quorate.primitives import queue_heads
+from quorate.primitives import lock_methods
+from quorate.primitives.lock_methods import LockMethods
 from quorate.primitives.places.keys import in_order, place_of, prefix_of
-from quorate.primitives.queue_heads import LockMethods, QueueHeads
+from quorate.primitives.places.turns import TurnTracker
 from quorate.protocols.simulation.network import Rule
 from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
 from tests.deterministic.primitives.simulated_locks import run_locks
@@ -111,7 +111,7 @@ def test_a_waiter_leaves_a_leader_that_is_cut_off_before_its_next_renewal(admiss
 @pytest.mark.parametrize("has_rule", [True, False])
 def test_the_next_one_sees_a_write_that_the_holder_began_and_did_not_wait_for(has_rule, monkeypatch):
     if not has_rule:
-        monkeypatch.setattr(queue_heads, "would_overtake", lambda connection: False)
+        monkeypatch.setattr(lock_methods, "would_overtake", lambda connection: False)
     with queue_of_three() as (cluster, holder, second, _):
 
         async def write_and_release():
@@ -127,8 +127,8 @@ def test_the_next_one_sees_a_write_that_the_holder_began_and_did_not_wait_for(ha
 
 @pytest.mark.parametrize(("client_count", "task_count"), [(2, 1), (5, 1), (1, 5)])
 def test_a_lock_goes_round_in_order_with_one_subscription_for_each_client_and_no_watch_or_read(client_count, task_count, monkeypatch):
-    subscribe, leases, tokens = QueueHeads.subscribe, [], []
-    monkeypatch.setattr(QueueHeads, "subscribe", lambda heads, lease, tell: leases.append(lease) or subscribe(heads, lease, tell))
+    subscribe, leases, tokens = TurnTracker.subscribe, [], []
+    monkeypatch.setattr(TurnTracker, "subscribe", lambda heads, lease, tell: leases.append(lease) or subscribe(heads, lease, tell))
 
     async def take_often(client):
         for _ in range(20):
@@ -153,18 +153,19 @@ def test_the_leader_keeps_nothing_once_nobody_waits(monkeypatch):
     async def abort(client):
         client.abort()
 
-    made, make = [], QueueHeads.__init__
-    monkeypatch.setattr(QueueHeads, "__init__", lambda heads, machine: made.append(heads) or make(heads, machine))
+    made, make = [], TurnTracker.__init__
+    monkeypatch.setattr(TurnTracker, "__init__", lambda heads, machine: made.append(heads) or make(heads, machine))
     with queue_of_three() as (cluster, holder, second, third):
         (heads,) = made
         third.process.spawn(abort(third.client))
         for contender in (holder, second):
             release(contender)
             cluster.run_for(SECOND)
-        assert not heads._announced
         cluster.run_for(3 * SECOND)
+        assert not heads._subscribers
+        cluster.run_for(60 * SECOND)  # the lease of the third contender expires
 
-        assert ({}, {}) == (heads._subscribers, heads._waiting)
+        assert not heads._queues
 
 
 def test_who_gives_up_lets_nobody_in_and_is_not_waited_for():
@@ -264,8 +265,8 @@ def test_locks_hold_under_faults_on_nodes_of_the_older_release(monkeypatch):
 
 
 def test_a_seed_finds_two_holders_if_the_leader_goes_by_the_order_of_keys_and_not_of_their_coming(monkeypatch):
-    order = Queues.order
-    monkeypatch.setattr(Queues, "order", lambda *arguments: sorted(order(*arguments)))
+    contenders = TurnTracker._contenders
+    monkeypatch.setattr(TurnTracker, "_contenders", lambda *arguments: sorted(contenders(*arguments), key=lambda each: each[1]))
 
     with pytest.raises(AssertionError, match="comes in beside"):
         run_locks(1, 1, faults=10)
