@@ -21,9 +21,9 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError
+from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import LeadershipLost, LockLost
 from quorate.primitives.events import Events
-from quorate.primitives.interruption import Interruption
 from quorate.primitives.locks import TTL_S, Block, Grant
 from quorate.primitives.places.keys import place_of
 from quorate.primitives.places.place import Contender, Place, Wanted
@@ -78,7 +78,9 @@ class Election:
 
     def leading(self, function: Lead) -> "Candidacy":
         """Stand for election while the block runs. The function is called each time that this process wins, and cancelled when it no longer
-        leads. One that returns leads on. What it raises ends the block."""
+        leads. One that returns leads on. What it raises ends the block.
+
+        Leaving the block raises LeadershipLost if the current term has expired unnoticed, as it does under blocking code."""
         return Candidacy(self, function)
 
     async def observe(self) -> AsyncIterator[Contender | None]:
@@ -109,24 +111,27 @@ class Election:
                 await asyncio.sleep(PAUSE_S)
 
     async def _lead(self, term: Term, function: Lead) -> None:
-        """Until it is lost. Raises what the function raises."""
+        """Runs the function and leads until the term is lost. Raises what the function raises."""
         token = term.hold.token
         self._leading[token] = LeadershipStarted(term.name, token)
         self._events.tell(self._leading[token])
-        block = Block(term, term.hold)
+        block = Block(term)
         error: BaseException | None = None
         try:
             await function(term)
             await term.lost.wait()
         except (Exception, asyncio.CancelledError) as raised:
             error = raised
-        is_lost = block.end(error) or (isinstance(error, LeadershipLost) and not term.hold.is_certain)
+        ended_by_loss = block.end(error) or (isinstance(error, LeadershipLost) and not term.hold.is_certain)
         try:
             await term.release()
         finally:
             del self._leading[token]
-            self._events.tell(LeadershipEnded(term.name, token, str(term.loss()) if is_lost else ""))
-            if error is not None and not is_lost:
+            why = str(term.loss()) if term.lost.is_set() else ""
+            self._events.tell(LeadershipEnded(term.name, token, why))
+            if why:
+                program_logger().warning("leadership lost", reason=why)
+            if error is not None and not ended_by_loss:
                 raise error  # also if the end of the block has cancelled the release
 
 
@@ -137,20 +142,25 @@ class Candidacy:
         self._election = election
         self._function = function
         self._task: asyncio.Task[None] | None = None
+        self._term: Term | None = None
+        """The current term, until its end has been reported."""
         self._failure: BaseException | None = None
 
     async def __aenter__(self) -> "Candidacy":
-        self._interruption = Interruption()
+        self._interruption = BlockCancellation()
         self.resume()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         is_interrupted = self._interruption.end(error)
         assert self._task is not None, self
+        term = self._term
         self._task.cancel()
         await wait_until_ended(self._task)
         self._on_ended(self._task)  # which the event loop may not have called yet
         if self._failure is None:
+            if error is None and term is not None and term.lost.is_set():
+                raise term.loss()
             return
         if error is None or is_interrupted:
             raise self._failure
@@ -172,7 +182,11 @@ class Candidacy:
         if after is not None:
             await asyncio.wait([after])  # the function never runs twice at once
         while True:
-            await self._election._lead(await self._election.campaign(), self._function)
+            self._term = await self._election.campaign()
+            try:
+                await self._election._lead(self._term, self._function)
+            finally:
+                self._term = None
 
     def _on_ended(self, task: "asyncio.Task[None]") -> None:
         if not task.cancelled() and (error := task.exception()) is not None:

@@ -3,8 +3,9 @@
     async with Lock("invoice/42", on=client, ttl=10, timeout=2) as grant:
         await db.execute("UPDATE invoice SET paid = true, fence = $1 WHERE id = 42 AND fence <= $1", grant.token)
 
-The rule: a block never goes on as the holder of what it may have lost. It is cancelled then, as `asyncio.timeout` would do it, and raises
-LockLost. That helps, and cannot protect a resource from a block that does not await; its token can, if the resource refuses smaller ones.
+A block whose lock may have been lost never ends as a success. It is cancelled, as `asyncio.timeout` would cancel it, and raises LockLost.
+A block that does not await cannot be cancelled, so leaving a block also checks the clock. Only the fencing token protects a resource
+from the writes of such a block, if the resource refuses smaller tokens.
 """
 
 import asyncio
@@ -15,8 +16,8 @@ from typing import Literal
 
 from quorate.cluster.client import Client
 from quorate.cluster.wire.errors import BadRequest
+from quorate.primitives.blocks import BlockCancellation, Blocks
 from quorate.primitives.errors import LockLost
-from quorate.primitives.interruption import Interruption
 from quorate.primitives.places.keys import place_of
 from quorate.primitives.places.place import Hold, Place, Wanted
 
@@ -52,28 +53,43 @@ class Grant:
         return self.hold.lost
 
     def loss(self) -> LockLost:
-        why = self.hold.why or f"was not renewed for {self.wanted.ttl:g} s"
-        return self.error(f"{self.wanted} {why}; token {self.hold.token} is refused from now on")
+        return self.error(f"{self.wanted} {self.hold.why or self._expired}; token {self.hold.token} is refused from now on")
 
     async def release(self) -> None:
-        """Let the next one in. A repetition does nothing."""
-        self.is_released = True
-        await self.hold.release()
+        """Release the lock. If it may have been lost before, `lost` is set when this returns. A second call does nothing."""
+        was_lost, self.is_released = self._may_be_lost, True
+        try:
+            await self.hold.release()
+        finally:
+            if was_lost:
+                self.hold.lose(self._expired)  # only now, because a backend does not release what it knows to be lost
+
+    @property
+    def _may_be_lost(self) -> bool:
+        """Whether another holder may have acquired the lock before this grant was released."""
+        return self.hold.lost.is_set() if self.is_released else not self.hold.is_certain
+
+    @property
+    def _expired(self) -> str:
+        return f"was not renewed for {self.wanted.ttl:g} s"
 
 
 class Block:
-    """What runs under a grant. It is interrupted when that is lost."""
+    """The code that runs under a grant. It is cancelled if the grant is lost before it is released."""
 
-    def __init__(self, grant: Grant, hold: Hold, task: "asyncio.Task[object] | None" = None) -> None:
-        self.grant = grant
-        self._hold = hold
-        self._interruption = Interruption(task)
-        hold.on_lost.append(self._interruption.interrupt)
+    def __init__(self, grant: Grant) -> None:
+        self._grant = grant
+        self._cancellation = BlockCancellation()
+        grant.hold.on_lost.append(self._on_lost)
+
+    def _on_lost(self) -> None:
+        if not self._grant.is_released:
+            self._cancellation.interrupt()
 
     def end(self, error: BaseException | None) -> bool:
-        """Whether it ended because the grant was lost."""
-        self._hold.on_lost.remove(self._interruption.interrupt)
-        return self._interruption.end(error)
+        """Returns whether the block ended because of that cancellation."""
+        self._grant.hold.on_lost.remove(self._on_lost)
+        return self._cancellation.end(error)
 
 
 class Admission(AsyncContextDecorator):
@@ -88,7 +104,7 @@ class Admission(AsyncContextDecorator):
         self._place = place_of(on)
         self._owner = owner
         self._on_loss = on_loss
-        self._blocks: dict[asyncio.Task[object] | None, list[tuple[Grant, Block | None]]] = {}
+        self._blocks: Blocks[tuple[Grant, Block | None]] = Blocks()
 
     def __repr__(self) -> str:
         promise = f", {self._place.promise}" if self._place.promise else ""
@@ -105,22 +121,17 @@ class Admission(AsyncContextDecorator):
 
     async def __aenter__(self) -> Grant:
         grant = await self.acquire()
-        task = asyncio.current_task()
-        block = Block(grant, grant.hold, task) if self._on_loss == "cancel" else None
-        self._blocks.setdefault(task, []).append((grant, block))
+        self._blocks.begin((grant, Block(grant) if self._on_loss == "cancel" else None))
         return grant
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        task = asyncio.current_task()
-        if task not in self._blocks:  # a fixture or a generator may be ended by another task than the one that began it
-            task = next(reversed(self._blocks))
-        grant, block = self._blocks[task].pop()
-        if not self._blocks[task]:
-            del self._blocks[task]
-        is_lost = block is not None and block.end(error)
+        grant, block = self._blocks.end()
+        was_cancelled = block is not None and block.end(error)
+        if isinstance(error, GeneratorExit) and asyncio._get_running_loop() is None:
+            return  # the event loop has ended without finishing this task, so nothing can be awaited
         if self._owner is None:
             await grant.release()
-        if is_lost:
+        if was_cancelled or (block is not None and error is None and grant._may_be_lost):
             raise grant.loss() from error
 
 

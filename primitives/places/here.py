@@ -10,6 +10,7 @@ from random import Random
 from types import TracebackType
 from typing import Self
 
+from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
 from quorate.cluster.client.scheduling import BackgroundTasks, LoopTiming, Timing
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.cluster.service import commands
@@ -37,8 +38,37 @@ class MemoryLease:
         return 0 if self.lost.is_set() else self._ttl_ms
 
     async def revoke(self) -> int:
+        return self.end()
+
+    def end(self) -> int:
+        """Deletes the keys on the lease and returns their number."""
         self.lost.set()
+        if self not in self._store.leases:
+            return 0
+        self._store.leases.remove(self)
         return commands.decode_lease_revoke(self._store.write(commands.lease_revoke(self.id))).deleted
+
+
+class ExpiringLease(MemoryLease):
+    """Is renewed by the event loop, and so expires under blocking code exactly as a lease on a cluster does."""
+
+    def __init__(self, store: "MemoryStore", id: int, ttl_ms: int) -> None:
+        super().__init__(store, id, ttl_ms)
+        self._renew()
+
+    @property
+    def left_ms(self) -> int:
+        return 0 if self.lost.is_set() else max(0, self._expires_ms - self._store.timing.now_ms())
+
+    def _renew(self) -> None:
+        self._expires_ms = self._store.timing.now_ms() + self._ttl_ms
+        self._store.timing.call_later(self._ttl_ms // KEEP_ALIVES_PER_TTL, self._on_timer)
+
+    def _on_timer(self) -> None:
+        if self.left_ms:
+            self._renew()
+        else:
+            self.end()
 
 
 class MemoryStore:
@@ -98,7 +128,7 @@ class MemoryStore:
 
     async def lease(self, *, ttl: float) -> MemoryLease:
         granted = commands.decode_lease_grant(self.write(commands.lease_grant(round(ttl * 1000))))
-        lease = MemoryLease(self, granted.id, granted.ttl_ms)
+        lease = (ExpiringLease if isinstance(self.timing, LoopTiming) else MemoryLease)(self, granted.id, granted.ttl_ms)
         self.leases.append(lease)
         return lease
 
@@ -190,7 +220,5 @@ class Here(KeyPlace):
 
     def cut_off(self) -> None:
         """As if this process had not reached the cluster for longer than any ttl: what it holds is lost, and free for others."""
-        leases, self._memory.leases = self._memory.leases, []
-        for lease in leases:
-            lease.lost.set()
-            self._memory.write(commands.lease_revoke(lease.id))
+        for lease in list(self._memory.leases):
+            lease.end()

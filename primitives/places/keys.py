@@ -26,7 +26,7 @@ from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.service import commands
-from quorate.cluster.service.commands import KeyValue, Operation, RangeResult, TxnResult
+from quorate.cluster.service.commands import DeleteResult, KeyValue, Operation, RangeResult, TxnResult
 from quorate.cluster.wire.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.errors import LockLost
 from quorate.primitives.places.place import DELETED, DESCRIBE, Contender, Hold, Place, QueueState, Wanted, prefix_of
@@ -361,19 +361,29 @@ class KeyHold(Hold):
         try:
             if self.lost.is_set():
                 return  # its key has gone, or goes with the lease; a cluster that cannot be reached is not waited for
-            if self._is_contended:
-                self._session.turns.announce(self._waiter.key)
-            if self._waiter.wanted.delay:
-                await self._place.store.transaction([], self.removal)
-            else:
-                answer, _ = self._session.join(self._waiter.key, (commands.delete(self._waiter.key),))
-                await answer
+            await self._delete()
         except GeneratorExit:
             raise  # as above
         except BaseException as error:
             self._session.write_later([], self.removal)
             if not isinstance(error, QuorateError):
                 raise
+
+    async def _delete(self) -> None:
+        """Delete the key, and report the lock as lost if somebody else had deleted it."""
+        store, key = self._place.store, self._waiter.key
+        began_ms = store.timing.now_ms()
+        if self._is_contended:
+            self._session.turns.announce(key)
+        if self._waiter.wanted.delay:
+            result = await store.transaction([], self.removal)
+        else:
+            result = await self._session.join(key, (commands.delete(key),))[0]
+        deletion = result.results[0]
+        assert isinstance(deletion, DeleteResult), deletion
+        # During a slow release the key can also go with its lease, or be deleted by the next holder: see _delete_older.
+        if not deletion.deleted and self.left_ms and store.timing.now_ms() - began_ms < SETTLED_MS:
+            self.lose(TAKEN_AWAY)
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note

@@ -66,11 +66,13 @@ class Session:
     @property
     def is_usable(self) -> bool:
         """False once the lease is lost, or its client or event loop has ended."""
-        return not self.lease.lost.is_set() and not self._watching.done()
+        return self.lease.left_ms > 0 and not self._watching.done()
 
     def retire(self) -> None:
         if self.is_usable:
             self._store.background.start(self.revoke())
+        else:
+            self.forget()
 
     async def revoke(self) -> None:
         if self.is_usable:
@@ -78,7 +80,7 @@ class Session:
                 await self.lease.revoke()
 
     def forget(self) -> None:
-        """Its lease has ended in the cluster, though nothing told this process."""
+        """Treat the lease as lost, which stops its renewal and notifies its dependents."""
         self.lease.lost.set()
 
     def join(self, name: bytes, writes: Sequence[Operation], reads: Sequence[Operation] = ()) -> tuple["asyncio.Future[TxnResult]", Joined]:

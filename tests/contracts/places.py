@@ -2,15 +2,18 @@
 
 import asyncio
 import gc
+import time
 import uuid
 import weakref
-from contextlib import AbstractContextManager, ExitStack, suppress
+from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
+from functools import partial
 from itertools import pairwise
 from typing import Protocol
 
 import pytest
 
-from quorate import Busy, Election, Lock, LockLost, Term
+from quorate import Busy, Election, Lock, LockLost, Semaphore, Term
 from quorate.primitives.places.place import Hold, Place, Wanted
 from tests.support.waiting import PATIENCE_S, doubling, until
 
@@ -18,6 +21,8 @@ SHORT_S = 0.5
 """A ttl that tests wait for. A lease that short can rightly expire on a slow machine, so a test that needs it to live doubles it."""
 LONG_S = 300.0
 """One that no test lives to see the end of: who relies on that, or on a renewal, does not get in."""
+BLOCKED_S = 0.2
+"""A ttl for which tests block the event loop."""
 TURN_COUNT_MAX = 2_000
 """After so many turns of the event loop a contender has usually joined the queue."""
 
@@ -51,6 +56,19 @@ async def line_up(place: Place, wanted: Wanted) -> "asyncio.Task[Hold]":
 
     await until(is_there)
     return waiting
+
+
+@asynccontextmanager
+async def leading(name: str, *, on: Place, ttl: float) -> AsyncIterator[None]:
+    """A block that begins once its candidate has won."""
+    has_won = asyncio.Event()
+
+    async def lead(term: Term) -> None:
+        has_won.set()
+
+    async with Election(name, on=on, ttl=ttl).leading(lead):
+        await has_won.wait()
+        yield
 
 
 def tasks() -> set["asyncio.Task[object]"]:
@@ -240,6 +258,20 @@ class PlaceContract:
 
         with pytest.raises(LockLost):
             _ = grant.token
+
+    @pytest.mark.parametrize("block", [Lock, partial(Semaphore, permits=2), leading], ids=["lock", "semaphore", "election"])
+    async def test_blocking_code_that_outlasts_the_ttl_does_not_end_as_a_success(self, world: World, name: str, block) -> None:
+        place, has_blocked = await world.place(), False
+        for ttl in doubling(BLOCKED_S, "the block is entered"):
+            with pytest.raises(LockLost):
+                async with block(f"{name}-{ttl}", on=place, ttl=ttl):
+                    time.sleep(ttl)  # noqa: ASYNC251
+                    has_blocked = True
+            if has_blocked:
+                break
+
+        await asyncio.sleep(0)
+        assert not asyncio.current_task().cancelling()
 
     async def test_a_semaphore_lets_so_many_in(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()

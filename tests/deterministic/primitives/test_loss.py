@@ -1,11 +1,11 @@
 """A block whose lock is lost is cancelled as `asyncio.timeout` would do it, whatever stands around it and in it."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 
-from quorate import Busy, Grant, Here, Lock, LockLost, ManualClock
+from quorate import Busy, Grant, Here, Lock, LockLost, ManualClock, Semaphore
 
 
 @pytest.fixture
@@ -214,3 +214,73 @@ async def test_who_waits_too_long_says_who_holds_it(here: Here) -> None:
         clock.advance(0.2)
         with pytest.raises(TimeoutError, match=r"lock x is held by .* since 0 s"):
             await waiting
+
+
+def expire_unnoticed(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As after blocking code: the clock has passed the ttl, and no timer has run."""
+    now_ms = here.store.timing.now_ms
+    monkeypatch.setattr(here.store.timing, "now_ms", lambda: now_ms() + 11_000)
+
+
+async def test_an_error_of_an_expired_block_propagates_and_the_grant_shows_the_loss(here: Here, monkeypatch) -> None:
+    with pytest.raises(KeyError):
+        async with Lock("x", on=here) as grant:
+            expire_unnoticed(here, monkeypatch)
+            raise KeyError
+
+    assert grant.lost.is_set()
+
+
+async def test_with_the_event_an_expired_block_only_sets_it(here: Here, monkeypatch) -> None:
+    async with Lock("x", on=here, on_loss="event") as grant:
+        expire_unnoticed(here, monkeypatch)
+
+    assert grant.lost.is_set()
+
+
+@pytest.mark.parametrize("is_in_time", [True, False])
+async def test_only_the_time_until_an_early_release_counts(here: Here, monkeypatch, is_in_time: bool) -> None:
+    with nullcontext() if is_in_time else pytest.raises(LockLost):
+        async with Lock("x", on=here) as grant:
+            if is_in_time:
+                await grant.release()
+            expire_unnoticed(here, monkeypatch)
+            await grant.release()
+    await turns()
+
+    assert is_in_time != grant.lost.is_set()
+
+
+async def test_a_block_whose_key_was_deleted_unnoticed_does_not_end_as_a_success(here: Here) -> None:
+    with pytest.raises(LockLost, match="operator"):
+        async with Lock("x", on=here):
+            await here.store.delete((await here.store.range()).items[0].key)
+
+
+async def test_a_lost_lock_in_a_generator_does_not_cancel_the_consumer_between_items(here: Here) -> None:
+    async def rows():
+        async with Lock("x", on=here):
+            yield 1
+
+    reading = rows()
+    await anext(reading)
+    here.cut_off()
+    await turns()
+
+    with pytest.raises(LockLost):
+        await anext(reading)
+
+
+async def test_generators_that_share_a_semaphore_release_their_own_permits(here: Here) -> None:
+    semaphore = Semaphore("x", permits=2, on=here)
+
+    async def rows():
+        async with semaphore as grant:
+            yield grant
+
+    first, second = rows(), rows()
+    grants = [await anext(first), await anext(second)]
+    await asyncio.create_task(first.aclose())
+
+    assert [True, False] == [grant.is_released for grant in grants]
+    await second.aclose()

@@ -25,7 +25,7 @@ def test_a_rounded_ttl_is_never_longer_and_less_than_a_quarter_shorter(ttl_ms):
 
 
 async def test_a_few_constant_ttls_are_kept_exactly():
-    here, ttls = Here(), [0.5, 7, 45, 3600]
+    here, ttls = Here(clock=ManualClock()), [0.5, 7, 45, 3600]
     for ttl in ttls * 2:
         await (await Lock("job", on=here, ttl=ttl).acquire()).release()
 
@@ -67,3 +67,12 @@ async def test_concurrent_callers_share_one_failed_attempt_and_the_next_caller_t
 
     assert ([10], {Unavailable}) == (attempts, set(map(type, errors)))
     assert (await Lock("job", on=here).acquire()).token
+
+
+async def test_a_lease_that_has_expired_under_blocking_code_is_not_used_for_the_next_lock(monkeypatch):
+    here = Here()
+    await (await Lock("job", on=here).acquire()).release()
+    now_ms = here.store.timing.now_ms
+    monkeypatch.setattr(here.store.timing, "now_ms", lambda: now_ms() + 11_000)
+
+    assert (await Lock("job", on=here).acquire()).hold.is_certain
