@@ -182,8 +182,8 @@ def _enclosing_generator(frame: FrameType | None, root: FrameType | None) -> Fra
 
 
 def _drives_context_manager(frame: FrameType | None) -> bool:
-    """Whether the frame is `@asynccontextmanager` itself, or a generator that forwards another generator to it."""
-    while frame is not None and frame.f_code.co_name == "forwarding_generator":
+    """Whether the frame is `@asynccontextmanager` itself, or decorators of this package that it has called."""
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("quorate.primitives."):
         frame = frame.f_back
     return frame is not None and frame.f_globals is _CONTEXTLIB and frame.f_code.co_name == "__aenter__"
 

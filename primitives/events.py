@@ -1,57 +1,70 @@
-"""Events of a primitive: frozen dataclasses, told on changes only, to whoever reads them at that time."""
+"""The events of a primitive: frozen dataclasses that report changes to whoever is reading at the time, in the order of `tell`."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Generic, TypeVar
 
 from quorate.cluster.wire.errors import Overloaded
 
 UNREAD_MAX = 1_000
-"""A reader that is further behind is told so instead of being kept up with for ever."""
+"""A reader that falls further behind gets Overloaded, so that it cannot use unbounded memory."""
 
 E = TypeVar("E")
 
 
+class Reader(Generic[E]):
+    """One iteration over the events."""
+
+    def __init__(self, first: Iterable[E]) -> None:
+        self.unread: deque[E | None] = deque(first)
+        """None marks the point at which the reader fell behind."""
+        self.has_news = asyncio.Event()
+        self.loop = asyncio.get_running_loop()
+
+
 class Events(Generic[E]):
-    """They may be told from any thread."""
+    """Any thread may publish, and any event loop may read."""
 
     def __init__(self) -> None:
-        self._readers: dict[asyncio.Queue[E | None], asyncio.AbstractEventLoop] = {}
-        """With the event loop in which each reads."""
+        self._readers: dict[Reader[E], None] = {}
 
     def tell(self, event: E) -> None:
-        for reader, loop in list(self._readers.items()):
-            if is_running_here(loop):
-                self._put(reader, event)
-            elif not loop.is_closed():
-                loop.call_soon_threadsafe(self._put, reader, event)
-
-    def _put(self, reader: asyncio.Queue[E | None], event: E) -> None:
-        if reader not in self._readers:
-            return
-        if reader.qsize() < UNREAD_MAX:
-            reader.put_nowait(event)
-        else:
-            reader.put_nowait(None)
-            del self._readers[reader]
+        """Publishes an event without waiting."""
+        for reader in self._readers.copy():
+            is_behind = len(reader.unread) >= UNREAD_MAX
+            reader.unread.append(None if is_behind else event)
+            if not call_in_loop(reader.loop, reader.has_news.set) or is_behind:
+                self._readers.pop(reader, None)
 
     async def read(self, first: Iterable[E] = ()) -> AsyncIterator[E]:
-        """These, and then all that are told from now on. Overloaded instead of the first one that the reader was too slow for."""
-        reader: asyncio.Queue[E | None] = asyncio.Queue()
-        for event in first:
-            reader.put_nowait(event)
-        self._readers[reader] = asyncio.get_running_loop()
+        """Yields `first`, and then every event from now on. Raises Overloaded in place of the first event that was dropped."""
+        reader = Reader(first)
+        self._readers[reader] = None
         try:
-            while (told := await reader.get()) is not None:
-                yield told
+            while True:
+                while not reader.unread:
+                    await reader.has_news.wait()
+                    reader.has_news.clear()
+                if (event := reader.unread.popleft()) is None:
+                    raise Overloaded(f"{UNREAD_MAX:,} events were not read in time; later ones are missing: begin anew")
+                yield event
         finally:
             self._readers.pop(reader, None)
-        raise Overloaded(f"{UNREAD_MAX:,} events were not read in time; later ones are missing: begin anew")
+
+
+def call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> bool:
+    """Calls `callback` now if this thread runs `loop`, and otherwise schedules it there. Returns False if the loop is closed."""
+    if is_running_here(loop):
+        callback()
+        return True
+    try:
+        loop.call_soon_threadsafe(callback)
+    except RuntimeError:
+        return False
+    return True
 
 
 def is_running_here(loop: asyncio.AbstractEventLoop) -> bool:
     """Whether the caller is in this event loop, and not in another thread."""
-    try:
-        return asyncio.get_running_loop() is loop
-    except RuntimeError:
-        return False
+    return asyncio._get_running_loop() is loop

@@ -10,13 +10,14 @@ from the writes of such a block, if the resource refuses smaller tokens.
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncContextDecorator, AsyncExitStack, asynccontextmanager
+from contextlib import AsyncContextDecorator, AsyncExitStack
 from types import TracebackType
 from typing import Literal
 
 from quorate.cluster.client import Client
 from quorate.cluster.wire.errors import BadRequest
 from quorate.primitives.blocks import BlockCancellation, Blocks
+from quorate.primitives.decorators import BlockProtection, protecting_block
 from quorate.primitives.errors import LockLost
 from quorate.primitives.places.keys import place_of
 from quorate.primitives.places.place import Hold, Place, Wanted
@@ -92,7 +93,7 @@ class Block:
         return self._cancellation.end(error)
 
 
-class Admission(AsyncContextDecorator):
+class Admission(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  # BlockProtection is the decorator
     """What is entered and left: `async with` it, from as many tasks as need be, or decorate an async function with it."""
 
     grant: type[Grant] = Grant
@@ -156,7 +157,7 @@ class Lock(Admission):
         super().__init__(Wanted("lock", name, ttl, timeout, delay=delay), on, owner=owner, on_loss=on_loss)
 
     @staticmethod
-    @asynccontextmanager
+    @protecting_block
     async def all(*names: str, on: Client | Place, ttl: float = TTL_S, timeout: float | None = None) -> AsyncIterator[tuple[Grant, ...]]:
         """Several locks, taken in the same order by everybody: so no two wait for each other. `timeout` is for all together."""
         loop = asyncio.get_running_loop()

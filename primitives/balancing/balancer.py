@@ -22,8 +22,8 @@ from quorate.cluster.wire.errors import BadRequest, Unavailable
 from quorate.primitives.balancing.instances import Candidates, Instance, Member
 from quorate.primitives.balancing.policies import PolicyName, policy_of
 from quorate.primitives.clock import reader
-from quorate.primitives.errors import OWN_REFUSALS
 from quorate.primitives.events import Events
+from quorate.primitives.guarding.timeouts import has_failed
 from quorate.primitives.hashing.nodes import check_weight
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.protocols.core import Clock
@@ -344,9 +344,8 @@ class Pick:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         balancer = self._balancer
-        succeeded: bool | None = not (self._has_failed or isinstance(error, balancer._failures))
-        if error is not None and (not isinstance(error, Exception) or isinstance(error, OWN_REFUSALS)):
-            succeeded = None
+        failed = has_failed(error, balancer._failures)
+        succeeded = None if failed is None else not (failed or self._has_failed)
         balancer._end(self._member, balancer._now() - self._began_ns, succeeded)
 
     async def __aenter__(self) -> Instance:

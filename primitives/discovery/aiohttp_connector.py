@@ -1,11 +1,15 @@
 """A connector for aiohttp that sends the requests for one host to the instances of a service.
 
 Each request takes a connection to the instance that the balancer chooses, and counts as in flight until it gives it back. A connection that
-cannot be made is made to another instance. Whatever goes wrong later is the caller's: a connector does not see it.
+cannot be made is made to another instance. A connector cannot send a request twice, so a later timeout or broken connection counts as a
+failure of the instance and goes to the caller.
 """
 
+import asyncio
+import sys
 from contextlib import ExitStack
 from copy import copy
+from functools import partial
 
 import aiohttp
 from aiohttp.client import ClientTimeout
@@ -16,6 +20,10 @@ from aiohttp.tracing import Trace
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.service import Service
+from quorate.primitives.guarding.timeouts import Expired
+
+INTERRUPTIONS = (TimeoutError, asyncio.CancelledError, aiohttp.ClientConnectionError, aiohttp.ClientPayloadError)
+"""The exceptions that end a request early. Any other comes from the code that uses the response."""
 
 
 class ServiceConnector(aiohttp.TCPConnector):
@@ -28,15 +36,39 @@ class ServiceConnector(aiohttp.TCPConnector):
     async def connect(self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout) -> Connection:
         if req.url.host != self._service.name or req.proxy:
             return await super().connect(req, traces, timeout)
-        connect = super().connect
+        connect, service = super().connect, self._service
+        began_ms = service._timing.now_ms()
 
         async def connect_to(instance: Instance, held: ExitStack) -> Connection:
             host, port = split_address(instance.address)
             there = copy(req)  # only where to connect to is taken from it: the caller sends the original
             there.url = req.url.with_host(host).with_port(port)
             there.server_hostname = req.server_hostname or req.url.host
+            limits = ((began_ms, service._timeout), (service._timing.now_ms(), service._attempt_timeout))
             connection = await connect(there, traces, timeout)
-            connection.add_callback(held.pop_all().close)
+            for since_ms, seconds in limits:
+                if seconds is not None:
+                    message = Expired(f"{service.name} at {instance} took longer than {seconds:g} s")
+                    left_ms = max(0, since_ms + round(seconds * 1000) - service._timing.now_ms())
+                    held.callback(service._timing.call_later(left_ms, partial(expire, req, connection, message)).cancel)
+            connection.add_callback(partial(end_call, held.pop_all(), sys.exception()))
             return connection
 
         return await self._service.call_held(connect_to, idempotent=True)
+
+
+def expire(request: ClientRequest, connection: Connection, message: Expired) -> None:
+    """Fails a request whose response has not begun. As with httpx, the timeouts of a service do not cover reading the body."""
+    if connection.protocol is not None and getattr(request.response, "status", None) is None:
+        connection.protocol.set_exception(TimeoutError(message))
+
+
+def end_call(held: ExitStack, unrelated: BaseException | None) -> None:
+    """aiohttp closes a connection while it handles the error of the request, which is the only way for a connector to see that error.
+
+    `unrelated` is the exception that the caller was handling when it made the request."""
+    error = sys.exception()
+    if isinstance(error, INTERRUPTIONS) and error is not unrelated:
+        held.__exit__(type(error), error, error.__traceback__)
+    else:
+        held.close()

@@ -15,7 +15,7 @@ The rules:
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, ExitStack
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVar
@@ -33,7 +33,7 @@ from quorate.primitives.guarding.breaker import Breaker
 from quorate.primitives.guarding.bulkhead import Bulkhead
 from quorate.primitives.guarding.guard import Guard
 from quorate.primitives.guarding.retrying import Retry, RetryBudget
-from quorate.primitives.interruption import time_limit
+from quorate.primitives.guarding.timeouts import TimeLimit
 from quorate.primitives.limiting.limiter import Limiter
 from quorate.primitives.limiting.rate import Rate
 from quorate.primitives.places.place import Place
@@ -88,7 +88,7 @@ class Service:
         self._make_breaker = breaker or partial(Breaker, clock=clock)
         self._breakers: dict[str, Breaker] = {}
         self._timing = clock or LoopTiming()
-        self._attempt_timeout = attempt_timeout
+        self._timeout, self._attempt_timeout = timeout, attempt_timeout
         rate = Limiter(name, rate=rate, clock=clock) if isinstance(rate, str | Rate | int | float) else rate
         concurrency = Bulkhead(name, concurrency=concurrency) if isinstance(concurrency, int) else concurrency
         budget = RetryBudget()
@@ -187,7 +187,7 @@ class Service:
 
     def _time_limit(self, instance: Instance) -> AbstractAsyncContextManager[None]:
         seconds = self._attempt_timeout
-        return time_limit(self._timing, seconds, lambda: TimeoutError(f"{self.name} at {instance} took longer than {seconds:g} s"))
+        return nullcontext() if seconds is None else TimeLimit(f"{self.name} at {instance}", seconds, self._timing)._block()
 
 
 def nothing_sent(error: Exception) -> bool:

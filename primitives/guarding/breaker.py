@@ -7,24 +7,29 @@
 
 The rules:
 - The window is judged when a call fails or is slow. A success is only counted, and never opens the breaker.
-- Half-open, exactly `trials` calls are let through, the one that found it half-open among them. One that says nothing about the other side
-  (it was cancelled, or refused by ourselves) gives its place back.
+- Half-open, exactly `trials` calls are let through, the one that found it half-open among them. A trial without an outcome (its caller
+  cancelled it, or this process refused it) frees its slot for another trial.
+- The timeout of a Guard or a Service is a failure. Any other cancellation is a slow call if the call had run for `slow` seconds.
 - A call counts in the state in which it began. One that ends in a later one changes nothing.
 """
 
+import asyncio
 import logging
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from threading import RLock
 from types import TracebackType
-from typing import Literal, ParamSpec, Protocol, TypeVar, cast, get_args
+from typing import Literal, ParamSpec, Protocol, TypeVar, get_args
 
 from quorate.cluster.wire.errors import BadRequest
+from quorate.primitives.blocks import Blocks
 from quorate.primitives.clock import reader
-from quorate.primitives.errors import OWN_REFUSALS, BreakerOpen
+from quorate.primitives.decorators import BlockProtection, Function, check_name
+from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.events import Events
-from quorate.primitives.guarding.functions import Protection, begin_block, check_name, end_block, name_of
+from quorate.primitives.guarding.timeouts import has_failed, is_timeout, was_never_sent
 from quorate.primitives.guarding.windows import CallWindow, TimeWindow, Window
+from quorate.primitives.threads import STATE_LOCK
 from quorate.protocols.core import Clock
 
 P = ParamSpec("P")
@@ -63,14 +68,17 @@ observer: Observer | None = None
 """Told of all breakers of this process."""
 
 
-class Breaker(Protection):
+class Breaker(BlockProtection):
     """Opens when half of the last 100 calls have failed, and tries again after 30 s; a decorator, or `async with breaker`.
 
     `failure_rate`, of `window` calls, or of those in `period` seconds, once there are `minimum`.
     `slow`: a call of so many seconds is a slow one; the breaker opens by `slow_rate` too, which is `failure_rate` unless given.
     `open_for`: seconds, or a function that gives them for the first time in a row, the second, and so on.
     `trials`: calls that decide whether it closes. If they hang, it opens again after `half_open_for`, which is as long as it was open.
-    `failures`: exceptions by which the other side has failed; others are an answer too. `ignored`: those that say nothing about it."""
+    `failures`: the exceptions that count as failures; any other counts as a success. `ignored`: exceptions that do not count at all.
+    The timeout of a Guard or a Service is always a failure, unless `ignored` includes TimeoutError.
+
+    Raises BreakerOpen in place of a call that it refuses. Threads and event loops may share it."""
 
     def __init__(
         self,
@@ -106,7 +114,7 @@ class Breaker(Protection):
         self._open_for = open_for
         self._trials = trials
         self._half_open_for = half_open_for
-        self._failures, self._ignored = failures, (ignored if isinstance(ignored, tuple) else (ignored,)) + OWN_REFUSALS
+        self._failures, self._ignored = failures, ignored
         self._now = reader(clock)
         self._state: State = "closed"
         self._reason = ""
@@ -118,8 +126,9 @@ class Breaker(Protection):
         """Open: of the next trial. Half-open: when trials are given up on."""
         self._free_trials = 0
         self._events: Events[BreakerChanged] = Events()
-        self._lock = RLock()
-        """For changes: functions that are no `async def` may run in several threads."""
+        self._unreported = deque[BreakerChanged]()
+        """Changes that are logged once the state lock is released."""
+        self._blocks: Blocks[Begun] = Blocks()
         self._begin("closed")
 
     def _begin(self, state: State) -> None:
@@ -144,6 +153,10 @@ class Breaker(Protection):
     @property
     def retry_after(self) -> float | None:
         """Seconds until a call is let through: 0 if it would be now, None if nobody knows."""
+        with STATE_LOCK:
+            return self._retry_after()
+
+    def _retry_after(self) -> float | None:
         left_s = (self._until_ns - self._now()) / 1e9
         match self._state:
             case "open":
@@ -163,37 +176,39 @@ class Breaker(Protection):
         "closed" begins anew."""
         if state not in get_args(State):
             raise BadRequest(f"a breaker is {', '.join(get_args(State))}, not {state!r}")
-        if (self._state, state) in IMPOSSIBLE:
-            raise BadRequest(f"a breaker that is {self._state} does not become {state}")
-        with self._lock:
+        with STATE_LOCK:
+            if (self._state, state) in IMPOSSIBLE:
+                raise BadRequest(f"a breaker that is {self._state} does not become {state}")
             if state == "open":
                 self._open("was opened by hand", self._now())
             else:
                 self._reason = f"was switched to {state} by hand"
                 self._change(state, self._reason)
+        self._report()
 
     def call(self) -> "Call":
         """The block of one call, `async with` or `with`. BreakerOpen if it is not to be made."""
         return Call(self)
 
     def __enter__(self) -> "Breaker":
-        begin_block(self, self._begin_call())
+        self._blocks.begin(self._begin_call())
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._end_call(cast("Begun", end_block(self)), error)
+        self._end_call(self._blocks.end(), error)
 
     async def __aenter__(self) -> "Breaker":
-        return self.__enter__()
+        self._blocks.begin(self._begin_call())
+        return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.__exit__(kind, error, trace)
+        self._end_call(self._blocks.end(), error)
 
     def _block(self) -> "Call":
         return self.call()
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
-        self.name = self.name or name_of(function)
+        """Counts a success without the lock and without a block object, because nearly every call takes this path."""
         slow_ns, now = self._slow_ns, self._now
 
         async def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -204,7 +219,7 @@ class Breaker(Protection):
             began_ns = now() if slow_ns else 0
             try:
                 result = await function(*args, **kwargs)
-            except Exception as error:
+            except BaseException as error:
                 self._end_call((window, began_ns), error)
                 raise
             if slow_ns and now() - began_ns >= slow_ns:
@@ -217,20 +232,23 @@ class Breaker(Protection):
 
         return guarded
 
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
-        self.name = self.name or name_of(function)
-
-        def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
-            with Call(self):
-                return function(*args, **kwargs)
-
-        return guarded
+    def _sync_blocks(self, function: Function) -> Callable[[], "Call"]:
+        return self.call
 
     def _begin_call(self) -> Begun:
-        if self._state not in LETTING_THROUGH:
-            with self._lock:
-                self._admit_trial()
-        return self._window, self._now() if self._slow_ns else 0
+        window = self._counting
+        if window is None:
+            try:
+                with STATE_LOCK:
+                    self._admit_trial()
+                    window = self._window
+            except BreakerOpen:
+                if observer is not None:
+                    observer.refused(self.name)
+                raise
+            finally:
+                self._report()
+        return window, self._now() if self._slow_ns else 0
 
     def _admit_trial(self) -> None:
         now = self._now()
@@ -241,9 +259,7 @@ class Breaker(Protection):
         if self._state == "half-open" and self._free_trials:
             self._free_trials -= 1
             self._until_ns = now + round((self._half_open_for or self._open_s) * 1e9)
-        elif self._state not in LETTING_THROUGH:  # another thread may have closed it
-            if observer is not None:
-                observer.refused(self.name)
+        elif self._state not in LETTING_THROUGH:
             raise self._refusal(now)
 
     def _refusal(self, now: int) -> BreakerOpen:
@@ -259,19 +275,31 @@ class Breaker(Protection):
         if error is None and window is self._counting and not self._slow_ns:
             window.add()
             return
-        with self._lock:
-            self._record(window, began_ns, error)
+        failed, slow = self._outcome(began_ns, error)
+        with STATE_LOCK:
+            self._record(window, error, failed=failed, slow=slow)
+        self._report()
 
-    def _record(self, window: Window, began_ns: int, error: BaseException | None) -> None:
+    def _outcome(self, began_ns: int, error: BaseException | None) -> tuple[bool | None, bool]:
+        """Whether the call failed (None if it does not count), and whether it was slow."""
+        if isinstance(error, GeneratorExit):  # The stream was delivering, and its consumer stopped reading at some unknown time.
+            return False, False
+        if issubclass(TimeoutError if is_timeout(error) else type(error), self._ignored):
+            return None, False
+        failed = has_failed(error, self._failures)
+        slow = self._slow_ns > 0 and self._now() - began_ns >= self._slow_ns
+        if failed is None and slow and isinstance(error, asyncio.CancelledError) and not was_never_sent(error):
+            return False, True
+        return failed, slow
+
+    def _record(self, window: Window, error: BaseException | None, *, failed: bool | None, slow: bool) -> None:
         is_late = window is not self._window
-        if error is not None and (not isinstance(error, Exception) or isinstance(error, self._ignored)):
+        if failed is None:
             if self._state == "half-open" and not is_late:
                 self._free_trials += 1
             return
         if self._state == "disabled":
             return
-        failed = isinstance(error, self._failures)
-        slow = self._slow_ns > 0 and self._now() - began_ns >= self._slow_ns
         window.add(failed=failed, slow=slow)
         if is_late:
             return
@@ -300,7 +328,7 @@ class Breaker(Protection):
     def _explain(self, error: BaseException | None) -> str:
         _, failed, slow = self._window.count()
         if failed >= slow:
-            last = f" (last: {type(error).__name__})" if error is not None else ""
+            last = f" (last: {'TimeoutError' if is_timeout(error) else type(error).__name__})" if error is not None else ""
             return f"failed {failed} of {self._window}{last}"
         return f"took {self._slow_ns / 1e9:g} s or more in {slow} of {self._window}"
 
@@ -323,10 +351,19 @@ class Breaker(Protection):
         if state == before:
             return
         event = BreakerChanged(self.name, before, state, reason)
-        LOG.log(logging.WARNING if state == "open" else logging.INFO, "breaker %s is %s: %s", self.name, state, reason)
         self._events.tell(event)
-        if observer is not None:
-            observer.changed(self.name, state)
+        self._unreported.append(event)
+
+    def _report(self) -> None:
+        while self._unreported:
+            try:
+                event = self._unreported.popleft()
+            except IndexError:  # Another thread has taken it.
+                return
+            level = logging.WARNING if event.after == "open" else logging.INFO
+            LOG.log(level, "breaker %s is %s: %s", self.name, event.after, event.reason)
+            if observer is not None:
+                observer.changed(self.name, event.after)
 
 
 class Call:
@@ -347,7 +384,9 @@ class Call:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._breaker._end_call(self._begun, error or self._failure)
+        if error is None or isinstance(error, GeneratorExit):
+            error = self._failure or error
+        self._breaker._end_call(self._begun, error)
 
     async def __aenter__(self) -> "Call":
         return self.__enter__()

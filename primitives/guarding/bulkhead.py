@@ -1,92 +1,103 @@
-"""A bulkhead: only so many calls at once, so that one slow peer does not take all connections, tasks and memory."""
+"""A bulkhead limits the number of concurrent calls, so that one slow peer does not take all connections, tasks and memory.
+
+Invariant: whenever the state lock is free, a call waits only if every slot is taken. A new call therefore never overtakes a waiter.
+"""
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
 from types import TracebackType
-from typing import ParamSpec, TypeVar
 
+from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.wire.errors import BadRequest
+from quorate.primitives.decorators import BlockProtection
 from quorate.primitives.errors import BulkheadFull
-from quorate.primitives.guarding.functions import Protection, name_of
+from quorate.primitives.events import call_in_loop
+from quorate.primitives.guarding.timeouts import NeverSent
+from quorate.primitives.threads import STATE_LOCK
 
-P = ParamSpec("P")
-R = TypeVar("R")
+
+@dataclass(slots=True, eq=False)
+class Waiter:
+    """A call in the queue."""
+
+    woken: asyncio.Future[None]
+    has_slot: bool = False
+
+    def wake(self) -> None:
+        if not self.woken.done():
+            self.woken.set_result(None)
 
 
-class Bulkhead(Protection):
-    """`concurrency` calls at once, and `queue` that wait in the order in which they came: as many unless given.
+class Bulkhead(BlockProtection):
+    """Admits `concurrency` calls at once, as a decorator, with `async with` or with `with`. Threads and event loops may share it.
 
-    Where nobody can wait, in `with` and in functions that are no `async def`, there is no queue.
-    For the tasks of one event loop, or for threads, but not for both together."""
+    Up to `queue` further calls (by default `concurrency`) wait in arrival order, and the others raise BulkheadFull. Synchronous callers
+    never wait: they raise BulkheadFull if no slot is free."""
 
     def __init__(self, name: str = "", *, concurrency: int, queue: int | None = None) -> None:
         if concurrency < 1 or (queue or 0) < 0:
-            raise BadRequest(f"at least one call is let in, and none or more wait, not {concurrency} and {queue}")
+            raise BadRequest(f"concurrency must be at least 1 and queue at least 0, got {concurrency} and {queue}")
         self.name = name
         self._concurrency = concurrency
         self._queue = concurrency if queue is None else queue
         self._in_flight = 0
-        self._waiting: OrderedDict[asyncio.Future[None], None] = OrderedDict()
+        self._waiting: OrderedDict[Waiter, None] = OrderedDict()
+        call_in_forked_child(self)
 
     def __repr__(self) -> str:
         return f"<Bulkhead {self.name} {self._in_flight} of {self._concurrency} calls, {len(self._waiting)} of {self._queue} wait>"
 
     def __enter__(self) -> "Bulkhead":
-        if self._in_flight >= self._concurrency:
-            raise self._full()
-        self._in_flight += 1
+        with STATE_LOCK:
+            if self._in_flight >= self._concurrency:
+                raise self._full()
+            self._in_flight += 1
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        """The place goes to the first who waits, without becoming free in between: nobody can overtake."""
-        while self._waiting:
-            turn, _ = self._waiting.popitem(last=False)
-            if not turn.done() and not turn.get_loop().is_closed():
-                turn.set_result(None)
-                return
-        self._in_flight -= 1
+        with STATE_LOCK:
+            if self._in_flight:  # A block that began before a fork holds no slot in the child.
+                self._in_flight -= 1
+            if self._waiting:
+                self._admit_waiters()
 
     async def __aenter__(self) -> "Bulkhead":
-        if self._in_flight < self._concurrency:
-            self._in_flight += 1
-            return self
-        if len(self._waiting) >= self._queue:
-            raise self._full()
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting[turn] = None
+        with STATE_LOCK:
+            if self._in_flight < self._concurrency:
+                self._in_flight += 1
+                return self
+            if len(self._waiting) >= self._queue:
+                raise self._full()
+            waiter = Waiter(asyncio.get_running_loop().create_future())
+            self._waiting[waiter] = None
+            self._admit_waiters()  # The allocations above may have run the garbage collector, and that may have freed a slot.
         try:
-            await turn
-        except BaseException:  # cancelled, or closed together with its event loop
-            if turn.done() and not turn.cancelled():
-                self.__exit__(None, None, None)  # it was let in at the same moment
-            self._waiting.pop(turn, None)
+            await waiter.woken
+        except BaseException as error:  # The task was cancelled, or destroyed together with its event loop.
+            with STATE_LOCK:
+                self._waiting.pop(waiter, None)
+                if waiter.has_slot:
+                    self.__exit__(None, None, None)
+            error.args = (NeverSent(error),)
             raise
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.__exit__(kind, error, trace)
 
+    def _admit_waiters(self) -> None:
+        while self._waiting and self._in_flight < self._concurrency:
+            self._in_flight += 1
+            waiter, _ = self._waiting.popitem(last=False)
+            waiter.has_slot = not waiter.woken.done() and call_in_loop(waiter.woken.get_loop(), waiter.wake)
+            if not waiter.has_slot:
+                self._in_flight -= 1
+
     def _full(self) -> BulkheadFull:
         return BulkheadFull(f"{self.name} has {self._in_flight} calls under way, and {len(self._waiting)} wait")
 
-    def _block(self) -> "Bulkhead":
-        return self
-
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
-        self.name = self.name or name_of(function)
-
-        async def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
-            async with self:
-                return await function(*args, **kwargs)
-
-        return guarded
-
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
-        self.name = self.name or name_of(function)
-
-        def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
-            with self:
-                return function(*args, **kwargs)
-
-        return guarded
+    def _on_forked(self) -> None:
+        """The parent's calls never end in the child."""
+        self._in_flight = 0
+        self._waiting.clear()

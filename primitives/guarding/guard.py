@@ -1,56 +1,33 @@
 """All protections of a call, always nested in the same order: fallback > timeout > retry > rate > breaker > bulkhead > attempt timeout.
 
-Why so: the other side counts every attempt, so the rate is inside the retries; what we refuse ourselves says nothing about the other side,
-so the breaker ignores it; an attempt that takes too long is a failure of the other side, so its timeout is inside the breaker.
+The callee counts every attempt, so the rate limit is inside the retries. A refusal by this process says nothing about the callee, so the
+circuit breaker ignores it. Both timeouts are failures for the circuit breaker: see timeouts.py.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from random import Random
 from types import TracebackType
 from typing import ParamSpec, TypeVar, cast
 
-from quorate.cluster.runtime.timing import LoopTiming, Timing, to_ms
+from quorate.cluster.runtime.timing import LoopTiming, Timing
 from quorate.cluster.wire.errors import BadRequest
+from quorate.primitives.blocks import Blocks
+from quorate.primitives.decorators import BlockProtection, Function, Kind, Protection, kind_of, name_of
 from quorate.primitives.guarding.breaker import Breaker
 from quorate.primitives.guarding.bulkhead import Bulkhead
-from quorate.primitives.guarding.functions import Protection, begin_block, end_block, is_async, name_of
-from quorate.primitives.guarding.retrying import PAUSE_S_MAX, Retry
-from quorate.primitives.interruption import time_limit
+from quorate.primitives.guarding.retrying import PAUSE_S_MAX, Retry, RetryOn
+from quorate.primitives.guarding.timeouts import TimeLimit
 from quorate.primitives.limiting.limiter import Limiter
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class TimeLimit(Protection):
-    """TimeoutError after so many seconds."""
-
-    def __init__(self, what: str, seconds: float, timing: Timing) -> None:
-        to_ms(seconds)  # BadRequest where it is written, not where it is used
-        self._what = what
-        self._seconds = seconds
-        self._timing = timing
-
-    def __repr__(self) -> str:
-        return f"<TimeLimit {self._seconds:g} s>"
-
-    def _block(self) -> AbstractAsyncContextManager[None]:
-        return time_limit(self._timing, self._seconds, lambda: TimeoutError(f"{self._what} took longer than {self._seconds:g} s"))
-
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
-        async def limited(*args: P.args, **kwargs: P.kwargs) -> R:
-            async with self._block():
-                return await function(*args, **kwargs)
-
-        return limited
-
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
-        raise BadRequest(f"{name_of(function)} is no `async def`, so nothing can interrupt it: a timeout is not possible")
-
-
 class InTurn(Protection):
     """Waits for its turn under a limit. RateLimited at once if that cannot come within `timeout`, or if nothing can wait."""
+
+    _charges_on_entry = True
 
     def __init__(self, limiter: Limiter, timeout: float | None) -> None:
         self._limiter = limiter
@@ -102,7 +79,7 @@ class Fallback(Protection):
         return replaced
 
     def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
-        if is_async(self._other):
+        if kind_of(self._other) is Kind.COROUTINE:
             raise BadRequest(f"{name_of(function)} is no `async def`, so its fallback can be none either")
 
         def replaced(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -113,13 +90,21 @@ class Fallback(Protection):
 
         return replaced
 
+    def _around_generator(self, function: Function) -> Function:
+        raise BadRequest(f"{name_of(function)} yields, so it has no result that a fallback could replace: guard the function that uses it")
 
-class Guard(Protection):
-    """A decorator, or `async with guard` around a block. Only what is given is there.
+    _around_async_generator = _around_generator
 
-    `timeout`: seconds for all attempts together. `attempts`: repeat what has failed, up to so many; see `retry`.
-    `rate`: "50/s", or a Limiter; calls wait for their turn. `concurrency`: so many at once, or a Bulkhead.
-    `attempt_timeout`: seconds for each attempt. `fallback`: a function that answers, from the same arguments, when all else has failed."""
+
+class Guard(BlockProtection):
+    """Combines protections in a fixed order, as a decorator or with `async with guard`. Only those that are given apply.
+
+    `timeout`: seconds for all attempts together. `attempt_timeout`: seconds for each attempt. Both raise TimeoutError, and count as a
+    failure for `breaker`. `attempts`: the most calls, or a Retry. `retry_on`: the exceptions to retry, like `on` of `retry`.
+    `rate`: "50/s" or a Limiter; calls wait for their turn. `concurrency`: the most calls at once, or a Bulkhead.
+    `fallback`: a function that is called with the same arguments when everything else has failed.
+
+    Raises BadRequest for an invalid argument, or if none is given. Threads and event loops may share it."""
 
     def __init__(
         self,
@@ -127,6 +112,7 @@ class Guard(Protection):
         *,
         timeout: float | None = None,
         attempts: int | Retry | None = None,
+        retry_on: RetryOn | None = None,
         rate: str | Limiter | None = None,
         breaker: Breaker | None = None,
         concurrency: int | Bulkhead | None = None,
@@ -138,7 +124,10 @@ class Guard(Protection):
         self.name = name
         timing = clock or LoopTiming()
         if isinstance(attempts, int):
-            attempts = Retry(attempts=attempts, pause_max=min(PAUSE_S_MAX, timeout or PAUSE_S_MAX), clock=clock, rng=rng)
+            on, pause_max = Exception if retry_on is None else retry_on, min(PAUSE_S_MAX, timeout or PAUSE_S_MAX)
+            attempts = Retry(on=on, attempts=attempts, pause_max=pause_max, clock=clock, rng=rng)
+        elif retry_on is not None:
+            raise BadRequest(f"retry_on needs a number of attempts, got attempts={attempts!r}; a Retry takes on= itself")
         if isinstance(rate, str):
             rate = Limiter(name, rate=rate, clock=clock)
         if isinstance(concurrency, int):
@@ -157,6 +146,7 @@ class Guard(Protection):
         )
         self._parts = [part for part in parts if part is not None]
         """From the outermost to the innermost."""
+        self._blocks: Blocks[AsyncExitStack] = Blocks()
         if not self._parts:
             raise BadRequest(f"{name}: nothing is guarded yet; give a timeout, attempts, a rate, a breaker, a concurrency or a fallback")
 
@@ -167,25 +157,11 @@ class Guard(Protection):
         async with AsyncExitStack() as entered:
             for part in self._parts:
                 await entered.enter_async_context(part._block())
-            begin_block(self, entered.pop_all())
+            self._blocks.begin(entered.pop_all())
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        await cast(AsyncExitStack, end_block(self)).__aexit__(kind, error, trace)
+        await self._blocks.end().__aexit__(kind, error, trace)
 
-    def _block(self) -> "Guard":
-        return self
-
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
-        *outer, innermost = self._parts
-        guarded = innermost._around_async(function)
-        for part in reversed(outer):
-            guarded = part._around_async(guarded)
-        return guarded
-
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
-        name = name_of(function)
-        for part in reversed(self._parts):
-            function = part._around_sync(function)
-            function.__qualname__ = name  # for what the next part says of it
-        return function
+    def _layers(self) -> Sequence[Protection]:
+        return self._parts

@@ -10,15 +10,18 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import ParamSpec, TypeVar, overload
+from typing import ParamSpec, TypeVar, cast, overload
 
 from quorate.cluster.runtime.timing import LoopTiming, Timing, sleep
 from quorate.cluster.wire.errors import BadRequest, Refused
 from quorate.primitives.clock import ManualClock
-from quorate.primitives.guarding.functions import Protection
+from quorate.primitives.decorators import Kind, Protection, kind_of
+from quorate.primitives.threads import STATE_LOCK
 
 P = ParamSpec("P")
 R = TypeVar("R")
+RetryOn = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], bool]
+"""Selects the exceptions to retry: a class, a tuple of classes, or a predicate."""
 
 PAUSE_S_MAX = 5.0
 """Who waits for longer should not do so in a call."""
@@ -31,21 +34,25 @@ class RetryBudget:
 
     def __init__(self, *, share: float = 0.2, free: int = 10) -> None:
         self._share = share
-        self._free = free
+        self._most = max(1, free)
         self._left = float(free)
 
     def __repr__(self) -> str:
         return f"<RetryBudget {int(self._left)} retries left>"
 
     def count_call(self) -> None:
-        self._left = min(max(1, self._free), self._left + self._share)
+        """Adds the share of one call to the budget."""
+        if self._left < self._most:
+            with STATE_LOCK:
+                self._left = min(self._most, self._left + self._share)
 
     def spend(self) -> bool:
-        """Whether there may be one more retry."""
-        if self._left < 1:
-            return False
-        self._left -= 1
-        return True
+        """Takes one retry from the budget, and returns whether there was one."""
+        with STATE_LOCK:
+            if self._left < 1:
+                return False
+            self._left -= 1
+            return True
 
 
 def is_definite(error: Exception) -> bool:
@@ -53,12 +60,22 @@ def is_definite(error: Exception) -> bool:
     return bool(getattr(error, "definite", True))
 
 
+def predicate_of(on: RetryOn) -> Callable[[Exception], bool]:
+    if not isinstance(on, type | tuple) and callable(on) and kind_of(on) is Kind.PLAIN:
+        return on
+    classes = on if isinstance(on, tuple) else (on,)
+    if not classes or not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
+        raise BadRequest(f"on must be a subclass of Exception, a tuple of them, or a plain function that returns a bool, got {on!r}")
+    return lambda error: isinstance(error, cast("tuple[type, ...]", classes))
+
+
 class Retry(Protection):
-    """What `retry` makes."""
+    """The decorator that `retry` returns. Threads and event loops may share it."""
 
     def __init__(
         self,
         *,
+        on: RetryOn = Exception,
         attempts: int = 3,
         pause: float = 0.05,
         pause_max: float = PAUSE_S_MAX,
@@ -68,9 +85,11 @@ class Retry(Protection):
         clock: Timing | None = None,
         rng: Random | None = None,
     ) -> None:
-        """`is_definite`: whether an exception says that the call has done nothing."""
+        """Takes the arguments of `retry`, and two more. `pause_max`: the longest backoff in seconds. `is_definite`: returns whether an
+        exception means that the call had no effect."""
         if attempts < 1 or pause < 0:
             raise BadRequest(f"there is at least one attempt, and no pause below 0 seconds, not {attempts} and {pause}")
+        self._is_selected = predicate_of(on)
         self._attempts = attempts
         self._pause = pause
         self._pause_max = pause_max
@@ -122,7 +141,9 @@ class Retry(Protection):
         return repeated
 
     def _pause_ms(self, error: Exception, attempt: int) -> int | None:
-        """Before the next attempt; None if there is none, which the error is told."""
+        """The backoff before the next attempt, or None if there is none. A selected error then gets a note that says why."""
+        if not self._is_selected(error):
+            return None
         pause_s = self._rng.uniform(0, min(self._pause_max, self._pause * 2 ** min(attempt - 1, DOUBLINGS_MAX)))  # "full jitter"
         if isinstance(error, Refused):
             pause_s = max(pause_s, error.retry_after or 0)
@@ -147,6 +168,7 @@ def retry(function: Callable[P, R], /) -> Callable[P, R]: ...
 @overload
 def retry(
     *,
+    on: RetryOn = Exception,
     attempts: int = 3,
     pause: float = 0.05,
     idempotent: bool = False,
@@ -160,6 +182,7 @@ def retry(
     function: Callable[P, R] | None = None,
     /,
     *,
+    on: RetryOn = Exception,
     attempts: int = 3,
     pause: float = 0.05,
     idempotent: bool = False,
@@ -167,10 +190,15 @@ def retry(
     clock: Timing | None = None,
     rng: Random | None = None,
 ) -> Callable[P, R] | Retry:
-    """`@retry`, or `@retry(attempts=5)`: call the function again when it raises an exception.
+    """`@retry` or `@retry(attempts=5)` calls the function again when it raises an exception, and finally raises the last exception.
 
-    `pause`: seconds, at most, before the second attempt; twice as long before each further one. `idempotent`: repeat also what may have
-    happened. Errors of other libraries do not say whether it has: repeat only functions that may do their work twice.
-    `budget`: to be shared by several functions."""
-    made = Retry(attempts=attempts, pause=pause, idempotent=idempotent, budget=budget, clock=clock, rng=rng)
+    `on`: the exceptions to retry, as a class, a tuple of classes, or a function that takes the exception and returns a bool.
+    `attempts`: the most calls, including the first. `pause`: the longest backoff in seconds before the second attempt; it doubles for
+    each further attempt. `budget`: a RetryBudget that several functions share.
+    `idempotent`: also retry an error whose `definite` is False. Errors of other libraries do not say whether the call took effect, so
+    retry only functions that may do their work twice.
+
+    A generator is retried until it yields its first item, and a context manager until it is entered. Raises BadRequest for an invalid
+    argument."""
+    made = Retry(on=on, attempts=attempts, pause=pause, idempotent=idempotent, budget=budget, clock=clock, rng=rng)
     return made if function is None else made(function)

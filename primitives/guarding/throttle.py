@@ -4,26 +4,23 @@ A breaker lets all calls through or none. This lets through as many as the other
 when it takes more again.
 """
 
-from collections.abc import Awaitable, Callable, Coroutine
 from random import Random
 from types import TracebackType
-from typing import ParamSpec, TypeVar
 
 from quorate.cluster.wire.errors import BadRequest
 from quorate.primitives.clock import reader
-from quorate.primitives.errors import OWN_REFUSALS, Throttled
-from quorate.primitives.guarding.functions import Protection, check_name, name_of
+from quorate.primitives.decorators import BlockProtection, check_name
+from quorate.primitives.errors import Throttled
+from quorate.primitives.guarding.timeouts import has_failed
 from quorate.primitives.guarding.windows import TimeWindow
 from quorate.protocols.core import Clock
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-class Throttle(Protection):
+class Throttle(BlockProtection):
     """Refuses a call with the chance max(0, (requests - surplus * accepted) / (requests + 1)), of those in the last `period` seconds.
 
-    `refusals`: exceptions that say that the other side did not accept it."""
+    `refusals`: exceptions that say that the other side did not accept it. The timeout of a Guard or a Service always does.
+    Raises Throttled in place of a call that it refuses. Threads and event loops may share it."""
 
     def __init__(
         self,
@@ -61,32 +58,12 @@ class Throttle(Protection):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if error is None or (isinstance(error, Exception) and not isinstance(error, OWN_REFUSALS)):
-            self._window.add(failed=isinstance(error, self._refusals))
+        failed = has_failed(None if isinstance(error, GeneratorExit) else error, self._refusals)
+        if failed is not None:
+            self._window.add(failed=failed)
 
     async def __aenter__(self) -> "Throttle":
         return self.__enter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.__exit__(kind, error, trace)
-
-    def _block(self) -> "Throttle":
-        return self
-
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
-        self.name = self.name or name_of(function)
-
-        async def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
-            with self:
-                return await function(*args, **kwargs)
-
-        return guarded
-
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
-        self.name = self.name or name_of(function)
-
-        def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
-            with self:
-                return function(*args, **kwargs)
-
-        return guarded

@@ -1,8 +1,13 @@
-"""The last calls, by number or by time: how many there were, how many failed, how many were slow."""
+"""The last calls, by number or by time: how many there were, how many failed, how many were slow.
+
+A success is added without the state lock: CPython does not switch threads within the increment of a counter.
+"""
 
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
+
+from quorate.primitives.threads import STATE_LOCK
 
 SLICES = 10
 """A window of time moves on by a tenth of itself."""
@@ -37,10 +42,11 @@ class CallWindow:
             self._slow.append(self.made)
 
     def count(self) -> Counts:
-        for numbers in (self._failed, self._slow):
-            while numbers and numbers[0] <= self.made - self._size:
-                numbers.popleft()
-        return Counts(min(self.made, self._size), len(self._failed), len(self._slow))
+        with STATE_LOCK:
+            for numbers in (self._failed, self._slow):
+                while numbers and numbers[0] <= self.made - self._size:
+                    numbers.popleft()
+            return Counts(min(self.made, self._size), len(self._failed), len(self._slow))
 
 
 class TimeWindow:
@@ -69,15 +75,23 @@ class TimeWindow:
             counts[2] += 1
 
     def count(self) -> Counts:
-        self._forget()
-        slices = list(self._slices)  # at once, for other threads may add some
-        return Counts(*(sum(counts[which] for _, counts in slices) for which in range(3)))
+        calls = failed = slow = 0
+        with STATE_LOCK:
+            self._forget()
+            for _, counts in self._slices.copy():
+                calls += counts[0]
+                failed += counts[1]
+                slow += counts[2]
+        return Counts(calls, failed, slow)
 
     def _begin_slice(self) -> None:
-        self._last = [0, 0, 0]
-        self._last_ends_ns = (self._now() // self._slice_ns + 1) * self._slice_ns
-        self._slices.append((self._last_ends_ns, self._last))
-        self._forget()
+        with STATE_LOCK:
+            ends_ns = (self._now() // self._slice_ns + 1) * self._slice_ns
+            if ends_ns > self._last_ends_ns:  # Otherwise another thread has begun it.
+                self._last = [0, 0, 0]
+                self._last_ends_ns = ends_ns
+                self._slices.append((ends_ns, self._last))
+                self._forget()
 
     def _forget(self) -> None:
         """What ended more than nine slices ago: with the last one, which has not ended yet, they make up the period."""

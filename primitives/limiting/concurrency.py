@@ -4,17 +4,20 @@ The rules: what the other side has dropped lowers the limit, whatever the algori
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from math import log10
-from threading import RLock
+from types import TracebackType
 from typing import Literal
 
 from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.runtime.clock import boot_ns
 from quorate.cluster.runtime.timing import Timing
 from quorate.cluster.wire.errors import BadRequest, Refused
+from quorate.primitives.decorators import BlockProtection, Function
 from quorate.primitives.errors import BulkheadFull
+from quorate.primitives.guarding.timeouts import is_timeout
+from quorate.primitives.threads import STATE_LOCK
 
 AFTER_DROP = 0.9
 """Of the limit is left after a request that was dropped."""
@@ -97,11 +100,34 @@ class LimitedRequest:
         self.is_dropped = True
 
 
-class ConcurrencyLimiter:
+class RequestBlock(BlockProtection):
+    """The block of one request, for `with` or `async with`. As a decorator, it stands for its limiter."""
+
+    def __init__(self, limiter: "ConcurrencyLimiter") -> None:
+        self._limiter = limiter
+        self._counted = limiter._counted()
+
+    def __enter__(self) -> LimitedRequest:
+        return self._counted.__enter__()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._counted.__exit__(kind, error, trace)
+
+    async def __aenter__(self) -> LimitedRequest:
+        return self.__enter__()
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.__exit__(kind, error, trace)
+
+    def _layers(self) -> Sequence[BlockProtection]:
+        return (self._limiter,)
+
+
+class ConcurrencyLimiter(BlockProtection):
     """`with limiter.request():` refuses what is more at once than can be answered quickly, and finds out by itself how much that is.
 
-    A TimeoutError or a Refused in the block, or `request.drop()`, lowers the limit. Other errors say nothing, and neither does a
-    cancellation. Any number of threads and event loops can share one limiter."""
+    It is also a decorator. A TimeoutError or a Refused in the block, the timeout of an enclosing Guard, or `request.drop()` lowers the
+    limit. Other errors and cancellations do not change it. Any number of threads and event loops can share one limiter."""
 
     def __init__(
         self,
@@ -122,7 +148,6 @@ class ConcurrencyLimiter:
         self._limit = float(initial)
         self._least, self._most = least, most
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
-        self._lock = RLock()  # reentrant, because the garbage collector may end an abandoned block while the lock is held
         self._under_way: set[LimitedRequest] = set()
         call_in_forked_child(self)
 
@@ -134,11 +159,20 @@ class ConcurrencyLimiter:
         """So many at once, at the time."""
         return int(self._limit)
 
-    @contextmanager
-    def request(self) -> Iterator[LimitedRequest]:
+    def request(self) -> RequestBlock:
         """Counts the block as one request in progress. Raises BulkheadFull if the limit is reached."""
+        return RequestBlock(self)
+
+    def _block(self) -> RequestBlock:
+        return self.request()
+
+    def _sync_blocks(self, function: Function) -> Callable[[], RequestBlock]:
+        return self.request
+
+    @contextmanager
+    def _counted(self) -> Iterator[LimitedRequest]:
         request, began = LimitedRequest(), self._now()
-        with self._lock:
+        with STATE_LOCK:
             if (count := len(self._under_way)) >= self.limit:
                 raise BulkheadFull(f"{self.name} has as many requests under way as it answers quickly at the time: {count}")
             self._under_way.add(request)
@@ -146,12 +180,13 @@ class ConcurrencyLimiter:
         try:
             yield request
             is_answered = True
-        except (TimeoutError, Refused):
-            request.is_dropped = True
+        except BaseException as error:
+            if isinstance(error, TimeoutError | Refused) or is_timeout(error):
+                request.drop()
             raise
         finally:
             took = max(1, self._now() - began) / self._second
-            with self._lock:
+            with STATE_LOCK:
                 count = len(self._under_way)
                 self._under_way.discard(request)
                 if request.is_dropped:
@@ -160,8 +195,7 @@ class ConcurrencyLimiter:
                     self._set(self._adaptation.next(self._limit, took))
 
     def _on_forked(self) -> None:
-        """The child has none of the threads that may hold the lock, and the parent's requests never end in it."""
-        self._lock = RLock()
+        """The parent's requests never end in the child."""
         self._under_way = set()
 
     def _set(self, limit: float) -> None:

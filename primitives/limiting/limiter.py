@@ -20,9 +20,9 @@ from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.runtime.clock import boot_ns
 from quorate.cluster.runtime.timing import LoopTiming, Timing, sleep
 from quorate.cluster.wire.errors import BadRequest, Overloaded
+from quorate.primitives.decorators import Protection
 from quorate.primitives.errors import RateLimited
 from quorate.primitives.events import Events, is_running_here
-from quorate.primitives.guarding.functions import Protection
 from quorate.primitives.limiting.algorithms import (
     Algorithm,
     FixedWindow,
@@ -111,6 +111,8 @@ class Limiter(Protection):
 
     `allow`, `take` and `require` answer immediately. `wait`, `async with limiter` and a decorated `async def` wait for their turn. A
     decorated plain function raises RateLimited instead. SharedLimiter enforces one limit across processes."""
+
+    _charges_on_entry = True
 
     def __init__(
         self,

@@ -16,8 +16,8 @@ from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, TooLarge
+from quorate.primitives.decorators import Protection, name_of
 from quorate.primitives.events import Events
-from quorate.primitives.guarding.functions import Protection, name_of
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.limiting import limiter, owner
 from quorate.primitives.limiting.contact import REFUSALS, Contact, Semaphores

@@ -341,25 +341,6 @@ async def test_functions_are_guarded_whether_they_are_async_or_not(clock):
         assert "<locals>.checked" not in breaker.name
 
 
-async def test_what_cannot_be_guarded_is_refused():
-    def generator():
-        yield 1
-
-    async def stream():
-        yield 1
-
-    for function in (generator, stream):
-        with pytest.raises(BadRequest, match="guard what it calls instead"):
-            Breaker()(function)
-
-    async def work():
-        pass
-
-    guarded = Breaker()(lambda: work())
-    with pytest.raises(BadRequest, match="declare it with `async def`"):
-        guarded()
-
-
 def test_without_parentheses_it_says_that_they_are_missing():
     for kind in (Breaker, Throttle):
         with pytest.raises(BadRequest, match=r"write parentheses too: @Breaker\(\)"):

@@ -14,6 +14,7 @@ from quorate import (
     Guard,
     ManualClock,
     RateLimited,
+    Retry,
     RetryBudget,
     Throttle,
     Throttled,
@@ -227,6 +228,29 @@ def test_there_may_be_any_number_of_attempts(clock):
     assert 1_100 == calls
 
 
+@pytest.mark.parametrize("on", [OSError, (KeyError, ConnectionError), lambda error: error.args == ("again",)])
+async def test_only_the_selected_exceptions_are_retried(clock, on):
+    for decorator in (retry(on=on, pause=0), Retry(on=on, pause=0), Guard("x", attempts=3, retry_on=on, rng=Random(1))):
+        peer = Peer(ConnectionError("again"), ValueError())
+        with pytest.raises(ValueError) as raised:
+            await decorator(peer.ask)()
+        assert 2 == peer.calls
+        assert not hasattr(raised.value, "__notes__")
+
+
+@pytest.mark.parametrize("on", [(), [OSError], OSError(), "OSError", int, asyncio.CancelledError, (OSError, None), turns])
+def test_a_selection_that_cannot_work_is_refused(on):
+    with pytest.raises(BadRequest, match="on must be a subclass of Exception"):
+        retry(on=on)
+
+
+def test_a_misplaced_selection_is_refused():
+    with pytest.raises(BadRequest, match=r"write retry\(on=OSError\)"):
+        retry(OSError)
+    with pytest.raises(BadRequest, match="retry_on needs a number of attempts"):
+        Guard("x", timeout=1, retry_on=OSError)
+
+
 def test_retry_works_without_parentheses():
     @retry
     def answer():
@@ -280,7 +304,7 @@ async def test_a_fallback_answers_when_all_else_has_failed(clock):
 
 
 async def test_a_guard_around_a_block(clock):
-    breaker = Breaker(minimum=1, clock=clock)
+    breaker = Breaker(minimum=2, clock=clock)
     guard = Guard("x", timeout=1, breaker=breaker, concurrency=1, clock=clock)
 
     async def block():
@@ -289,7 +313,7 @@ async def test_a_guard_around_a_block(clock):
 
     with pytest.raises(TimeoutError, match="x took longer than 1 s"):
         await finish(clock, asyncio.create_task(block()))
-    assert "closed" == breaker.state  # the caller's patience is over, which is no failure of the peer
+    assert "<Breaker x closed, 1 of 1 calls failed>" == repr(breaker)
     with pytest.raises(ValueError):
         async with guard:
             raise ValueError

@@ -1,0 +1,390 @@
+"""How every primitive decorates a function, whatever kind of function it is.
+
+Invariant: a decorated function is either protected while it does its work, or refused with BadRequest. The work of a generator is its
+iteration, and the work of a context manager is its `with` block. The result has the kind and the signature of the original, because
+frameworks such as FastAPI and pytest inspect both.
+"""
+
+import asyncio
+import inspect
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from enum import Enum
+from functools import cached_property, partial, wraps
+from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
+from typing import Any, Generic, ParamSpec, TypeVar, cast
+
+from quorate.cluster.wire.errors import BadRequest
+from quorate.primitives.blocks import Blocks, resumed
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Function = Callable[..., Any]
+
+
+class Kind(Enum):
+    """What a call of a function returns."""
+
+    PLAIN = "its result"
+    COROUTINE = "a coroutine"
+    GENERATOR = "a generator"
+    ASYNC_GENERATOR = "an async generator"
+    CONTEXT_MANAGER = "a context manager"
+    ASYNC_CONTEXT_MANAGER = "an async context manager"
+
+
+ASYNC_KINDS = (Kind.COROUTINE, Kind.ASYNC_GENERATOR, Kind.ASYNC_CONTEXT_MANAGER)
+LOOP_RUNNERS = frozenset({"run", "run_until_complete", "run_coroutine_threadsafe"})
+"""A wrapper that uses one of these names runs the coroutine itself instead of returning it."""
+
+# contextlib has no public way to recognize what its decorators make, so samples provide the code objects and the types.
+_SAMPLES: dict[Kind, Function] = {
+    Kind.CONTEXT_MANAGER: contextmanager(cast(Function, list)),
+    Kind.ASYNC_CONTEXT_MANAGER: asynccontextmanager(cast(Function, list)),
+}
+_KINDS_BY_CODE = {sample.__code__: kind for kind, sample in _SAMPLES.items()}
+_KINDS_BY_RESULT = {
+    CoroutineType: Kind.COROUTINE,
+    GeneratorType: Kind.GENERATOR,
+    AsyncGeneratorType: Kind.ASYNC_GENERATOR,
+    **{type(sample()): kind for kind, sample in _SAMPLES.items()},
+}
+
+
+class Protection(ABC):
+    """A decorator that acts on calls, such as a retry or a rate limit. For a generator, the call lasts until the first item."""
+
+    _charges_on_entry = False
+    """True if entering uses something up, so that one call must not enter twice."""
+
+    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+        """Returns `function` under this protection, with the same kind and signature.
+
+        Accepts functions, coroutine functions, generators, async generators, `@contextmanager` and `@asynccontextmanager` functions,
+        static and class methods, properties, partials and callable objects. Raises BadRequest for anything that it cannot protect."""
+        return cast("Callable[P, R]", _decorate(self._layers(), function))
+
+    def _layers(self) -> Sequence["Protection"]:
+        """The protections to apply, from the outermost to the innermost."""
+        return (self,)
+
+    def _name_after(self, function: Function) -> None:
+        """A protection with an empty name takes that of the first function that it decorates."""
+        if getattr(self, "name", None) == "":
+            self.name = name_of(function)
+
+    @abstractmethod
+    def _block(self) -> AbstractAsyncContextManager[object]:
+        """The block of one call. Raises BadRequest if the protection works only for functions."""
+
+    @abstractmethod
+    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]: ...
+
+    @abstractmethod
+    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+        """Raises BadRequest if the protection needs an event loop."""
+
+    def _around_generator(self, function: Function) -> Function:
+        return _forwarding(self._around_sync(_starting(function)), nullcontext)
+
+    def _around_async_generator(self, function: Function) -> Function:
+        return _forwarding_async(self._around_async(_starting_async(function)), nullcontext)
+
+
+class BlockProtection(Protection):
+    """A decorator that holds a block open, such as a lock or a bulkhead. For a generator, the block lasts until the generator ends."""
+
+    def _block(self) -> AbstractAsyncContextManager[object]:
+        return cast("AbstractAsyncContextManager[object]", self)
+
+    def _sync_blocks(self, function: Function) -> Callable[[], AbstractContextManager[object]]:
+        """Returns what makes the block for each call of a synchronous function, or raises BadRequest."""
+        if not isinstance(self, AbstractContextManager):
+            raise BadRequest(f"{name_of(function)} is not an `async def`, so it cannot wait for {self!r}: declare it with `async def`")
+        return lambda: self
+
+    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
+        async def protected(*args: P.args, **kwargs: P.kwargs) -> R:
+            async with self._block():
+                return await function(*args, **kwargs)
+
+        return protected
+
+    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+        block = self._sync_blocks(function)
+
+        def protected(*args: P.args, **kwargs: P.kwargs) -> R:
+            with block():
+                return function(*args, **kwargs)
+
+        return protected
+
+    def _around_generator(self, function: Function) -> Function:
+        return _forwarding(_starting(function), self._sync_blocks(function))
+
+    def _around_async_generator(self, function: Function) -> Function:
+        return _forwarding_async(_starting_async(function), self._block)
+
+
+class AsyncBlockFactory(BlockProtection, Generic[R]):
+    """An async context manager and decorator that calls `make` for each block."""
+
+    def __init__(self, name: str, make: Callable[[], AbstractAsyncContextManager[R]]) -> None:
+        self._name = name
+        self._make = make
+        self._blocks: Blocks[AbstractAsyncContextManager[R]] = Blocks()
+
+    def __repr__(self) -> str:
+        return self._name
+
+    async def __aenter__(self) -> R:
+        block = self._make()
+        value = await block.__aenter__()
+        self._blocks.begin(block)
+        return value
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        await self._blocks.end().__aexit__(kind, error, trace)
+
+
+def protecting_block(function: Callable[P, AsyncIterator[R]]) -> Callable[P, AsyncBlockFactory[R]]:
+    """Like `@asynccontextmanager`, whose result would not protect generators and plain functions when it is used as a decorator."""
+    manager = asynccontextmanager(function)
+
+    @wraps(function)
+    def factory(*args: P.args, **kwargs: P.kwargs) -> AsyncBlockFactory[R]:
+        return AsyncBlockFactory(name_of(function), partial(manager, *args, **kwargs))
+
+    return factory
+
+
+def name_of(function: Function) -> str:
+    if isinstance(function, partial):
+        return name_of(function.func)
+    return getattr(function, "__qualname__", None) or repr(function)
+
+
+def check_name(name: object) -> None:
+    """Raises BadRequest unless `name` is a string. `@Breaker` without parentheses passes the function as the name."""
+    if not isinstance(name, str):
+        raise BadRequest(f"name must be a string, got {name!r}; above a function, write parentheses too: @Breaker()")
+
+
+def kind_of(function: Function) -> Kind:
+    """The kind that the function itself declares, whatever it wraps."""
+    if inspect.iscoroutinefunction(function):
+        return Kind.COROUTINE
+    if inspect.isgeneratorfunction(function):
+        return Kind.GENERATOR
+    if inspect.isasyncgenfunction(function):
+        return Kind.ASYNC_GENERATOR
+    if isinstance(function, partial):
+        return kind_of(function.func)
+    if inspect.isfunction(call := type(function).__call__):
+        return kind_of(call)
+    return _KINDS_BY_CODE.get(getattr(function, "__code__", cast(Any, None)), Kind.PLAIN)
+
+
+def _wrapped_kind(function: Any) -> Kind:
+    """The kind of what a plain wrapper wraps. This is only a hint, because the wrapper may return something else."""
+    while function is not None and (kind := kind_of(function)) is Kind.PLAIN:
+        if not LOOP_RUNNERS.isdisjoint(getattr(getattr(function, "__code__", None), "co_names", ())):
+            break
+        if isinstance(function, partial):
+            function = function.func
+        else:
+            function = getattr(function, "__wrapped__", None) or getattr(type(function).__call__, "__wrapped__", None)
+    return kind
+
+
+def _decorate(layers: Sequence[Protection], function: Any) -> object:
+    if isinstance(function, staticmethod | classmethod):
+        return type(function)(cast(Function, _decorate(layers, function.__func__)))
+    if isinstance(function, cached_property):
+        return cached_property(cast(Function, _decorate(layers, function.func)))
+    if isinstance(function, property):
+        accessors: list[Any] = [each and _decorate(layers, each) for each in (function.fget, function.fset, function.fdel)]
+        return type(function)(*accessors)
+    if inspect.isclass(function):
+        advice = f"write retry(on={function.__name__})" if issubclass(function, BaseException) else "decorate its methods or its __init__"
+        raise BadRequest(f"{name_of(function)} is a class, and a decorator would replace it with a function: {advice}")
+    if not callable(function):
+        raise BadRequest(f"{function!r} is not callable: put this decorator directly above the `def`")
+    for layer in layers:
+        layer._name_after(function)
+    kind = kind_of(function)
+    return wraps(function)(_protect_plain(layers, function) if kind is Kind.PLAIN else _protect(layers, function, kind))
+
+
+def _protect(layers: Sequence[Protection], function: Function, kind: Kind) -> Function:
+    if kind is Kind.CONTEXT_MANAGER:
+        return contextmanager(_protect(layers, _entering(function), Kind.GENERATOR))
+    if kind is Kind.ASYNC_CONTEXT_MANAGER:
+        return asynccontextmanager(_protect(layers, _entering_async(function), Kind.ASYNC_GENERATOR))
+    protected = function
+    for layer in reversed(layers):
+        around = {
+            Kind.PLAIN: layer._around_sync,
+            Kind.COROUTINE: layer._around_async,
+            Kind.GENERATOR: layer._around_generator,
+            Kind.ASYNC_GENERATOR: layer._around_async_generator,
+        }
+        protected = _named_like(function, cast(Function, around[kind])(protected))
+    return protected
+
+
+def _named_like(original: Function, wrapper: Function) -> Function:
+    """Lets the next layer name the user's function in its errors."""
+    wrapper.__qualname__ = name_of(original)
+    return wrapper
+
+
+class _Lazy(BaseException):
+    """Carries a result whose work is still to be done out of the protections, which record no outcome for a BaseException."""
+
+    def __init__(self, result: object) -> None:
+        self.result = result
+
+
+def _protect_plain(layers: Sequence[Protection], function: Function) -> Function:
+    """Only its result shows whether a plain function has done its work, or has returned a coroutine, generator or context manager."""
+
+    def eager(*args: object, **kwargs: object) -> object:
+        result = function(*args, **kwargs)
+        if type(result) in _KINDS_BY_RESULT:
+            raise _Lazy(result)
+        if hasattr(type(result), "__await__"):
+            raise BadRequest(f"{name_of(function)} returns an awaitable: declare it with `async def`, and await the result in it")
+        return result
+
+    hint = _wrapped_kind(function)
+    try:
+        protected = _protect(layers, _named_like(function, eager), Kind.PLAIN)
+    except BadRequest:
+        if hint not in ASYNC_KINDS:
+            raise
+        return _protect(layers, _expecting(hint, function), hint)
+    confirmed: Function | None = None
+
+    def dispatching(*args: object, **kwargs: object) -> object:
+        nonlocal confirmed
+        # The synchronous layers refuse a call that the asynchronous ones let wait, so they are skipped once a result has shown the kind.
+        if confirmed is not None and asyncio._get_running_loop() is not None:
+            return confirmed(*args, **kwargs)
+        try:
+            return protected(*args, **kwargs)
+        except _Lazy as lazy:
+            unused = [lazy.result]
+        kind = _KINDS_BY_RESULT[type(unused[0])]
+        if kind is hint and kind in ASYNC_KINDS and confirmed is None:
+            confirmed = _protect(layers, _expecting(kind, function), kind)
+
+        def attempt(*args: object, **kwargs: object) -> object:
+            return unused.pop() if unused else function(*args, **kwargs)
+
+        remaining = [layer for layer in layers if not layer._charges_on_entry]
+        return _protect(remaining, _named_like(function, attempt), kind)(*args, **kwargs)
+
+    return dispatching
+
+
+def _expecting(kind: Kind, function: Function) -> Function:
+    needed = {Kind.COROUTINE: "__await__", Kind.ASYNC_GENERATOR: "asend", Kind.ASYNC_CONTEXT_MANAGER: "__aenter__"}[kind]
+
+    def checked(*args: object, **kwargs: object) -> object:
+        result = function(*args, **kwargs)
+        if not hasattr(result, needed):
+            raise BadRequest(f"a decorator of {name_of(function)} does not return {kind.value}: put this decorator below that one")
+        return result
+
+    return _named_like(function, checked)
+
+
+def _entering(function: Function) -> Function:
+    def entered(*args: object, **kwargs: object) -> Iterator[object]:
+        with function(*args, **kwargs) as value:
+            yield value
+
+    return _named_like(function, entered)
+
+
+def _entering_async(function: Function) -> Function:
+    async def entered(*args: object, **kwargs: object) -> AsyncIterator[object]:
+        async with function(*args, **kwargs) as value:
+            yield value
+
+    return _named_like(function, entered)
+
+
+def _starting(function: Function) -> Function:
+    """Makes a function that returns a generator and its first item, or None and the return value of a generator without items."""
+
+    def start(*args: object, **kwargs: object) -> tuple[Generator[object, object, object] | None, object]:
+        generator = function(*args, **kwargs)
+        try:
+            return generator, next(generator)
+        except StopIteration as stop:
+            return None, stop.value
+
+    return _named_like(function, start)
+
+
+def _starting_async(function: Function) -> Function:
+    async def start(*args: object, **kwargs: object) -> tuple[AsyncGenerator[object, object] | None, object]:
+        generator = function(*args, **kwargs)
+        try:
+            return generator, await anext(generator)
+        except StopAsyncIteration:
+            return None, None
+
+    return start
+
+
+def _forwarding(start: Function, block: Callable[[], AbstractContextManager[object]]) -> Function:
+    """`yield from` inside a block, for a generator that `start` advances to its first item. PEP 380."""
+
+    def forward(*args: object, **kwargs: object) -> Generator[object, object, object]:
+        with block():
+            generator, item = start(*args, **kwargs)
+            while generator is not None:
+                try:
+                    step = partial(generator.send, (yield item))
+                except GeneratorExit:
+                    generator.close()
+                    raise
+                except BaseException as error:
+                    step = partial(generator.throw, error)
+                try:
+                    item = step()
+                except StopIteration as stop:
+                    return stop.value
+                finally:
+                    del step  # A thrown exception refers to this frame, and the cycle would delay its cleanup.
+            return item
+
+    return forward
+
+
+def _forwarding_async(start: Function, block: Callable[[], AbstractAsyncContextManager[object]]) -> Function:
+    async def forward(*args: object, **kwargs: object) -> AsyncGenerator[object, object]:
+        async with block():
+            generator, item = await start(*args, **kwargs)
+            while generator is not None:
+                try:
+                    sent = yield item
+                    await resumed()
+                    step = generator.asend(sent)
+                except GeneratorExit:
+                    await generator.aclose()
+                    raise
+                except BaseException as error:
+                    step = generator.athrow(error)
+                try:
+                    item = await step
+                except StopAsyncIteration:
+                    return
+                finally:
+                    del step
+
+    return forward

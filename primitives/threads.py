@@ -1,0 +1,13 @@
+"""The lock that protects the in-process state of circuit breakers, bulkheads, throttles, retry budgets and load balancers.
+
+It is one reentrant lock for all of them, because the garbage collector can close a generator, and so leave a block of any of them, while
+the thread is inside another. Separate locks could then deadlock. Nothing waits, logs or does I/O while it holds the lock.
+"""
+
+import os
+from threading import RLock
+
+STATE_LOCK = RLock()
+
+# A forked child must inherit neither a change that is half done nor a lock whose owner does not exist there.
+os.register_at_fork(before=STATE_LOCK.acquire, after_in_parent=STATE_LOCK.release, after_in_child=STATE_LOCK.release)
