@@ -4,46 +4,57 @@ The rule: nobody reads a number to write the next one. Each put of a key raises 
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.transaction import version
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import KeyValue, Operation, RangeResult, WatchEvent, single
-from quorate.cluster.wire.errors import BadRequest
+from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.primitives.errors import Busy
 from quorate.primitives.places.place import Place, prefix_of
 from quorate.primitives.waiting import change, key_place, time_limit
 
 AMOUNT_BITS_MAX = 63
 """Amounts are signed 64-bit integers, as other languages have them. The sum is not bounded."""
+WATCHED_COUNTS_MAX = 16
+"""A latch's waiter follows every count only if at most this many are missing. Otherwise each count would cost a message per waiter."""
+RECHECK_S = 5.0
+"""How often the other waiters read the count. Clients of the previous release, and those with another count, do not signal the opening."""
+LAST_READ_S_MAX = 1.0
+"""How long such a waiter's last read may take after its timeout."""
 
 
 class Latch:
-    """Opens when it was counted down `count` times, and stays open: a name for each occasion, or `reset`.
+    """Opens when `count_down` has been called `count` times, and stays open until `reset`. All users of a name give the same count.
 
-    To count is one log entry, to wait is none. It does not matter who counts: a process that dies after it and begins anew counts again."""
+    It counts calls, not callers: a process that crashes after `count_down` and repeats its work counts twice."""
 
     def __init__(self, name: str, *, count: int, on: Client | Place) -> None:
         if count < 1:
-            raise BadRequest(f"a latch opens after at least one count, not {count}")
+            raise BadRequest(f"count must be at least 1, got {count}")
         self.name = name
         self.count = count
         self._key = prefix_of("latch", name)
+        self._opened = self._key + b"opened"
+        """Written, with the count as its value, by the call that opens the latch. Watching it spares a waiter all the earlier calls."""
         self._place = key_place(on)
 
     def __repr__(self) -> str:
         return f"<Latch {self.name} count={self.count} on {self._place!r}>"
 
     async def count_down(self) -> None:
-        """Once, also if the reply was lost. Uncertain if no answer came in time."""
-        await self._place.store.transaction([], [commands.put(self._key, b"")])
+        """Count once, even if the request has to be repeated. Raises Uncertain if the cluster did not reply in time."""
+        counting = commands.put(self._key, b"")
+        opening = commands.put(self._opened, str(self.count))
+        await self._place.store.transaction([version(self._key).below(self.count - 1)], [counting], [counting, opening])
 
     async def remaining(self) -> int:
-        """So many are still to come; 0 once it is open."""
+        """Return the number of calls of `count_down` that are still missing, which is 0 once the latch is open."""
         return self._missing_from((await self._read()).items)
 
     async def wait(self, *, timeout: float | None = None) -> None:
-        """Until it is open. Busy after `timeout` seconds; with 0 it does not wait."""
+        """Wait until the latch is open. Raises Busy after `timeout` seconds; 0 does not wait and None waits for ever."""
         store = self._place.store
         found = await self._read()
         missing = self._missing_from(found.items)
@@ -53,19 +64,36 @@ class Latch:
             missing = self._missing_from([] if event.current is None else [event.current])
             return not missing
 
-        def late() -> Busy:
-            return Busy(f"latch {self.name} is closed: {missing} of {self.count} are still to come")
-
-        if missing and timeout == 0:
-            raise late()
-        async with time_limit(store.timing, timeout or None, late):
-            while missing and not await change(store, *single(self._key), found.revision, is_open):
-                found = await self._read()
-                missing = self._missing_from(found.items)
+        if missing and timeout != 0:
+            with suppress(Busy):
+                async with time_limit(store.timing, timeout, Busy):
+                    while missing:
+                        is_near = missing <= WATCHED_COUNTS_MAX
+                        if await (change(store, *single(self._key), found.revision, is_open) if is_near else self._opens(found.revision)):
+                            return
+                        found = await self._read()
+                        missing = self._missing_from(found.items)
+            if missing > WATCHED_COUNTS_MAX:  # This waiter has not followed the count.
+                with suppress(QuorateError):
+                    async with time_limit(store.timing, LAST_READ_S_MAX, Busy):
+                        missing = await self.remaining()
+        if missing:
+            raise Busy(f"latch {self.name} is closed: {missing} of {self.count} are still to come")
 
     async def reset(self) -> None:
-        """Begin to count anew, or remove what is kept of it. Who waits goes on waiting."""
-        await self._place.store.transaction([], [commands.delete(self._key)])
+        """Close the latch and start counting again. This also deletes its keys. Tasks that are waiting go on waiting."""
+        await self._place.store.transaction([], [commands.delete(self._key), commands.delete(self._opened)])
+
+    async def _opens(self, revision: int) -> bool:
+        """Wait for the call that opens the latch. Return False when it is time to read the count instead."""
+
+        def is_enough(event: WatchEvent) -> bool:
+            return event.current is not None and int(event.current.value) >= self.count
+
+        with suppress(Busy):
+            async with time_limit(self._place.store.timing, RECHECK_S, Busy):
+                return await change(self._place.store, *single(self._opened), revision, is_enough)
+        return False
 
     async def _read(self) -> RangeResult:
         return await self._place.store.range(*single(self._key))

@@ -37,13 +37,13 @@ class PrimitivesService(Service):
 
     @classmethod
     def add_commands(cls, app: "Typer") -> None:
-        from quorate.primitives import commands
+        from quorate.primitives import commands, queue_commands
         from quorate.primitives.discovery import command as discovery
         from quorate.primitives.gossip import command as gossip
         from quorate.primitives.hashing import command as ring
         from quorate.primitives.limiting import command as limit
 
-        for part in (commands, discovery, gossip, limit, ring):
+        for part in (commands, discovery, gossip, limit, queue_commands, ring):
             part.add_to(app)
 
     @classmethod

@@ -95,7 +95,7 @@ if TYPE_CHECKING:
     from quorate.primitives.places.place import Contender, Hold, Place, Wanted
     from quorate.primitives.places.redis import RedisPlace
     from quorate.primitives.places.zookeeper import ZooKeeperPlace
-    from quorate.primitives.queue import Job, Queue
+    from quorate.primitives.queue import DeadLetter, Job, Queue, QueueStats
     from quorate.protocols.core import AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
     from quorate.protocols.gossip import Changed, Died, GossipOptions, Joined, Left, NameTaken, Peer
 
@@ -127,6 +127,7 @@ __all__ = [
     "Contender",
     "Counter",
     "Credentials",
+    "DeadLetter",
     "Decision",
     "DeleteResult",
     "Died",
@@ -196,6 +197,7 @@ __all__ = [
     "PromoteByHand",
     "PutResult",
     "Queue",
+    "QueueStats",
     "QuorateError",
     "RangeResult",
     "Rate",
@@ -323,7 +325,7 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
         "quorate.primitives.locks": ("Admission", "Grant", "Lock", "ReadWriteLock", "Semaphore"),
         "quorate.primitives.places.here": ("Here",),
         "quorate.primitives.places.place": ("Contender", "Hold", "Place", "Wanted"),
-        "quorate.primitives.queue": ("Job", "Queue"),
+        "quorate.primitives.queue": ("DeadLetter", "Job", "Queue", "QueueStats"),
         "quorate.primitives.places.redis": ("RedisPlace",),
         "quorate.primitives.places.zookeeper": ("ZooKeeperPlace",),
         "quorate.primitives.gossip.collections": ("GossipCounter", "GossipMap", "GossipSet"),

@@ -117,10 +117,11 @@ class MemoryStore:
         *,
         prefix: Text | None = None,
         limit: int = 0,
+        revision: int = 0,
         keys_only: bool = False,
         consistency: Consistency = Consistency.LINEARIZABLE,
     ) -> RangeResult:
-        query = commands.range(start, end, prefix=prefix, limit=limit, keys_only=keys_only)
+        query = commands.range(start, end, prefix=prefix, limit=limit, revision=revision, keys_only=keys_only)
         return commands.decode_range(self._machine.query(commands.encode(query)))
 
     def watch(self, *, start: Text = "", end: Text = "", from_revision: int = 0, from_leader: bool = False) -> "MemoryWatch":

@@ -79,6 +79,7 @@ class Store(Protocol):
         *,
         prefix: Text | None = None,
         limit: int = 0,
+        revision: int = 0,
         keys_only: bool = False,
         consistency: Consistency = Consistency.LINEARIZABLE,
     ) -> RangeResult: ...

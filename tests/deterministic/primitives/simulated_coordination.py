@@ -5,8 +5,9 @@ from collections import Counter as Tally
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from random import Random
+from unittest.mock import patch
 
-from quorate import Barrier, BarrierBroken, Client, Counter, Job, JobLost, Queue, QuorateError
+from quorate import Barrier, BarrierBroken, Client, Counter, DeadLetter, Job, JobLost, Queue, QuorateError
 from quorate.cluster.service.commands import Comparison, TxnResult
 from quorate.cluster.service.commands import Operation as Write
 from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
@@ -22,6 +23,7 @@ from tests.deterministic.primitives.failing_processes import FailingProcesses
 TTL_S = 2.0
 SIZE_MAX = 12
 PARTIES = 3
+ATTEMPTS_MAX = 3
 QUIET_NS = 60 * SECOND
 
 BUDGET = Budget(seconds=100, states_max=200_000)
@@ -192,6 +194,104 @@ def run_queue(seed: int, faults: int, keeps: Holds | None = None) -> QueueWorld:
         return world
 
 
+class RetryWorld(World):
+    """Jobs are delayed, fail, die and are revived. A job's value tells whether it always fails, and when it may run at the earliest."""
+
+    def __init__(self, cluster: SimulatedCluster, seed: int, keeps: Holds | None = None) -> None:
+        self.is_over = False
+        self.put: set[bytes] = set()
+        self.done: Tally[bytes] = Tally()
+        self.unsure: set[bytes] = set()
+        self.failures: Tally[bytes] = Tally()
+        self.revivals: Tally[bytes] = Tally()
+        """How often each job may have been revived."""
+        self.revived_numbers: set[int] = set()
+        self.working: dict[Job, Process] = {}
+        super().__init__(cluster, seed, keeps, processes=4)
+
+    def begin(self, client: Client, process: Process) -> None:
+        queue = Queue("x", on=self.place(client), ttl=TTL_S, maxsize=SIZE_MAX, max_attempts=ATTEMPTS_MAX, backoff=0.1)
+        for work in (self.produce(queue, process.name), self.work(queue, process), self.revive(queue)):
+            process.spawn(work)
+
+    async def produce(self, queue: Queue, name: str) -> None:
+        number = 0
+        while not self.is_over:
+            number += 1
+            delay, kind = self.rng.choice((0, 0, 0.3, 2.0)), self.rng.choice(("good", "good", "flaky", "bad"))
+            value = f"{kind} {name}/{number} {self.cluster.loop.now_ns // MILLISECOND + round(delay * 1000)}".encode()
+            while value not in self.put:
+                with suppress(QuorateError):
+                    await queue.put(value, id=value.decode(), delay=delay)
+                    self.put.add(value)
+            await asyncio.sleep(self.rng.choice((0, 0.01, 1.0)))
+
+    async def work(self, queue: Queue, process: Process) -> None:
+        while True:
+            with suppress(QuorateError, ValueError):
+                async with await queue.get() as job:
+                    kind, _, due_ms = job.value.split()
+                    if self.cluster.loop.now_ns < int(due_ms) * MILLISECOND:
+                        self.wrong.append(f"{job} has run early")
+                    if any(other.value == job.value and at.alive and has(other) for other, at in self.working.items()):
+                        self.wrong.append(f"two workers have {job}")
+                    self.working[job] = process
+                    try:
+                        await asyncio.sleep(self.rng.choice((0, 0.01, 0.3)))
+                    finally:
+                        del self.working[job]
+                    if kind == b"bad" or (kind == b"flaky" and self.rng.random() < 0.5):
+                        self.failures[job.value] += 1
+                        raise ValueError
+                    self.unsure.add(job.value)
+                self.unsure.discard(job.value)
+                self.done[job.value] += 1
+                self.done_count += 1
+
+    async def revive(self, queue: Queue) -> None:
+        """All processes revive the same letters at the same moments."""
+        while True:
+            await asyncio.sleep(2 - self.cluster.loop.now_ns % (2 * SECOND) / SECOND)
+            with suppress(QuorateError):
+                for letter in [] if self.is_over else await queue.dead_letters(limit=1):
+                    self.revivals[letter.value] += letter.number not in self.revived_numbers
+                    self.revived_numbers.add(letter.number)
+                    await queue.revive([letter.number])
+
+    def judge(self, letters: list[DeadLetter]) -> None:
+        """Once the queue is empty, each job is either done or a dead letter."""
+        ends = self.done + Tally(letter.value for letter in letters)
+        self.wrong += [f"{value!r} has ended {times} times" for value, times in ends.items() if times > 1]
+        self.wrong += [f"{value!r} was lost" for value in self.put - self.unsure if not ends[value]]
+        self.wrong += [f"{letter} has died early or late" for letter in letters if letter.attempts != ATTEMPTS_MAX]
+        for value, times in self.failures.items():
+            if times > ATTEMPTS_MAX * (1 + self.revivals[value]):
+                self.wrong.append(f"{value!r} has failed {times} times")
+
+
+def run_retries(seed: int, faults: int, keeps: Holds | None = None) -> RetryWorld:
+    with quiet_cluster(seed) as cluster:
+        world = RetryWorld(cluster, seed, keeps)
+        disturb(world, faults)
+        world.is_over = True
+
+        async def drain() -> list[DeadLetter]:
+            empty_count = 0
+            while empty_count < 3:  # A put or a revival may still be under way.
+                await asyncio.sleep(2)
+                with suppress(QuorateError):
+                    empty_count = 0 if await queue.size() else empty_count + 1
+            return await queue.dead_letters(limit=10_000)
+
+        client, process = cluster.client("observer")
+        queue = Queue("x", on=client)
+        draining = process.spawn(drain())
+        assert cluster.run_until(draining.done, QUIET_NS), "some jobs never end"
+        world.judge(draining.result())
+        assert not world.wrong, world.wrong
+        return world
+
+
 class BarrierWorld(World):
     """As many processes as the barrier has parties go from round to round. A round is told by what the barrier calls it."""
 
@@ -212,7 +312,7 @@ class BarrierWorld(World):
             came_ns = self.cluster.loop.now_ns
             try:
                 async with barrier as number:
-                    round = next(iter(barrier._inside.values())).round
+                    round = next(iter(barrier._blocks._open.values()))[0].round
                     if came_ns > self.began_ns.setdefault(round, self.cluster.loop.now_ns):
                         self.wrong.append(f"round {round} began before party {number} had come")
                     self.numbers.setdefault(round, []).append(number)
@@ -240,6 +340,12 @@ def run_barrier(seed: int, faults: int, keeps: Holds | None = None) -> BarrierWo
         world.judge()
         assert not world.wrong, world.wrong
         return world
+
+
+def run_chained_barrier(seed: int, faults: int, keeps: Holds | None = None) -> BarrierWorld:
+    """The parties wait in a chain, as those of a large barrier do."""
+    with patch("quorate.primitives.barrier.SMALL_PARTIES_MAX", 1):
+        return run_barrier(seed, faults, keeps)
 
 
 class CounterWorld(World):

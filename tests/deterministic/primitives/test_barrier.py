@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from quorate import Barrier, BarrierBroken, Busy, Here, ManualClock
+from quorate.primitives.barrier import SMALL_PARTIES_MAX
+from quorate.primitives.places.keys import KeyPlace
 from tests.deterministic.primitives.log_entries import CountingPlace
 from tests.support.cluster.client.fake import spin
 
@@ -123,6 +125,28 @@ async def test_a_round_is_two_log_entries_for_each_party_and_one_more() -> None:
         await asyncio.gather(*(enter(barrier) for _ in range(8)))
 
         assert 17 == await place.entries()
+
+
+@pytest.mark.parametrize("dead", [{0}, {5}, {0, 1, 2}, {SMALL_PARTIES_MAX}], ids=str)
+async def test_the_death_of_any_waiters_breaks_a_large_round_for_the_others(here: Here, dead: set[int]) -> None:
+    places = [KeyPlace(here.store) for _ in range(SMALL_PARTIES_MAX + 1)]
+    tasks = []
+    for place in places:
+        tasks.append(asyncio.create_task(enter(Barrier("epoch", parties=100, on=place))))
+        await spin()
+    for number in dead:
+        await places[number].sessions.close()
+
+    assert {BarrierBroken} == {type(each) for each in await asyncio.gather(*tasks, return_exceptions=True)}
+    await spin()
+    assert () == (await here.store.range(prefix="_quorate/")).items
+
+
+async def test_a_large_round_leaves_nothing_behind(here: Here) -> None:
+    await asyncio.gather(*(enter(Barrier("epoch", parties=20, on=here)) for _ in range(40)))
+    await spin()
+
+    assert () == (await here.store.range(prefix="_quorate/")).items
 
 
 async def enter(barrier: Barrier) -> None:

@@ -7,15 +7,31 @@ import pytest
 from quorate.cluster.service.commands import Relation, Target
 from quorate.cluster.verify.verdict import Answer
 from quorate.primitives.queue import CLAIM
-from tests.deterministic.primitives.simulated_coordination import Holds, World, run_barrier, run_counter, run_queue
+from tests.deterministic.primitives.simulated_coordination import (
+    Holds,
+    World,
+    run_barrier,
+    run_chained_barrier,
+    run_counter,
+    run_queue,
+    run_retries,
+)
 from tests.support.seeds import campaign_seeds
 
-RUNS: dict[str, Callable[[int, int], World]] = {"queue": run_queue, "barrier": run_barrier, "counter": run_counter}
+RUNS: dict[str, Callable[[int, int], World]] = {
+    "queue": run_queue,
+    "retries": run_retries,
+    "barrier": run_barrier,
+    "chained barrier": run_chained_barrier,
+    "counter": run_counter,
+}
 
 RULES: dict[str, tuple[Callable[[int, int, Holds], World], Holds, int]] = {
     "a job is one worker's at a time": (run_queue, lambda comparison: not is_absence_of_claim(comparison), 0),
     "a worker ends its own jobs only": (run_queue, lambda comparison: comparison[0] != Target.VALUE, 2),
     "the log counts who puts a job": (run_queue, lambda comparison: comparison[2] != Relation.LESS, 0),
+    "one worker takes a job that is due": (run_retries, lambda comparison: b"\0future/" not in comparison[1], 0),
+    "a dead letter is revived once": (run_retries, lambda comparison: b"\0letter/" not in comparison[1], 0),
     "so many come into a round and no more": (run_barrier, lambda comparison: comparison[2] != Relation.LESS, 0),
     "a party goes out once": (run_barrier, lambda comparison: comparison[2:] != (Relation.EQUAL, 1), 20),
     "a counter is as it was read when it is swapped": (run_counter, lambda comparison: False, 0),
@@ -34,6 +50,13 @@ def test_each_job_is_done_once_in_its_turn() -> None:
 
     assert Answer.VALID in {world.verdict for world in worlds}
     assert all(world.done_count > 50 for world in worlds)
+
+
+def test_each_job_is_done_once_or_becomes_a_dead_letter() -> None:
+    world = run_retries(1, faults=8)
+
+    assert world.done_count > 10
+    assert world.revivals
 
 
 def test_parties_begin_and_end_together_or_hear_that_they_cannot() -> None:

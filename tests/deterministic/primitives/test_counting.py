@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from quorate import BadRequest, Busy, Counter, Here, Latch, ManualClock
+from quorate.cluster.service.commands import put
+from quorate.primitives.counting import RECHECK_S
 from tests.deterministic.primitives.log_entries import CountingPlace
 from tests.support.cluster.client.fake import spin
 
@@ -42,6 +44,31 @@ async def test_who_waits_too_long_for_a_latch_hears_how_many_are_missing() -> No
         await waiting
     with pytest.raises(Busy, match="2 of 3"):
         await latch.wait(timeout=0)
+
+
+async def test_a_large_latch_opens_at_once_with_the_last_count() -> None:
+    latch = Latch("migrated", count=50, on=Here(clock=ManualClock()))
+    waiting = asyncio.create_task(latch.wait())
+    for _ in range(50):
+        await spin()
+        assert not waiting.done()
+        await latch.count_down()
+    await latch.reset()
+    await spin()
+
+    assert waiting.done()
+
+
+@pytest.mark.parametrize("timeout", [None, 1])
+async def test_a_large_latch_opens_when_clients_of_the_previous_release_count(timeout: float | None) -> None:
+    clock = ManualClock()
+    here = Here(clock=clock)
+    waiting = asyncio.create_task(Latch("migrated", count=50, on=here).wait(timeout=timeout))
+    await spin()
+    await here.store.transaction([], [put("_quorate/latch/migrated\0", "")] * 50)
+    clock.advance(timeout or RECHECK_S)
+
+    await waiting
 
 
 async def test_a_latch_that_was_reset_begins_anew() -> None:

@@ -10,6 +10,7 @@ from quorate.cluster.service.commands import put
 from quorate.primitives.queue import IDS_KEPT, SEGMENT
 from tests.deterministic.primitives.log_entries import CountingPlace
 from tests.support.cluster.client.fake import spin
+from tests.support.primitives.jobs import take_all
 
 
 @pytest.fixture
@@ -20,18 +21,6 @@ def clock() -> ManualClock:
 @pytest.fixture
 def here(clock: ManualClock) -> Here:
     return Here(clock=clock)
-
-
-async def take_all(queue: Queue) -> list[tuple[bytes, int]]:
-    """Do what there is."""
-    done = []
-    while True:
-        try:
-            job = await queue.get(timeout=0)
-        except Busy:
-            return done
-        async with job:
-            done.append((job.value, job.attempt))
 
 
 async def keys(here: Here) -> set[bytes]:
@@ -51,8 +40,8 @@ async def test_jobs_come_out_in_the_order_in_which_they_went_in(here: Here) -> N
     assert {b"count/done", b"count/put"} == await keys(here)
 
 
-async def test_a_job_that_fails_is_back_at_its_old_place(here: Here) -> None:
-    queue = Queue("mail", on=here)
+async def test_without_a_backoff_a_job_that_fails_is_back_at_its_old_place(here: Here) -> None:
+    queue = Queue("mail", on=here, backoff=0)
     for value in ("1", "2", "3"):
         await queue.put(value)
     async with await queue.get():

@@ -18,6 +18,7 @@ SESSIONS = (
     "docs/hashing.md",
     "docs/limits.md",
     "docs/locks.md",
+    "docs/queues.md",
     "docs/chaos.md",
     "docs/chaos-report.md",
     "docs/proxy.md",
