@@ -12,7 +12,7 @@ import contextlib
 import gc
 import sys
 from collections.abc import Hashable
-from inspect import CO_ASYNC_GENERATOR
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from opcode import opmap, opname
 from threading import get_ident
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
@@ -67,7 +67,8 @@ class Blocks(Generic[T]):
         blocks, caller = self._open.copy(), _task_or_thread()
         if not blocks:
             raise BadRequest("a block was exited that had not been entered")
-        return max(reversed(blocks), key=lambda owner: (blocks[owner][1] == caller, _has_returned(owner)))
+        likeliest: Hashable = max(reversed(blocks), key=lambda owner: (blocks[owner][1] == caller, _has_returned(owner)))
+        return likeliest
 
 
 def _owner(frame: FrameType) -> Hashable:
@@ -79,6 +80,16 @@ def _owner(frame: FrameType) -> Hashable:
             return id(getattr(stack, "_exit_callbacks", stack))
         frame = frame.f_back
     return frame
+
+
+def is_entered_by_generator() -> bool:
+    """For `__enter__` and `__aenter__`: whether the block belongs to a generator, other than that of a context manager."""
+    frame = sys._getframe(2)
+    while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
+        frame = frame.f_back
+    if not frame.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR):
+        return False
+    return not _drives_context_manager(frame.f_back)
 
 
 def _task_or_thread() -> object:
@@ -182,10 +193,10 @@ def _enclosing_generator(frame: FrameType | None, root: FrameType | None) -> Fra
 
 
 def _drives_context_manager(frame: FrameType | None) -> bool:
-    """Whether the frame is `@asynccontextmanager` itself, or decorators of this package that it has called."""
+    """Whether the frame is contextlib entering a generator, directly or through the decorators of this package."""
     while frame is not None and frame.f_globals.get("__name__", "").startswith("quorate.primitives."):
         frame = frame.f_back
-    return frame is not None and frame.f_globals is _CONTEXTLIB and frame.f_code.co_name == "__aenter__"
+    return frame is not None and frame.f_globals is _CONTEXTLIB and frame.f_code.co_name in ("__enter__", "__aenter__")
 
 
 def _is_awaiting(generator: FrameType) -> bool:

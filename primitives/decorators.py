@@ -7,6 +7,7 @@ frameworks such as FastAPI and pytest inspect both.
 
 import asyncio
 import inspect
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
@@ -44,7 +45,7 @@ _SAMPLES: dict[Kind, Function] = {
     Kind.ASYNC_CONTEXT_MANAGER: asynccontextmanager(cast(Function, list)),
 }
 _KINDS_BY_CODE = {sample.__code__: kind for kind, sample in _SAMPLES.items()}
-_KINDS_BY_RESULT = {
+_KINDS_BY_RESULT: dict[type, Kind] = {
     CoroutineType: Kind.COROUTINE,
     GeneratorType: Kind.GENERATOR,
     AsyncGeneratorType: Kind.ASYNC_GENERATOR,
@@ -333,8 +334,15 @@ def _starting(function: Function) -> Function:
 def _starting_async(function: Function) -> Function:
     async def start(*args: object, **kwargs: object) -> tuple[AsyncGenerator[object, object] | None, object]:
         generator = function(*args, **kwargs)
+        # The forwarding generator closes this one. With its hooks, the event loop would also close it, concurrently and unprotected.
+        hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(firstiter=None, finalizer=lambda _: None)
         try:
-            return generator, await anext(generator)
+            first = anext(generator)
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+        try:
+            return generator, await first
         except StopAsyncIteration:
             return None, None
 

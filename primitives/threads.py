@@ -5,9 +5,24 @@ the thread is inside another. Separate locks could then deadlock. Nothing waits,
 """
 
 import os
+from collections import deque
+from collections.abc import Iterator
 from threading import RLock
+from typing import TypeVar
+
+T = TypeVar("T")
 
 STATE_LOCK = RLock()
 
 # A forked child must inherit neither a change that is half done nor a lock whose owner does not exist there.
 os.register_at_fork(before=STATE_LOCK.acquire, after_in_parent=STATE_LOCK.release, after_in_child=STATE_LOCK.release)
+
+
+def drained(items: deque[T]) -> Iterator[T]:
+    """Removes and yields the items from the left. Several threads may do so at once, without the lock."""
+    while True:
+        try:
+            item = items.popleft()
+        except IndexError:
+            return
+        yield item

@@ -9,24 +9,33 @@ The rules:
 - A call is in flight until its block ends, however it ends.
 - An instance that fails again and again is ejected for a while, but never more of them than `ejected_share`.
 - If too few are left, all of them get calls: what is left would break down under the load of all, and the fault is probably elsewhere.
+- A call, an ejection and a change of one instance update the pools in place, so their cost does not grow with the number of instances.
 """
 
 import logging
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from dataclasses import dataclass
+from heapq import heappop, heappush
 from random import Random
 from types import TracebackType
-from typing import Protocol
+from typing import Protocol, TypeVar, TypeVarTuple
 
+from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.wire.errors import BadRequest, Unavailable
-from quorate.primitives.balancing.instances import Candidates, Instance, Member
+from quorate.primitives.balancing.instances import Instance, Member
 from quorate.primitives.balancing.policies import PolicyName, policy_of
+from quorate.primitives.balancing.pools import Pool
 from quorate.primitives.clock import reader
 from quorate.primitives.events import Events
 from quorate.primitives.guarding.timeouts import has_failed
 from quorate.primitives.hashing.nodes import check_weight
 from quorate.primitives.hashing.rendezvous import Rendezvous
+from quorate.primitives.threads import STATE_LOCK, drained
 from quorate.protocols.core import Clock
+
+R = TypeVar("R")
+Arguments = TypeVarTuple("Arguments")
 
 EJECTION_S_MAX = 300
 """However often an instance was ejected, it is tried again after five minutes."""
@@ -93,6 +102,37 @@ observer: Observer | None = None
 """Told of the events of all balancers of this process."""
 
 
+class Tier:
+    """A pool of members, and the same members by zone."""
+
+    def __init__(self, pool_type: type[Pool], *, has_zones: bool) -> None:
+        self.pool = pool_type()
+        self.zones: dict[str, Pool] = {}
+        self._has_zones = has_zones
+
+    def add(self, member: Member) -> None:
+        self.pool.add(member)
+        if self._has_zones:
+            self.zones.setdefault(member.instance.zone, type(self.pool)()).add(member)
+
+    def discard(self, member: Member) -> None:
+        if self._has(member):
+            self.pool.remove(member)
+            if self._has_zones:
+                self.zones[member.instance.zone].remove(member)
+                if not self.zones[member.instance.zone]:
+                    del self.zones[member.instance.zone]
+
+    def on_load_changed(self, member: Member, change: int) -> None:
+        if self._has(member):
+            self.pool.on_load_changed(member, change)
+            if self._has_zones:
+                self.zones[member.instance.zone].on_load_changed(member, change)
+
+    def _has(self, member: Member) -> bool:
+        return self.pool.by_address.get(member.instance.address) is member
+
+
 class Balancer:
     """`policy`: p2c, round-robin, random, least-connections, peak-ewma; or by key: ring, bounded-ring, maglev, rendezvous.
 
@@ -101,7 +141,9 @@ class Balancer:
     `slow_start`: seconds in which an instance that was added or readmitted gets more and more calls.
     `eject_after` failures in a row, for `eject_for` seconds, twice as long the second time, and so on; 0 switches it off.
     `panic_below`: the share of available instances under which all get calls.
-    `failures`: exceptions by which an instance has failed; others are an answer too."""
+    `failures`: the exceptions that count as failures; any other counts as a success. The timeout of a Guard or a Service always fails.
+
+    Threads and event loops may share it."""
 
     def __init__(
         self,
@@ -138,29 +180,40 @@ class Balancer:
         self._failures = failures
         self._instances: dict[str, Instance] = {}
         """All that were given; those in use are `_members`."""
-        self._members: dict[str, Member] = {}
+        self._all = Tier(self._policy.pool_type, has_zones=zone is not None)
+        self._available = Tier(self._policy.pool_type, has_zones=zone is not None)
+        self._members = self._all.pool.by_address
+        self._is_load_indexed = self._policy.pool_type.on_load_changed is not Pool.on_load_changed
         self._leaving: dict[str, Member] = {}
         """Removed, with calls in flight: should one of them come back, these still count."""
         self._unhealthy = set[str]()
-        self._candidates = Candidates([])
-        self._zones: dict[str, Candidates] = {}
-        self._readmit_at_ns = 0
+        self._ejected = set[Member]()
+        self._readmissions: list[tuple[int, str]] = []
+        """A heap of the ends of ejections, with the addresses."""
         self._is_panicking = False
         self._events: Events[BalancerEvent] = Events()
+        self._unreported = deque[BalancerEvent]()
+        """Events that are logged once the state lock is released."""
+        self._is_busy = False
+        self._late_ends = deque[tuple[Member, int, bool | None]]()
+        """Calls that the garbage collector ended in the middle of another operation."""
+        call_in_forked_child(self)
         self.replace(instances)
         for member in self._members.values():
             member.warm_at_ns = 0  # if all are cold, none can be spared
 
     def __repr__(self) -> str:
-        available, total = self._count_available(), len(self._members)
-        calls = f"{sum(member.in_flight for member in self._members.values())} calls in flight"
+        with STATE_LOCK:
+            available, total = len(self._available.pool), len(self._members)
+            calls = f"{sum(member.in_flight for member in self._members.values())} calls in flight"
         panic = ", PANICKING: all of them get calls" if self._is_panicking else ""
         title = f"{self.name} {self._policy_name}".lstrip()
         return f"<Balancer {title}: {available} of {total} instances available{panic}, {calls}>"
 
     @property
     def instances(self) -> list[Instance]:
-        return list(self._instances.values())
+        with STATE_LOCK:
+            return list(self._instances.values())
 
     def pick(self, key: str | None = None, *, avoid: Collection[str] = ()) -> "Pick":
         """The block of one call, `async with` or `with`. Unavailable if there is no instance.
@@ -170,120 +223,186 @@ class Balancer:
 
     def add(self, instance: str | Instance) -> None:
         """One that has this address already is replaced; what is known of it is kept."""
-        added = instance if isinstance(instance, Instance) else Instance(instance)
-        self.replace([*(each for each in self._instances.values() if each.address != added.address), added])
+        self._atomically(self._add, checked(instance))
 
     def remove(self, address: str) -> None:
         """It gets no more calls; those in flight may end. Nothing happens if it is not there."""
-        if address in self._instances:
-            self.replace([each for each in self._instances.values() if each.address != address])
+        self._atomically(self._remove, address)
 
     def replace(self, instances: Iterable[str | Instance]) -> None:
         """These are the instances from now on."""
         if isinstance(instances, str):
             raise BadRequest(f"instances are a list of addresses, not one text: [{instances!r}]")
-        given = [each if isinstance(each, Instance) else Instance(each) for each in instances]
-        for instance in given:
-            check_weight(instance.address, instance.weight)
-        by_address = {instance.address: instance for instance in given}
-        used = by_address
-        if self._subset is not None:
-            scores = Rendezvous(list(used), zones={each.address: each.zone for each in given if each.zone})
-            used = {address: used[address] for address in scores.nodes(self._subset_key, count=self._subset)}
-        self._policy.change(used.values())  # first, for it may refuse them
-        self._instances = by_address
-        self._unhealthy &= self._instances.keys()
-        before, self._members = self._members, {}
-        for address, instance in used.items():
-            member = before.pop(address, None)
-            if member is None:
-                member = self._leaving.pop(address, None) or Member()
-                member.begin(instance, self._now() + self._slow_start_ns, is_healthy=address not in self._unhealthy)
-            member.instance = instance
-            self._members[address] = member
-        self._leaving |= {address: member for address, member in before.items() if member.in_flight}
-        self._arrange()
+        self._atomically(self._replace, {instance.address: instance for instance in map(checked, instances)})
 
     def mark(self, address: str, *, healthy: bool) -> None:
         """What a health check says of it. An unhealthy one gets no calls. Nothing happens if it is not there."""
-        if address not in self._instances:
-            return
-        (self._unhealthy.discard if healthy else self._unhealthy.add)(address)
-        if address in self._members:
-            self._members[address].is_healthy = healthy
-            self._arrange()
+        self._atomically(self._mark, address, healthy)
 
     def events(self) -> AsyncIterator[BalancerEvent]:
         return self._events.read()
 
-    def _choose(self, key: str | None, avoid: Collection[str]) -> Member:
+    def _atomically(self, operation: Callable[[*Arguments], R], *arguments: *Arguments) -> R:
+        try:
+            with STATE_LOCK:
+                was_busy, self._is_busy = self._is_busy, True
+                try:
+                    return operation(*arguments)
+                finally:
+                    while self._late_ends and not was_busy:
+                        self._end(*self._late_ends.popleft())
+                    self._is_busy = was_busy
+        finally:
+            if self._unreported:
+                self._report()
+
+    def _add(self, instance: Instance) -> None:
+        if self._policy.by_key or self._subset is not None:  # The hash table and the subset depend on all instances.
+            self._replace({**self._instances, instance.address: instance})
+        else:
+            self._instances[instance.address] = instance
+            self._use(instance)
+            self._judge_panic()
+
+    def _remove(self, address: str) -> None:
+        if address not in self._instances:
+            return
+        if self._policy.by_key or self._subset is not None:
+            self._replace({other: instance for other, instance in self._instances.items() if other != address})
+        else:
+            del self._instances[address]
+            self._unhealthy.discard(address)
+            self._stop_using(address)
+            self._judge_panic()
+
+    def _replace(self, instances: dict[str, Instance]) -> None:
+        used = instances
+        if self._subset is not None:
+            scores = Rendezvous(list(used), zones={each.address: each.zone for each in used.values() if each.zone})
+            used = {address: used[address] for address in scores.nodes(self._subset_key, count=self._subset)}
+        self._policy.change(used.values())  # first, for it may refuse them
+        self._instances = instances
+        self._unhealthy &= instances.keys()
+        for address in [address for address in self._members if address not in used]:
+            self._stop_using(address)
+        for instance in used.values():
+            self._use(instance)
+        self._judge_panic()
+
+    def _use(self, instance: Instance) -> None:
+        member = self._members.get(instance.address)
+        if member is None:
+            member = self._leaving.pop(instance.address, None) or Member()
+            member.begin(instance, self._now() + self._slow_start_ns, is_healthy=instance.address not in self._unhealthy)
+        elif member.instance == instance:
+            return
+        self._all.discard(member)
+        self._available.discard(member)
+        member.instance = instance
+        self._all.add(member)
+        self._file(member)
+
+    def _stop_using(self, address: str) -> None:
+        member = self._members[address]
+        self._all.discard(member)
+        self._available.discard(member)
+        self._ejected.discard(member)
+        if member.in_flight:
+            self._leaving[address] = member
+
+    def _mark(self, address: str, is_healthy: bool) -> None:
+        if address not in self._instances:
+            return
+        (self._unhealthy.discard if is_healthy else self._unhealthy.add)(address)
+        if (member := self._members.get(address)) is not None and member.is_healthy != is_healthy:
+            member.is_healthy = is_healthy
+            self._file(member)
+            self._judge_panic()
+
+    def _file(self, member: Member) -> None:
+        """Brings the tier of available members up to date after a change of this one."""
+        self._available.discard(member)
+        if member.is_available:
+            self._available.add(member)
+
+    def _judge_panic(self) -> None:
+        available, total = len(self._available.pool), len(self._members)
+        if (available < self._panic_below * total) != self._is_panicking:
+            self._is_panicking = not self._is_panicking
+            self._tell((Panicking if self._is_panicking else PanicEnded)(available, total))
+
+    def _begin(self, key: str | None, avoid: Collection[str]) -> Member:
         if self._policy.by_key and key is None:
             raise BadRequest(f"the policy {self._policy_name} chooses by key: pick(key)")
-        if self._readmit_at_ns and self._readmit_at_ns <= self._now():
+        if isinstance(avoid, str) and avoid:
+            raise BadRequest(f"avoid is a list of addresses, not one text: [{avoid!r}]")
+        if self._readmissions:
             self._readmit()
-        if not self._candidates.members:
-            raise Unavailable(f"there is no instance to call: {self!r}")
-        candidates = self._candidates if self._policy.by_key else self._near()
-        if avoid:
-            if isinstance(avoid, str):
-                raise BadRequest(f"avoid is a list of addresses, not one text: [{avoid!r}]")
-            candidates = without(avoid, candidates) or without(avoid, self._candidates) or candidates
-        if self._slow_start_ns:
-            candidates = self._without_cold(candidates)
-        return self._policy.choose(candidates, key or "")
+        tier = self._all if self._is_panicking else self._available
+        if not tier.pool.by_address:
+            raise Unavailable(
+                f"there is no instance to call: {self.name or 'the balancer'} has 0 of {len(self._members)} instances available"
+            )
+        pool = self._near(tier) if tier.zones and not self._policy.by_key else tier.pool
+        excluded: dict[Member, None] = {}
+        for wider in (pool, tier.pool) if avoid else ():
+            avoided = {wider.by_address[address]: None for address in avoid if address in wider.by_address}
+            if len(avoided) < len(wider):
+                pool, excluded = wider, avoided
+                break
+        member = self._policy.choose(pool, key or "", excluded)
+        while self._slow_start_ns and self._is_spared(member) and len(excluded) + 1 < len(pool):
+            excluded[member] = None
+            member = self._policy.choose(pool, key or "", excluded)
+        self._change_load(member, 1)
+        return member
 
-    def _near(self) -> Candidates:
+    def _near(self, tier: Tier) -> Pool:
         """The caller's own zone. If that has less than its part of the instances, the others get what is too much for it, as in Envoy.
 
         This assumes that each zone has equally many callers."""
-        own = self._zones.get(self._zone or "")
-        if own is None or len(self._zones) == 1:
-            return self._candidates
-        fair = len(self._candidates.members) / len(self._zones)
-        if self._rng.random() < len(own.members) / fair:
+        own = tier.zones.get(self._zone or "")
+        if own is None or len(tier.zones) == 1:
+            return tier.pool
+        fair = len(tier.pool) / len(tier.zones)
+        if self._rng.random() < len(own) / fair:
             return own
-        spare = [max(0, len(each.members) - fair) for each in self._zones.values()]
-        return self._rng.choices(list(self._zones.values()), spare)[0]
+        return self._rng.choices(list(tier.zones.values()), [max(0, len(each) - fair) for each in tier.zones.values()])[0]
 
-    def _without_cold(self, candidates: Candidates) -> Candidates:
-        """Those in their slow start are left out by chance, less and less often."""
-        now, warm = self._now(), list[Member]()
-        for member in candidates.members:
-            share = 1 - (member.warm_at_ns - now) / self._slow_start_ns
-            if share >= 1 or self._rng.random() < max(share, SLOW_START_SHARE_MIN):
-                warm.append(member)
-        return candidates if len(warm) in (0, len(candidates.members)) else Candidates(warm)
+    def _is_spared(self, member: Member) -> bool:
+        """A member in its slow start passes a call on by chance, less and less often."""
+        share = 1 - (member.warm_at_ns - self._now()) / self._slow_start_ns
+        return share < 1 and self._rng.random() >= max(share, SLOW_START_SHARE_MIN)
 
-    def _count_available(self) -> int:
-        return sum(member.is_available for member in self._members.values())
-
-    def _arrange(self) -> None:
-        """Find out who gets calls, after a change."""
-        members = list(self._members.values())
-        available = [member for member in members if member.is_available]
-        is_panicking = len(available) < self._panic_below * len(members)
-        self._candidates = Candidates(members if is_panicking else available)
-        zones: dict[str, list[Member]] = {}
-        for member in self._candidates.members if self._zone is not None else ():
-            zones.setdefault(member.instance.zone, []).append(member)
-        self._zones = {zone: Candidates(each) for zone, each in zones.items()}
-        self._readmit_at_ns = min((member.ejected_until_ns for member in members if member.ejected_until_ns), default=0)
-        if is_panicking != self._is_panicking:
-            self._is_panicking = is_panicking
-            self._tell((Panicking if is_panicking else PanicEnded)(len(available), len(members)))
+    def _change_load(self, member: Member, change: int) -> None:
+        member.in_flight += change
+        if self._is_load_indexed:
+            self._all.on_load_changed(member, change)
+            self._available.on_load_changed(member, change)
 
     def _readmit(self) -> None:
         now = self._now()
-        for member in self._members.values():
-            if member.ejected_until_ns and member.ejected_until_ns <= now:
+        while self._readmissions and self._readmissions[0][0] <= now:
+            until_ns, address = heappop(self._readmissions)
+            if (member := self._members.get(address)) is not None and member.ejected_until_ns == until_ns:
                 member.ejected_until_ns = 0
                 member.warm_at_ns = now + self._slow_start_ns
+                self._ejected.discard(member)
+                self._file(member)
                 self._tell(Readmitted(member.instance))
-        self._arrange()
+        self._judge_panic()
+
+    def _end_when_possible(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
+        with STATE_LOCK:
+            if self._is_busy:
+                self._late_ends.append((member, elapsed_ns, succeeded))
+                return
+        self._atomically(self._end, member, elapsed_ns, succeeded)
 
     def _end(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
         """`succeeded`: None if that is not known."""
-        member.in_flight -= 1
+        if member.in_flight:  # A call that began before a fork is not counted in the child.
+            self._change_load(member, -1)
         if not member.in_flight:
             self._leaving.pop(member.instance.address, None)
         self._policy.record(member, elapsed_ns, succeeded)
@@ -298,27 +417,39 @@ class Balancer:
         """One that was ejected is so again by its next failure: no success has ended the row."""
         if not 0 < self._eject_after <= member.failure_count or member.ejected_until_ns:
             return False
-        ejected_count = sum(each.ejected_until_ns > 0 for each in self._members.values())
-        return ejected_count + 1 <= self._ejected_share * len(self._members) and self._members.get(member.instance.address) is member
+        return len(self._ejected) + 1 <= self._ejected_share * len(self._members) and self._members.get(member.instance.address) is member
 
     def _eject(self, member: Member) -> None:
         member.ejection_count += 1
         seconds = min(self._eject_for * member.ejection_count, EJECTION_S_MAX)
         member.ejected_until_ns = self._now() + round(seconds * 1e9)
+        self._ejected.add(member)
+        heappush(self._readmissions, (member.ejected_until_ns, member.instance.address))
+        self._file(member)
         self._tell(Ejected(member.instance, seconds, member.failure_count))
-        self._arrange()
+        self._judge_panic()
 
     def _tell(self, event: BalancerEvent) -> None:
-        LOG.log(logging.WARNING if isinstance(event, Ejected | Panicking) else logging.INFO, "balancer %s: %s", self.name, event)
         self._events.tell(event)
-        if observer is not None:
-            observer.told(self.name, event)
+        self._unreported.append(event)
+
+    def _report(self) -> None:
+        for event in drained(self._unreported):
+            LOG.log(logging.WARNING if isinstance(event, Ejected | Panicking) else logging.INFO, "balancer %s: %s", self.name, event)
+            if observer is not None:
+                observer.told(self.name, event)
+
+    def _on_forked(self) -> None:
+        """The parent's calls never end in the child."""
+        for member in [*self._members.values(), *self._leaving.values()]:
+            self._change_load(member, -member.in_flight)
+        self._leaving.clear()
 
 
-def without(avoid: Collection[str], candidates: Candidates) -> Candidates | None:
-    """None if nobody is left."""
-    others = [member for member in candidates.members if member.instance.address not in avoid]
-    return Candidates(others) if others else None
+def checked(given: str | Instance) -> Instance:
+    instance = given if isinstance(given, Instance) else Instance(given)
+    check_weight(instance.address, instance.weight)
+    return instance
 
 
 class Pick:
@@ -337,8 +468,7 @@ class Pick:
         self._has_failed = True
 
     def __enter__(self) -> Instance:
-        self._member = self._balancer._choose(self._key, self._avoid)
-        self._member.in_flight += 1
+        self._member = self._balancer._atomically(self._balancer._begin, self._key, self._avoid)
         self._began_ns = self._balancer._now()
         return self._member.instance
 
@@ -346,7 +476,7 @@ class Pick:
         balancer = self._balancer
         failed = has_failed(error, balancer._failures)
         succeeded = None if failed is None else not (failed or self._has_failed)
-        balancer._end(self._member, balancer._now() - self._began_ns, succeeded)
+        balancer._end_when_possible(self._member, balancer._now() - self._began_ns, succeeded)
 
     async def __aenter__(self) -> Instance:
         return self.__enter__()

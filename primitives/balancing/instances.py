@@ -1,11 +1,6 @@
 """The instances of a service, and what a balancer knows of each."""
 
-from bisect import bisect
-from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from itertools import accumulate
-from random import Random
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +22,6 @@ class Member:
     __slots__ = (
         "cost_at_ns",
         "cost_ns",
-        "credit",
         "ejected_until_ns",
         "ejection_count",
         "failure_count",
@@ -54,8 +48,6 @@ class Member:
         self.ejected_until_ns = 0
         self.warm_at_ns = warm_at_ns
         """The end of its slow start."""
-        self.credit = 0.0
-        """Of round robin: how much it is owed."""
 
     @property
     def is_available(self) -> bool:
@@ -64,26 +56,3 @@ class Member:
     @property
     def load(self) -> float:
         return self.in_flight / self.instance.weight
-
-
-class Candidates:
-    """Members among which a policy chooses; at least one."""
-
-    def __init__(self, members: Sequence[Member]) -> None:
-        self.members = members
-
-    @cached_property
-    def by_address(self) -> dict[str, Member]:
-        return {member.instance.address: member for member in self.members}
-
-    @cached_property
-    def _weights_so_far(self) -> list[float]:
-        """Empty if all weights are equal."""
-        weights = [member.instance.weight for member in self.members]
-        return list(accumulate(weights)) if len(set(weights)) > 1 else []
-
-    def draw(self, rng: Random) -> int:
-        """The position of one at random, by weight."""
-        if not self._weights_so_far:
-            return int(rng.random() * len(self.members))
-        return bisect(self._weights_so_far, rng.random() * self._weights_so_far[-1], hi=len(self.members) - 1)

@@ -1,13 +1,14 @@
 """How a balancer chooses: each policy is a rule over the instances that are available."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from math import ceil, exp
 from random import Random
-from typing import Literal
+from typing import Any, Generic, Literal, TypeVar
 
 from quorate.cluster.wire.errors import BadRequest
-from quorate.primitives.balancing.instances import Candidates, Instance, Member
+from quorate.primitives.balancing.instances import Instance, Member
+from quorate.primitives.balancing.pools import LoadPool, Pool, RotatingPool, SummingPool, WeightedPool
 from quorate.primitives.hashing.maglev import Maglev
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.hashing.ring import Ring
@@ -22,11 +23,16 @@ UNKNOWN_NS = 10**9
 """How long a call takes at an instance that has not answered any yet: it gets one, and more when that has ended."""
 EPSILON = 0.25
 """How far above the average the load of an instance may be on a bounded ring."""
+REHASH_COUNT_MAX = 32
+"""Maglev lookups for a key whose instance is unavailable. With half of the instances unavailable, all fail for one key in 2**32."""
+
+P = TypeVar("P", bound=Pool)
 
 
-class Policy(ABC):
+class Policy(ABC, Generic[P]):
     """`now`: in nanoseconds."""
 
+    pool_type: type[P]
     by_key = False
     """The same key gets the same instance."""
 
@@ -35,52 +41,51 @@ class Policy(ABC):
         self._now = now
 
     @abstractmethod
-    def choose(self, candidates: Candidates, key: str) -> Member: ...
+    def choose(self, pool: P, key: str, excluded: Collection[Member]) -> Member:
+        """One member of the pool. `excluded` is some of its members, but not all."""
 
-    def change(self, instances: Iterable[Instance]) -> None:  # noqa: B027  # most do not keep them
+    def change(self, instances: Iterable[Instance]) -> None:
         """These are all that there are, available or not."""
 
-    def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:  # noqa: B027
+    def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
         """A call has ended. `succeeded`: None if it was given up."""
 
 
-class RoundRobin(Policy):
+class RoundRobin(Policy[RotatingPool]):
     """In turn, and by weight: one of weight 5 beside two of 1 gets a a b a c a a (smooth weighted round robin, as in nginx)."""
 
-    def choose(self, candidates: Candidates, key: str) -> Member:
-        total = 0.0
-        for member in candidates.members:
-            member.credit += member.instance.weight
-            total += member.instance.weight
-        chosen = max(candidates.members, key=lambda member: member.credit)
-        chosen.credit -= total
-        return chosen
+    pool_type = RotatingPool
+
+    def choose(self, pool: RotatingPool, key: str, excluded: Collection[Member]) -> Member:
+        return pool.next(excluded)
 
 
-class AtRandom(Policy):
-    def choose(self, candidates: Candidates, key: str) -> Member:
-        return candidates.members[candidates.draw(self._rng)]
+class AtRandom(Policy[WeightedPool]):
+    pool_type = WeightedPool
+
+    def choose(self, pool: WeightedPool, key: str, excluded: Collection[Member]) -> Member:
+        return pool.draw(self._rng, excluded)
 
 
-class LeastConnections(Policy):
+class LeastConnections(Policy[LoadPool]):
     """Of those with the fewest calls in flight for their weight, one at random."""
 
-    def choose(self, candidates: Candidates, key: str) -> Member:
-        least = min(member.load for member in candidates.members)
-        idlest = Candidates([member for member in candidates.members if member.load == least])
-        return idlest.members[idlest.draw(self._rng)]
+    pool_type = LoadPool
+
+    def choose(self, pool: LoadPool, key: str, excluded: Collection[Member]) -> Member:
+        return pool.draw_idlest(self._rng, excluded)
 
 
-class PowerOfTwoChoices(Policy):
+class PowerOfTwoChoices(Policy[WeightedPool]):
     """The less loaded of two that are drawn at random. Mitzenmacher, 2001: nearly as even as the least loaded of all, and many clients do
     not run to the same one."""
 
-    def choose(self, candidates: Candidates, key: str) -> Member:
-        members = candidates.members
-        first, second = candidates.draw(self._rng), candidates.draw(self._rng)
-        if first == second:
-            second = (first + 1) % len(members)
-        one, other = members[first], members[second]
+    pool_type = WeightedPool
+
+    def choose(self, pool: WeightedPool, key: str, excluded: Collection[Member]) -> Member:
+        one, other = pool.draw(self._rng, excluded), pool.draw(self._rng, excluded)
+        if one is other and len(pool) > len(excluded) + 1:
+            other = pool.draw(self._rng, [*excluded, one])
         return other if self._cost(other) < self._cost(one) else one
 
     def _cost(self, member: Member) -> float:
@@ -112,9 +117,10 @@ class PeakEwma(PowerOfTwoChoices):
         member.cost_at_ns = self._now()
 
 
-class OnRing(Policy):
+class OnRing(Policy[SummingPool]):
     """The first available one on a hash ring."""
 
+    pool_type = SummingPool
     by_key = True
 
     def __init__(self, rng: Random, now: Callable[[], int]) -> None:
@@ -124,9 +130,8 @@ class OnRing(Policy):
     def change(self, instances: Iterable[Instance]) -> None:
         self._ring = Ring({instance.address: instance.weight for instance in instances})
 
-    def choose(self, candidates: Candidates, key: str) -> Member:
-        members = candidates.by_address
-        return next(members[address] for address in self._ring.walk(key) if address in members and self._has_room(members[address]))
+    def choose(self, pool: SummingPool, key: str, excluded: Collection[Member]) -> Member:
+        return next(member for member in found_in(pool, self._ring.walk(key), excluded) if self._has_room(member))
 
     def _has_room(self, member: Member) -> bool:
         return True
@@ -135,19 +140,20 @@ class OnRing(Policy):
 class OnBoundedRing(OnRing):
     """The same, but passing over those that have a quarter more calls in flight than the average."""
 
-    def choose(self, candidates: Candidates, key: str) -> Member:
-        total = 1 + sum(member.in_flight for member in candidates.members)
-        weight = sum(member.instance.weight for member in candidates.members)
+    def choose(self, pool: SummingPool, key: str, excluded: Collection[Member]) -> Member:
+        total = 1 + pool.in_flight - sum(member.in_flight for member in excluded)
+        weight = pool.weight - sum(member.instance.weight for member in excluded)
         self._allowed = (1 + EPSILON) * total / weight
-        return super().choose(candidates, key)
+        return super().choose(pool, key, excluded)
 
     def _has_room(self, member: Member) -> bool:
         return member.in_flight < ceil(self._allowed * member.instance.weight)
 
 
-class ByRendezvous(Policy):
-    """The available one with the highest score for the key."""
+class ByRendezvous(Policy[Pool]):
+    """The available one with the highest score for the key. Each choice scores every instance."""
 
+    pool_type = Pool
     by_key = True
 
     def __init__(self, rng: Random, now: Callable[[], int]) -> None:
@@ -157,11 +163,9 @@ class ByRendezvous(Policy):
     def change(self, instances: Iterable[Instance]) -> None:
         self._scores = Rendezvous({instance.address: instance.weight for instance in instances})
 
-    def choose(self, candidates: Candidates, key: str) -> Member:
-        members = candidates.by_address
-        if (first := self._scores.node(key)) in members:
-            return members[first]
-        return next(members[address] for address in self._scores.nodes(key, count=len(self._scores)) if address in members)
+    def choose(self, pool: Pool, key: str, excluded: Collection[Member]) -> Member:
+        best = next(found_in(pool, [self._scores.node(key)], excluded), None)
+        return best or next(found_in(pool, self._scores.nodes(key, count=len(self._scores)), excluded))
 
 
 class ByMaglev(ByRendezvous):
@@ -176,11 +180,17 @@ class ByMaglev(ByRendezvous):
         self._table = Maglev(instance.address for instance in instances)
         super().change(instances)
 
-    def choose(self, candidates: Candidates, key: str) -> Member:
-        return candidates.by_address.get(self._table.node(key)) or super().choose(candidates, key)
+    def choose(self, pool: Pool, key: str, excluded: Collection[Member]) -> Member:
+        addresses = (self._table.node(f"{key}#{number}" if number else key) for number in range(REHASH_COUNT_MAX))
+        return next(found_in(pool, addresses, excluded), None) or super().choose(pool, key, excluded)
 
 
-POLICIES: dict[str, type[Policy]] = {
+def found_in(pool: Pool, addresses: Iterable[str], excluded: Collection[Member]) -> Iterator[Member]:
+    """The members with these addresses, in order, without those that are excluded."""
+    return (member for address in addresses if (member := pool.by_address.get(address)) is not None and member not in excluded)
+
+
+POLICIES: dict[str, type[Policy[Any]]] = {
     "p2c": PowerOfTwoChoices,
     "round-robin": RoundRobin,
     "random": AtRandom,
@@ -193,7 +203,7 @@ POLICIES: dict[str, type[Policy]] = {
 }
 
 
-def policy_of(name: str, rng: Random, now: Callable[[], int]) -> Policy:
+def policy_of(name: str, rng: Random, now: Callable[[], int]) -> Policy[Any]:
     if name not in POLICIES:
         raise BadRequest(f"a policy is one of {', '.join(POLICIES)}, not {name!r}")
     return POLICIES[name](rng, now)

@@ -29,7 +29,7 @@ from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.events import Events
 from quorate.primitives.guarding.timeouts import has_failed, is_timeout, was_never_sent
 from quorate.primitives.guarding.windows import CallWindow, TimeWindow, Window
-from quorate.primitives.threads import STATE_LOCK
+from quorate.primitives.threads import STATE_LOCK, drained
 from quorate.protocols.core import Clock
 
 P = ParamSpec("P")
@@ -232,6 +232,19 @@ class Breaker(BlockProtection):
 
         return guarded
 
+    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+        def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
+            begun = self._begin_call()
+            try:
+                result = function(*args, **kwargs)
+            except BaseException as error:
+                self._end_call(begun, error)
+                raise
+            self._end_call(begun, None)
+            return result
+
+        return guarded
+
     def _sync_blocks(self, function: Function) -> Callable[[], "Call"]:
         return self.call
 
@@ -355,11 +368,7 @@ class Breaker(BlockProtection):
         self._unreported.append(event)
 
     def _report(self) -> None:
-        while self._unreported:
-            try:
-                event = self._unreported.popleft()
-            except IndexError:  # Another thread has taken it.
-                return
+        for event in drained(self._unreported) if self._unreported else ():
             level = logging.WARNING if event.after == "open" else logging.INFO
             LOG.log(level, "breaker %s is %s: %s", self.name, event.after, event.reason)
             if observer is not None:

@@ -4,17 +4,41 @@ Invariant: whenever the state lock is free, a call waits only if every slot is t
 """
 
 import asyncio
+import gc
 from collections import OrderedDict
 from dataclasses import dataclass
 from types import TracebackType
 
 from quorate.cluster.forks import call_in_forked_child
+from quorate.cluster.runtime.clock import boot_ns
 from quorate.cluster.wire.errors import BadRequest
+from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockProtection
 from quorate.primitives.errors import BulkheadFull
 from quorate.primitives.events import call_in_loop
 from quorate.primitives.guarding.timeouts import NeverSent
 from quorate.primitives.threads import STATE_LOCK
+
+COLLECTION_SHARE_MAX = 0.02
+"""The share of the time that all bulkheads together may spend in garbage collections."""
+CLOSING_TURN_COUNT = 3
+"""The turns of the event loop that asyncio needs to close a collected async generator: to schedule a task, to start it and to run it."""
+
+_collect_at_ns = 0
+
+
+def collect_abandoned_streams() -> bool:
+    """Runs the garbage collector if that is due, and returns whether it ran.
+
+    When a client disconnects, Starlette leaves the generator of its response suspended in a reference cycle. The generator holds its slot
+    until the next full collection, which a large process may not run for hours."""
+    global _collect_at_ns
+    began_ns = boot_ns()
+    if began_ns < _collect_at_ns or not gc.isenabled():
+        return False
+    gc.collect()
+    _collect_at_ns = began_ns + round((boot_ns() - began_ns) / COLLECTION_SHARE_MAX)
+    return True
 
 
 @dataclass(slots=True, eq=False)
@@ -43,12 +67,18 @@ class Bulkhead(BlockProtection):
         self._queue = concurrency if queue is None else queue
         self._in_flight = 0
         self._waiting: OrderedDict[Waiter, None] = OrderedDict()
+        self._has_streams = False
+        """True once a generator has entered."""
         call_in_forked_child(self)
 
     def __repr__(self) -> str:
         return f"<Bulkhead {self.name} {self._in_flight} of {self._concurrency} calls, {len(self._waiting)} of {self._queue} wait>"
 
     def __enter__(self) -> "Bulkhead":
+        if not self._has_streams:
+            self._has_streams |= is_entered_by_generator()
+        elif self._in_flight >= self._concurrency:
+            collect_abandoned_streams()
         with STATE_LOCK:
             if self._in_flight >= self._concurrency:
                 raise self._full()
@@ -63,6 +93,11 @@ class Bulkhead(BlockProtection):
                 self._admit_waiters()
 
     async def __aenter__(self) -> "Bulkhead":
+        if not self._has_streams:
+            self._has_streams |= is_entered_by_generator()
+        elif self._in_flight >= self._concurrency and collect_abandoned_streams() and not self._queue:
+            for _ in range(CLOSING_TURN_COUNT):
+                await asyncio.sleep(0)
         with STATE_LOCK:
             if self._in_flight < self._concurrency:
                 self._in_flight += 1

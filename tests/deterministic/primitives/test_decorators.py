@@ -1,11 +1,13 @@
 """Every decorator of the primitives, on every kind of function: it protects the work, or it refuses when it is applied."""
 
 import asyncio
+import gc
 import inspect
 from collections.abc import Callable
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cached_property, partial, partialmethod, wraps
 from random import Random
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
@@ -27,6 +29,7 @@ from quorate import (
     Throttle,
     retry,
 )
+from quorate.cluster.runtime.timing import LoopTiming
 
 
 class EagerClock(ManualClock):
@@ -252,6 +255,29 @@ async def test_an_async_generator_keeps_asend_athrow_and_aclose():
     assert "0 of 1 calls" in repr(bulkhead)
 
 
+async def test_a_collected_async_generator_is_closed_once_and_under_its_protection(caplog):
+    guard, closed = Guard("x", breaker=Breaker(), concurrency=1), []
+
+    @guard
+    async def rows():
+        try:
+            yield 1
+        finally:
+            await asyncio.sleep(1)
+            closed.append("1 of 1 calls," in repr(guard))
+
+    cycle = [rows()]
+    cycle.append(cycle)
+    await anext(cycle[0])
+    del cycle
+    gc.collect()
+    await asyncio.sleep(5)
+
+    assert [True] == closed
+    assert "0 of 1 calls failed" in repr(guard)
+    assert "already running" not in caplog.text
+
+
 def test_neither_a_stream_that_has_begun_nor_the_body_of_a_context_manager_is_retried():
     started = []
 
@@ -283,7 +309,8 @@ def test_a_wrapper_that_does_the_work_itself_is_a_plain_function():
 
 
 async def test_calls_of_a_wrapped_coroutine_function_wait_for_their_turn():
-    call = Guard("x", rate="1/s", concurrency=Bulkhead(concurrency=1, queue=9))(traced(asyncio.sleep))
+    clock = LoopTiming(SimpleNamespace(now_ms=lambda: round(asyncio.get_running_loop().time() * 1000)))
+    call = Guard("x", rate="1/s", concurrency=Bulkhead(concurrency=1, queue=9), clock=clock)(traced(asyncio.sleep))
     await call(0)
 
     assert [1, 2, 3] == await asyncio.gather(*(call(5, number) for number in (1, 2, 3)))

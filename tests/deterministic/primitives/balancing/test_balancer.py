@@ -369,3 +369,47 @@ def test_an_added_instance_starts_slowly(clock):
 def test_what_cannot_be_is_refused(mistake):
     with pytest.raises(BadRequest):
         mistake()
+
+
+def test_round_robin_has_the_order_of_nginx():
+    weights = {"a": 7, "b": 3, "c": 3, "d": 2, "e": 1, "f": 1}
+    balancer = make([Instance(address, weight=weight) for address, weight in weights.items()], policy="round-robin")
+    credits = Counter()
+    for _ in range(100):
+        credits.update(weights)
+        richest = max(credits, key=credits.get)
+        credits[richest] -= sum(weights.values())
+        assert richest == call(balancer)
+
+
+@pytest.mark.parametrize("policy", ["random", "least-connections", "round-robin"])
+def test_weights_hold_while_instances_come_and_go(policy):
+    balancer = make([Instance("a", weight=0.7), Instance("b", weight=9), Instance("c", weight=6.3)], policy=policy)
+    with balancer.pick(avoid=["a", "c"]):
+        balancer.add(Instance("b", weight=3))
+    found = Counter()
+    for _ in range(300):
+        found += shares(balancer, 10)
+        balancer.add(Instance("d", weight=2))
+        balancer.remove("d")
+
+    assert pytest.approx({"a": 210, "b": 900, "c": 1890}, abs=90) == dict(found)
+
+
+@pytest.mark.parametrize("policy", ["least-connections", "p2c"])
+def test_a_call_may_end_in_the_middle_of_a_choice_as_when_the_garbage_collector_closes_a_stream(policy):
+    class Interrupting(Random):
+        def random(self):
+            while open_calls:
+                open_calls.pop().__exit__(None, None, None)
+            return super().random()
+
+    open_calls = []
+    balancer = make(["a", "b", "c"], policy=policy, rng=Interrupting(1))
+    first = balancer.pick(avoid=["b", "c"])
+    first.__enter__()
+    open_calls.append(first)
+
+    assert "b" == call(balancer, avoid=["a", "c"])
+    assert "0 calls in flight" in repr(balancer)
+    assert set("abc") == set(shares(balancer, 50))

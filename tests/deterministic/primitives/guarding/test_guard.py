@@ -1,6 +1,8 @@
 """Bulkheads, throttles, retries, and Guard, which nests all of them in one order. In virtual time."""
 
 import asyncio
+import gc
+import itertools
 from random import Random
 
 import pytest
@@ -117,6 +119,31 @@ def test_an_event_loop_that_was_closed_in_the_middle_leaves_nothing_behind(order
         calls[number].close()  # as the garbage collector does
 
     assert "0 of 1 calls, 0 of 2 wait" in repr(bulkhead)
+
+
+async def test_a_full_bulkhead_reclaims_the_slot_of_an_abandoned_stream_and_rations_its_collections(monkeypatch):
+    collections, collect = [], gc.collect
+    monkeypatch.setattr(gc, "collect", lambda: collections.append(collect()))
+    monkeypatch.setattr("quorate.primitives.guarding.bulkhead._collect_at_ns", 0)
+    monkeypatch.setattr("quorate.primitives.guarding.bulkhead.boot_ns", itertools.count(step=1_000).__next__)
+    bulkhead = Bulkhead("x", concurrency=1, queue=0)
+    with bulkhead, pytest.raises(BulkheadFull), bulkhead:
+        pass
+    assert [] == collections
+
+    async def stream():
+        async with bulkhead:
+            yield
+
+    cycle = [stream()]
+    cycle.append(cycle)
+    await anext(cycle[0])
+    del cycle
+    async with bulkhead:
+        with pytest.raises(BulkheadFull), bulkhead:
+            pass
+
+    assert 1 == len(collections)
 
 
 def test_a_throttle_lets_through_about_twice_what_the_other_side_accepts(clock):
