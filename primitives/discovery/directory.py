@@ -81,7 +81,7 @@ class GossipDirectory(Directory):
 
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
-        self._members: Mapping[str, Peer] = {}
+        self._view: int | None = None
         self._services: Services = {}
 
     async def ready(self) -> None:
@@ -89,10 +89,9 @@ class GossipDirectory(Directory):
 
     @property
     def services(self) -> Services:
-        members = self._gossip.members
-        if members != self._members:
-            self._members = members
-            self._services = by_service(record for member in members.values() for record in records_of(member))
+        if self._view != self._gossip._view:
+            self._view = self._gossip._view
+            self._services = by_service(record for member in self._gossip.members.values() for record in records_of(member))
         return self._services
 
     async def watch(self) -> AsyncIterator[Services]:

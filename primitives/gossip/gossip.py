@@ -138,8 +138,10 @@ class Gossip:
     # --- how it runs ---
 
     async def __aenter__(self) -> "Gossip":
-        if self._node is not None:
-            raise BadRequest("a Gossip is entered once: make another one")
+        """Joins the others. Entering again after the block has ended is a restart, which begins with no members and no shared data."""
+        if self._timer is not None:
+            raise BadRequest("a Gossip is entered once at a time: leave its block first, or make another one")
+        self._node, self._has_left = None, asyncio.Event()
         host, port = split_address(self._listen)
         listen = join_address((await hosts_to_listen_on(host))[0], port)
         try:
@@ -168,7 +170,13 @@ class Gossip:
         finally:
             if self._timer is not None:
                 self._timer.cancel()
+                self._timer = None
             await self._network.close()
+
+    @property
+    def _view(self) -> int:
+        """A hash that changes when a member joins, leaves or changes its tags. Unlike `members`, it takes constant time."""
+        return self._started.view
 
     @property
     def _started(self) -> GossipNode:

@@ -40,6 +40,8 @@ NACK_PERCENT = 60
 REPAIR_MS = 1_000
 REPAIR_MS_PER_MEMBER = 10
 """At least between two Syncs because of a difference. While something spreads nodes differ anyway, and a Sync names all members."""
+SYNC_MEMBERS = 100
+"""A periodic Sync names all members. Beyond this many its interval grows in proportion, which keeps a member's traffic constant."""
 COLLECT_MS = 60_000
 FAREWELLS = 2
 """Members to which a node that leaves gives what it has: one of them may be dead."""
@@ -157,7 +159,7 @@ class GossipNode(Membership):
             self._gossip_due_ms = self.now_ms + self.options.gossip_ms
             self._gossip()
         if self.now_ms >= self._sync_due_ms:
-            self._sync_due_ms = self.now_ms + self.options.sync_ms
+            self._sync_due_ms = self.now_ms + self.options.sync_ms * max(SYNC_MEMBERS, len(self.members)) // SYNC_MEMBERS
             for peer in self._some(1):
                 self._sync(peer.address)
         if self.now_ms >= self._reunion_due_ms:

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 from prometheus_client import CollectorRegistry
 
-from quorate import BadRequest, Changed, Died, Gossip, Joined, Left, ManualClock, NameTaken, TooLarge
+from quorate import BadRequest, Changed, Died, Gossip, Joined, Left, ManualClock, NameTaken, Service, TooLarge
 from quorate.primitives.gossip.metrics import export
 from quorate.primitives.gossip.sockets import Sockets
 from quorate.protocols.gossip import Event
@@ -248,3 +248,19 @@ async def test_an_application_can_export_it_to_prometheus() -> None:
 
         names = ("members", "awareness", "suspicions_total", "malformed_total")
         assert [2, 0, 0, 0] == [registry.get_sample_value(f"quorate_gossip_{name}") for name in names]
+
+
+def test_a_member_and_its_service_can_be_declared_first_and_run_in_two_event_loops() -> None:
+    member = gossip("one", tags={"billing": "10.0.0.1:80"})
+    billing = Service("billing", on=member)
+
+    async def run() -> None:
+        async with member, gossip("two", member, tags={"billing": "10.0.0.2:80"}) as other:
+            await until(lambda: "two" in member.members)
+            assert 2 == len(await billing.instances())
+            other.retag({})
+            await until(lambda: not member.members["two"].tags)
+            assert ["10.0.0.1:80"] == [instance.address for instance in await billing.instances()]
+
+    for _ in range(2):
+        asyncio.run(run())
