@@ -19,6 +19,7 @@ from quorate.primitives.guarding.bulkhead import Bulkhead
 from quorate.primitives.guarding.retrying import PAUSE_S_MAX, Retry, RetryOn
 from quorate.primitives.guarding.timeouts import TimeLimit
 from quorate.primitives.limiting.limiter import Limiter
+from quorate.primitives.limiting.rate import Rate
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -113,7 +114,7 @@ class Guard(BlockProtection):
         timeout: float | None = None,
         attempts: int | Retry | None = None,
         retry_on: RetryOn | None = None,
-        rate: str | Limiter | None = None,
+        rate: str | Rate | Limiter | None = None,
         breaker: Breaker | None = None,
         concurrency: int | Bulkhead | None = None,
         attempt_timeout: float | None = None,
@@ -128,7 +129,7 @@ class Guard(BlockProtection):
             attempts = Retry(on=on, attempts=attempts, pause_max=pause_max, clock=clock, rng=rng)
         elif retry_on is not None:
             raise BadRequest(f"retry_on needs a number of attempts, got attempts={attempts!r}; a Retry takes on= itself")
-        if isinstance(rate, str):
+        if isinstance(rate, str | Rate | int | float):
             rate = Limiter(name, rate=rate, clock=clock)
         if isinstance(concurrency, int):
             concurrency = Bulkhead(name, concurrency=concurrency)

@@ -5,17 +5,16 @@ answered nor refused any request of the limiter. Time that a request spends behi
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from math import ceil
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import Timing, to_ms
+from quorate.cluster.client.scheduling import Cancellable, Timing, to_ms
 from quorate.cluster.service.commands import LimitReached
-from quorate.cluster.wire.errors import Overloaded, QuorateError, Refused, Unavailable
+from quorate.cluster.wire.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
 from quorate.primitives.interruption import Interruption
 
 T = TypeVar("T")
@@ -30,15 +29,14 @@ CHECKS = 4
 """A timeout is counted in this many steps, so that a blocked event loop uses up one step and not the whole timeout."""
 
 
-class Semaphores:
-    """A semaphore for each key. It exists only while it is used, and so never outlives its event loop."""
+class Locks:
+    """An asyncio lock for each key. It exists only while it is used, and so never outlives its event loop."""
 
-    def __init__(self, permits: int = 1) -> None:
-        self._permits = permits
-        self._semaphores: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore] = WeakValueDictionary()
+    def __init__(self) -> None:
+        self._locks: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Lock] = WeakValueDictionary()
 
-    def of(self, key: str = "") -> asyncio.Semaphore:
-        return self._semaphores.setdefault((asyncio.get_running_loop(), key), asyncio.Semaphore(self._permits))
+    def of(self, key: str = "") -> asyncio.Lock:
+        return self._locks.setdefault((asyncio.get_running_loop(), key), asyncio.Lock())
 
 
 class Contact:
@@ -50,22 +48,39 @@ class Contact:
         self._timeout = timeout
         self._step_ms = ceil(to_ms(timeout) / CHECKS)
         self._clients = clients
-        self._in_flight = Semaphores(IN_FLIGHT_MAX)
+        self._in_flight = asyncio.Semaphore(IN_FLIGHT_MAX)
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._pending_count = 0
+        self._verdict: QuorateError | None = None
+        """The error of the last attempt that waited in vain, unless the cluster has answered since."""
 
     async def answer(self, request: Awaitable[T]) -> T:
         """Awaits a request to the cluster, and records that it was answered."""
         answer = await request
         self.answer_count += 1
+        self._verdict = None
         return answer
 
-    @asynccontextmanager
-    async def attempt(self) -> AsyncIterator[None]:
+    async def attempt(self, work: Callable[[], Awaitable[T]]) -> T:
         """Runs the requests for one decision. Raises Unavailable after silence, and Overloaded if there were only refusals."""
         if self._pending_count >= PENDING_MAX:
             raise Overloaded(f"{PENDING_MAX:,} decisions of this limiter already wait for the cluster")
+        if self._loop is not (loop := asyncio.get_running_loop()):  # a semaphore cannot move to another event loop
+            self._loop, self._in_flight = loop, asyncio.Semaphore(IN_FLIGHT_MAX)
+        verdict = self._verdict
+        self._pending_count += 1
+        try:
+            async with self._in_flight:
+                if self._verdict is not None and self._verdict is not verdict:  # queued attempts need no timers of their own
+                    raise copy(self._verdict)
+                return await self._until_silent(work)
+        finally:
+            self._pending_count -= 1
+
+    async def _until_silent(self, work: Callable[[], Awaitable[T]]) -> T:
         interruption = Interruption()
         answer_count, overloads, silent_count = self.answer_count, self._overloads(), 0
+        timer: Cancellable
 
         def check() -> None:
             nonlocal answer_count, overloads, silent_count, timer
@@ -79,23 +94,18 @@ class Contact:
                 interruption.interrupt()
 
         timer = self._timing.call_later(self._step_ms, check)
-        self._pending_count += 1
         try:
-            async with self._in_flight.of():
-                yield
+            result = await work()
         except BaseException as error:
-            is_late = interruption.end(error)
-            if is_late or (isinstance(error, QuorateError) and not error.definite) or isinstance(error, Unavailable):
-                for before, overload in zip(overloads, self._overloads()):
-                    if overload is not None and overload is not before:
-                        raise copy(overload) from None
-            if is_late:
-                raise Unavailable(f"no answer within {self._timeout:g} s") from None
-            raise
+            failure = Unavailable(f"no answer within {self._timeout:g} s") if interruption.end(error) else error
+            if not isinstance(failure, Unavailable | Uncertain):
+                raise
+            self._verdict = next((now for before, now in zip(overloads, self._overloads()) if now and now is not before), failure)
+            raise copy(self._verdict) from None
         finally:
-            self._pending_count -= 1
             timer.cancel()
         interruption.end(None)
+        return result
 
     def _overloads(self) -> list[Overloaded | None]:
         """A client retries a request that was refused as Overloaded, which from the outside looks like silence."""

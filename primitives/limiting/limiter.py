@@ -8,8 +8,8 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from hashlib import blake2b
 from math import ceil
 from threading import RLock
@@ -22,7 +22,7 @@ from quorate.cluster.runtime.timing import LoopTiming, Timing, sleep
 from quorate.cluster.wire.errors import BadRequest, Overloaded
 from quorate.primitives.decorators import Protection
 from quorate.primitives.errors import RateLimited
-from quorate.primitives.events import Events, is_running_here
+from quorate.primitives.events import Events, call_in_loop
 from quorate.primitives.limiting.algorithms import (
     Algorithm,
     FixedWindow,
@@ -57,6 +57,8 @@ WAITERS_MAX = 100_000
 """Each is a task. Who comes later would wait for longer than anybody wants."""
 KEYS_MAX = 1_000_000
 """The default for `max_keys`: about 130 MB with short keys."""
+UNKNOWN_REFUSED_MAX = 100
+"""Events are reported for at most this many keys that were never admitted, since `max_keys` does not count those."""
 KEY_LENGTH_MAX = 200
 """A shared limiter remembers the hash of a longer key."""
 
@@ -346,7 +348,7 @@ class Limiter(Protection):
             return True
         if key in self._refused:
             self._refused[key] += 1
-        elif self._has_room(key) and len(self._refused) < self._max_keys:
+        elif self._state(key) is not None or len(self._refused) < UNKNOWN_REFUSED_MAX:
             self._refused[key] = 1
             self._tell(LimitingStarted(key, self._retry_after(key, cost, now)))
         if observer is not None:
@@ -405,16 +407,9 @@ class Limiter(Protection):
         while line:
             first = next(iter(line))
             loop = first.get_loop()
-            if loop.is_closed():
-                line.pop(first, None)
-                continue
-            if not first.done():
-                if is_running_here(loop):
-                    wake(first)
-                else:
-                    with suppress(RuntimeError):  # the loop has just been closed, which the next request will find
-                        loop.call_soon_threadsafe(wake, first)
-            return
+            if not loop.is_closed() and (first.done() or call_in_loop(loop, partial(wake, first))):
+                return
+            line.pop(first, None)
         self._lines.pop(key, None)
 
 

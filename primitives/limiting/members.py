@@ -8,6 +8,7 @@ import asyncio
 from copy import copy
 
 from quorate.cluster.client.scheduling import Timing, sleep
+from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import WatchEvent
 from quorate.cluster.wire.errors import Forbidden, LeaseNotFound, QuorateError
@@ -58,10 +59,11 @@ class Members:
         self._answered = asyncio.Event()
         self._refusal: QuorateError | None = None
         """Why the cluster does not let this process join."""
+        call_in_forked_child(self)
 
     @property
     def are_known(self) -> bool:
-        return is_running(self._following) and self._answered.is_set() and self._refusal is None
+        return self._following is not None and not self._following.done() and self._answered.is_set() and self._refusal is None
 
     async def join(self) -> None:
         """Returns once the number of processes is known. Raises the error with which the cluster refuses this one."""
@@ -74,6 +76,10 @@ class Members:
 
     def cut_off(self) -> None:
         """Does nothing: `_count` notices that the lease is lost."""
+
+    def _on_forked(self) -> None:
+        """The child is another process, and has to join."""
+        self._following = None
 
     async def _follow(self) -> None:
         store = self._place.store

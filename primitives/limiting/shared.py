@@ -20,7 +20,7 @@ from quorate.primitives.decorators import Protection, name_of
 from quorate.primitives.events import Events
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.limiting import limiter, owner
-from quorate.primitives.limiting.contact import REFUSALS, Contact, Semaphores
+from quorate.primitives.limiting.contact import REFUSALS, Contact, Locks
 from quorate.primitives.limiting.limiter import Decision, negative, refusal, short_key
 from quorate.primitives.limiting.members import Members, Share
 from quorate.primitives.limiting.rate import COUNT_MAX, Rate, parse_rate
@@ -39,7 +39,7 @@ AGAIN_MS = 1_000
 CHUNKS = 20
 """Of a period's rate, in the mode quota. What a process has left of one when it stops asking is lost to the others for a period."""
 CHUNKS_MAX = 100_000
-"""Keys of which a process keeps unused quota, about 30 MB. Beyond that the oldest quota is discarded, and stays counted as used."""
+"""Keys of which a process keeps unused quota, about 25 MB. Beyond that the oldest quota is discarded, and stays counted as used."""
 WARNING_MS = 60_000
 """The time between two log lines about requests that the cluster has no capacity for."""
 STRICT_COUNT_MAX = 10_000
@@ -71,11 +71,15 @@ class Chunk:
 
 
 class SharedLimiter(Protection):
-    """`rate` for each key, for all that use this name on the same cluster. `async with limiter` and `wait(key)` wait for their turn, and so
-    do calls of an `async def` with `@limiter` above it.
+    """A rate limiter that allows `rate` for each key to all processes that use this name on the same cluster.
 
-    local: each process uses its equal part. owner: the leader decides, in its memory. quota: processes take a twentieth at a time from the
-    log. strict: each use is in the log."""
+    `take` and `require` return as soon as the decision is known. `wait`, `async with limiter` and a decorated `async def` wait for their
+    turn. The mode says who decides:
+
+    - local: each process uses its equal share.
+    - owner: the leader decides in its memory.
+    - quota: processes reserve a twentieth of the rate at a time in the log.
+    - strict: each use is recorded in the log."""
 
     def __init__(
         self,
@@ -124,9 +128,9 @@ class SharedLimiter(Protection):
         self._chunk_size = max(1, self.rate.count // CHUNKS)
         self._chunks: OrderedDict[str, Chunk] = OrderedDict()
         """Unused quota by key, oldest first."""
-        self._turns = Semaphores()
+        self._turns = Locks()
         """Orders the waiters for each key."""
-        self._taking = Semaphores()
+        self._taking = Locks()
         """Lets one request for each key take a chunk on behalf of all."""
         self._warning_due_ms = 0
         self._outages: dict[Contact, int] = {}
@@ -158,7 +162,7 @@ class SharedLimiter(Protection):
             raise negative(cost)
         if self._use_chunk(key, cost):
             return self._let_through(self._left_of(key))
-        if self.mode == "local" and self._members.are_known and not self._is_alone:
+        if self.mode == "local" and self._members.are_known and not self._outages:
             return self._share.take(short_key(key), cost=cost)
         group = ""
         if self.mode == "owner":
@@ -254,16 +258,15 @@ class SharedLimiter(Protection):
     async def _ask(self, contact: Contact, group: str, key: str, cost: int) -> Decision:
         answer_count = contact.answer_count
         if not self._members.are_known and (self._fallback or self.mode in ("local", "quota")):  # otherwise their number is not needed
-            async with self._contact.attempt():
-                await self._members.join()
+            await self._contact.attempt(self._members.join)
         if self.mode == "local":
             self._on_answer(contact)
             return self._share.take(short_key(key), cost=cost)
-        async with contact.attempt():
-            if self.mode == "owner":
-                decision = await contact.answer(owner.ask(self._owners[group], self.name, self.rate, self._burst, key, cost))
-            else:
-                decision = await self._ask_log(key, cost)
+        if self.mode == "owner":
+            client = self._owners[group]
+            decision = await contact.attempt(lambda: contact.answer(owner.ask(client, self.name, self.rate, self._burst, key, cost)))
+        else:
+            decision = await contact.attempt(lambda: self._ask_log(key, cost))
         if contact.answer_count > answer_count:  # a refusal from memory does not show that the cluster is back
             self._on_answer(contact)
         return decision

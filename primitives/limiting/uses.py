@@ -16,7 +16,7 @@ from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import RangeResult
 from quorate.cluster.wire.errors import LeaseNotFound, Overloaded, QuorateError
-from quorate.primitives.limiting.contact import Contact, Semaphores
+from quorate.primitives.limiting.contact import Contact, Locks
 from quorate.primitives.places.store import Store, StoreLease
 from quorate.primitives.waiting import found_in, is_running
 
@@ -61,7 +61,7 @@ class Uses:
         self.batch_ms = max(1, period_ms // BATCHES)
         self._batches: deque[Batch] = deque()
         """Oldest first. New keys go into the last."""
-        self._granting = Semaphores()
+        self._granting = Locks()
         self._expiring: asyncio.Task[None] | None = None
         self._numbers = count()
         self._full: OrderedDict[bytes, int] = OrderedDict()

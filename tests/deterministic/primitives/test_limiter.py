@@ -1,11 +1,14 @@
 """A limiter answers at once or lets wait in order; keys that nobody uses cost nothing."""
 
 import asyncio
+from random import Random
 
 import pytest
 
 from quorate import BadRequest, Decision, Limiter, LimitingEnded, LimitingStarted, ManualClock, Rate, RateLimited
 from tests.support.cluster.client.fake import spin
+from tests.support.primitives.costs import CROWDS, GROWTH_MAX
+from tests.support.primitives.lines import counting_lines
 
 
 def test_a_decision_says_what_is_left_and_when_the_next_is_free() -> None:
@@ -216,3 +219,48 @@ def test_nothing_is_given_back_by_a_cost_below_0(algorithm: str) -> None:
     with pytest.raises(BadRequest, match="a cost is 0 or more"):
         limiter.allow(cost=-1)
     assert [True, False] == [limiter.allow(cost=5), limiter.allow()]
+
+
+@pytest.mark.parametrize("algorithm", ["gcra", "token-bucket", "fixed-window", "sliding-counter", "sliding-log"])
+def test_a_full_limiter_refuses_new_keys_and_forgets_no_usage(algorithm: str, caplog: pytest.LogCaptureFixture) -> None:
+    clock = ManualClock()
+    limiter = Limiter("login", rate="2/h", algorithm=algorithm, max_keys=3, clock=clock)
+    assert limiter.allow("mallory", 2)
+
+    assert [True] * 2 + [False] * 998 == [limiter.allow(f"user/{number}") for number in range(1_000)]
+    assert [False, True] == [limiter.allow("mallory"), limiter.allow("user/0")]
+    assert len(limiter._refused) <= 103
+    assert ["limiter login: refusing new keys, because max_keys=3 are in use"] == caplog.messages
+    decision = limiter.take("late")
+    assert (False, 0) == decision[:2]
+    clock.advance(2 * decision.retry_after)
+    assert limiter.allow("late")
+
+
+@pytest.mark.parametrize("rate", ["3/s", "10/s"])
+def test_the_fast_path_of_allow_decides_as_take_does(rate: str) -> None:
+    clock, rng = ManualClock(), Random(1)
+    fast, slow = (Limiter("search", rate=rate, burst=2, clock=clock) for _ in range(2))
+    for _ in range(3_000):
+        clock.advance(rng.choice((0, 0, 0.001, 0.05, 0.1, 0.333, 0.7)))
+        key = rng.choice("ab")
+        assert slow.take(key).allowed == fast.allow(key)
+        assert slow._refused == fast._refused
+
+
+async def test_the_work_for_one_waiter_does_not_grow_with_their_number() -> None:
+    async def measure(count: int) -> float:
+        clock = ManualClock()
+        limiter = Limiter("search", rate="10/s", burst=1, clock=clock)
+        with counting_lines() as lines:
+            tasks = [asyncio.create_task(limiter.wait(timeout=1_000)) for _ in range(count)]
+            await spin(2)
+            for task in tasks[1::2]:
+                task.cancel()
+            while not tasks[-2].done():
+                clock.advance(0.1)
+                await spin(3)
+        return lines.count / count
+
+    small, large = [await measure(count) for count in CROWDS]
+    assert large <= GROWTH_MAX * small

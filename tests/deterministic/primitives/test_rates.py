@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from quorate import BadRequest, Here, Limiter, Rate, Service, SharedLimiter
+from quorate import BadRequest, Guard, Here, Limiter, Rate, Service, SharedLimiter
 from quorate.primitives.limiting.rate import parse_rate
 
 MEANINGS = {
@@ -52,6 +52,7 @@ def test_every_class_that_takes_a_rate_reads_it_the_same_way() -> None:
     makers = [
         lambda rate: Limiter("x", rate=rate),
         lambda rate: SharedLimiter("x", rate=rate, on=Here()),
+        lambda rate: Guard("x", rate=rate),
         lambda rate: Service("x", rate=rate, on=["10.0.0.1:80"]),
     ]
     for make in makers:

@@ -50,7 +50,7 @@ class Use(NamedTuple):
 
 
 def test_commands_run_as_often_as_the_limit_allows_and_no_more(shell: Terminal) -> None:
-    words = ("limit", "mail", "--rate", "2/h", "--timeout", "0")
+    words = ("limit", "mail", "--rate", "2 per Hour", "--timeout", "0")
     done = [shell(*words, "--", "sh", "-c", "echo sent; exit 3") for _ in range(3)]
 
     assert [3, 3, 124] == [each.code for each in done]
