@@ -5,6 +5,7 @@ The rule: when the cluster cannot be reached, what was known goes on to be. `age
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from operator import attrgetter
@@ -24,6 +25,8 @@ from quorate.protocols.gossip import Peer
 
 FIRST_S_MAX = 5.0
 """Who asks before anything is known waits so long for the cluster."""
+CHANGES_MAX = 16
+"""Recent changes that a directory keeps. A reader that has missed more of them reads all instances again."""
 
 Services = Mapping[str, tuple[Record, ...]]
 
@@ -43,6 +46,17 @@ class Directory(ABC):
     @abstractmethod
     def watch(self) -> AsyncIterator[Services]:
         """What there is, and again after each change. Several changes at once may be one."""
+
+    @property
+    def version(self) -> int:
+        """Differs after each change. Unlike `services`, it takes constant time."""
+        return 0
+
+    def changes_since(self, version: int) -> Mapping[str, Record | None] | None:
+        """Returns the current record of each address that has changed since `version`, or None if the changes are not known.
+
+        Only for the directory of one service."""
+        return None
 
     @property
     def revision(self) -> int:
@@ -88,6 +102,10 @@ class GossipDirectory(Directory):
         pass
 
     @property
+    def version(self) -> int:
+        return self._gossip._view
+
+    @property
     def services(self) -> Services:
         if self._view != self._gossip._view:
             self._view = self._gossip._view
@@ -117,6 +135,11 @@ class KeyDirectory(Directory):
         self._items: dict[bytes, KeyValue] = {}
         self._records: dict[bytes, Record] = {}
         """The decoded items, in the order in which they were last written."""
+        self._by_address: dict[str, dict[bytes, Record]] = {}
+        """The same records. An address has several while the key of a process that was restarted has not expired."""
+        self._version = 0
+        self._changes: deque[list[str]] = deque(maxlen=CHANGES_MAX)
+        """The addresses that each of the latest versions has changed."""
         self._services: Services | None = None
         """None after a change."""
         self._changed = asyncio.Event()
@@ -148,6 +171,17 @@ class KeyDirectory(Directory):
             changed = self._changed
             yield self.services
             await changed.wait()
+
+    @property
+    def version(self) -> int:
+        return self._version
+
+    def changes_since(self, version: int) -> Mapping[str, Record | None] | None:
+        first_index = len(self._changes) - (self._version - version)
+        if first_index < 0:
+            return None
+        changed = (address for addresses in list(self._changes)[first_index:] for address in addresses)
+        return {address: next(reversed(self._by_address.get(address, {}).values()), None) for address in changed}
 
     def _unknown(self) -> QuorateError:
         kind = Forbidden if isinstance(self._failure, Forbidden) else Unavailable
@@ -198,7 +232,8 @@ class KeyDirectory(Directory):
     def _replace(self, items: dict[bytes, KeyValue], revision: int) -> None:
         self._revision = self._read_revision = revision
         if items != self._items or not self._is_known.is_set():
-            self._items, self._records = {}, {}
+            self._items, self._records, self._by_address = {}, {}, {}
+            self._changes.clear()
             for item in sorted(items.values(), key=attrgetter("mod_revision")):
                 self._add(item)
             self._tell()
@@ -208,18 +243,25 @@ class KeyDirectory(Directory):
             return
         self._revision = event.revision
         self._items.pop(event.key, None)
-        self._records.pop(event.key, None)
+        before = self._records.pop(event.key, None)
+        if before is not None:
+            same = self._by_address[before.instance.address]
+            del same[event.key]
+            if not same:
+                del self._by_address[before.instance.address]
         if event.current is not None:
             self._add(event.current)
+        self._changes.append([record.instance.address for record in (before, self._records.get(event.key)) if record is not None])
         self._tell()
 
     def _add(self, item: KeyValue) -> None:
         self._items[item.key] = item
         record = decode(item.key.removeprefix(SERVICES).partition(b"\0")[0].decode("utf-8", "replace"), item.value)
         if record is not None:
-            self._records[item.key] = record
+            self._records[item.key] = self._by_address.setdefault(record.instance.address, {})[item.key] = record
 
     def _tell(self) -> None:
+        self._version += 1
         self._services = None
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()

@@ -25,8 +25,8 @@ from quorate.cluster.runtime.timing import LoopTiming, Timing
 from quorate.cluster.wire.errors import BadRequest
 from quorate.primitives.balancing.balancer import Balancer
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.discovery.directory import Directory, Given, Services, directory_of
-from quorate.primitives.discovery.records import check_service
+from quorate.primitives.discovery.directory import Directory, Given, directory_of
+from quorate.primitives.discovery.records import Record, check_service
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.primitives.guarding.breaker import Breaker
@@ -82,8 +82,8 @@ class Service:
         self.name = check_service(name)
         self.balancer = balancer or Balancer(name=name, clock=clock, rng=rng)
         self._directory: Directory = directory_of(on, name) if isinstance(on, Client | Place | Gossip) else Given(name, on)
-        self._services: Services | None = None
-        """As the balancer knows them."""
+        self._version: int | None = None
+        """The version of the directory that the balancer knows."""
         self._tag = tag
         self._make_breaker = breaker or partial(Breaker, clock=clock)
         self._breakers: dict[str, Breaker] = {}
@@ -153,16 +153,26 @@ class Service:
         return ServiceConnector(self)
 
     async def _follow(self) -> None:
-        """Have the balancer know those that there are."""
+        """Brings the balancer up to date with the directory."""
         await self._directory.ready()
-        services = self._directory.services
-        if services is self._services:
+        known, self._version = self._version, self._directory.version
+        if known == self._version:
             return
-        self._services = services
-        found = [record.instance for record in services.get(self.name, ()) if record.is_healthy]
-        self.balancer.replace(instance for instance in found if self._tag is None or self._tag in instance.tags)
-        known = {instance.address for instance in found}
-        self._breakers = {address: breaker for address, breaker in self._breakers.items() if address in known}
+        changes = None if known is None else self._directory.changes_since(known)
+        if changes is None:
+            found = {each.instance.address: each.instance for each in self._directory.services.get(self.name, ()) if self._accepts(each)}
+            self.balancer.replace(found.values())
+            self._breakers = {address: breaker for address, breaker in self._breakers.items() if address in found}
+            return
+        for address, record in changes.items():
+            if record is not None and self._accepts(record):
+                self.balancer.add(record.instance)
+            else:
+                self.balancer.remove(address)
+                self._breakers.pop(address, None)
+
+    def _accepts(self, record: Record) -> bool:
+        return record.is_healthy and (self._tag is None or self._tag in record.instance.tags)
 
     def _enter(self, held: ExitStack, key: str | None, tried: set[str]) -> Instance:
         """An instance whose breaker lets the call through. BreakerOpen if there is none."""

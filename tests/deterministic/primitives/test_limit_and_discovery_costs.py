@@ -13,6 +13,7 @@ import pytest
 from quorate import Here, Instance, Registration, Service, SharedLimiter
 from quorate.cluster.simulation.cluster import quiet_cluster
 from quorate.protocols.simulation.schedule import SECOND
+from tests.support.cluster.client.fake import spin
 from tests.support.primitives.costs import CROWDS, GROWTH_MAX, Cost, assert_no_growth, counting_in_memory, counting_on_nodes
 from tests.support.primitives.lines import counting_lines
 
@@ -110,17 +111,38 @@ def test_costs_do_not_grow_on_a_cluster(scenario: Scenario) -> None:
     assert_no_growth(*(measure_on_cluster(scenario, count) for count in CROWDS))
 
 
-async def test_the_work_of_a_call_does_not_grow_with_the_instances() -> None:
+async def test_the_work_for_a_change_and_a_call_does_not_grow_with_the_instances() -> None:
     async def call(instance: Instance) -> None:
         pass
 
     async def measure(count: int) -> int:
-        service = Service("billing", on=[f"host-{number}:80" for number in range(count)], rng=Random(1))
-        await service.call(call)
-        with counting_lines() as lines:
-            for _ in range(20):
-                await service.call(call)
+        here = Here()
+        service = Service("billing", on=here, rng=Random(1))
+        async with AsyncExitStack() as stack:
+            for number in range(count):
+                await stack.enter_async_context(Registration("billing", address=f"host-{number}:80", on=here))
+            await service.call(call)
+            with counting_lines() as lines:
+                for _ in range(5):
+                    async with Registration("billing", address="newcomer:80", on=here):
+                        await spin()
+                        await service.call(call)
         return lines.count
 
     small, large = [await measure(count) for count in CROWDS]
     assert large <= GROWTH_MAX * small
+
+
+async def test_a_service_that_applies_changes_one_by_one_agrees_with_one_that_reads_everything() -> None:
+    here, rng = Here(), Random(1)
+    service = Service("billing", on=here, tag="v2")
+    entered: list[Registration] = []
+    for _ in range(60):
+        for _ in range(rng.choice((1, 1, 3, 16, 17))):
+            if entered and rng.random() < 0.5:
+                await entered.pop(rng.randrange(len(entered))).__aexit__(None, None, None)
+            else:
+                settings = {"address": f"host-{rng.randrange(5)}:80", "weight": rng.randint(1, 3), "tags": [rng.choice(("v1", "v2"))]}
+                entered.append(await Registration("billing", on=here, **settings).__aenter__())
+        await spin()
+        assert set(await Service("billing", on=here, tag="v2").instances()) == set(await service.instances())
