@@ -10,6 +10,7 @@ the round and deletes all links when the phase ends. A crash deletes a link too,
 lie outside the round's keys, so a round can include clients of the previous release, which do not know them.
 """
 
+import asyncio
 from collections.abc import Coroutine
 from types import TracebackType
 from typing import TypeVar
@@ -82,7 +83,7 @@ class Barrier:
         party = self._blocks.end()
         if error is None:
             await party.end()
-        else:
+        elif asyncio._get_running_loop() is not None:  # After GeneratorExit, the event loop may have gone.
             party.give_up()
 
 

@@ -81,9 +81,8 @@ class Job:
         if error is None:
             await self._finish()
         elif isinstance(error, GeneratorExit):  # A generator was closed, or the event loop has gone. Nothing may be awaited.
-            with suppress(RuntimeError):
-                if asyncio.current_task() is not None:
-                    self.give_back()
+            if asyncio._get_running_loop() is not None:
+                self.give_back()
         elif isinstance(error, Exception):
             await self._wait_briefly(self._store.background.start(self._fail(error)))
         else:

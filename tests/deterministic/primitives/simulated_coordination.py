@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from random import Random
 from unittest.mock import patch
 
-from quorate import Barrier, BarrierBroken, Client, Counter, DeadLetter, Job, JobLost, Queue, QuorateError
+from quorate import Barrier, BarrierBroken, Client, Counter, DeadLetter, Job, JobLost, Queue, QuorateError, Uncertain
 from quorate.cluster.service.commands import Comparison, TxnResult
 from quorate.cluster.service.commands import Operation as Write
 from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
@@ -32,9 +32,10 @@ Holds = Callable[[Comparison], bool]
 
 
 class Careless:
-    """A client that leaves conditions out of its transactions: `keeps` says which stay. The conditions are what keeps the rules."""
+    """A client that loses a share of the replies to its transactions, and sends only the conditions that `keeps` accepts."""
 
-    def __init__(self, client: Client, keeps: Holds) -> None:
+    def __init__(self, client: Client, keeps: Holds, lost_share: float) -> None:
+        self._lost_share = lost_share
         self._client = client
         self._keeps = keeps
 
@@ -42,13 +43,19 @@ class Careless:
         return getattr(self._client, name)
 
     async def transaction(self, comparisons: list[Comparison], then: list[Write], otherwise: list[Write] | None = None) -> TxnResult:
-        return await self._client.transaction([each for each in comparisons if self._keeps(each)], then, otherwise)
+        result = await self._client.transaction([each for each in comparisons if self._keeps(each)], then, otherwise)
+        if self._client.rng.random() < self._lost_share:
+            await asyncio.sleep(self._client.rng.choice((0, 0.5)))
+            raise Uncertain("the reply was lost")
+        return result
 
 
 class World(FailingProcesses):
     """`wrong` is what must not be."""
 
     exactly_once = False
+    lost_share = 0.03
+    """Faults alone rarely lose the reply to one particular write."""
 
     def __init__(self, cluster: SimulatedCluster, seed: int, keeps: Holds | None, processes: int) -> None:
         self.keeps = keeps
@@ -56,8 +63,8 @@ class World(FailingProcesses):
         self.done_count = 0
         super().__init__(cluster, Random(f"{seed}/coordination"), processes)
 
-    def place(self, client: Client) -> Client | KeyPlace:
-        return client if self.keeps is None else KeyPlace(Careless(client, self.keeps))  # type: ignore[arg-type]  # it has all the rest
+    def place(self, client: Client) -> KeyPlace:
+        return KeyPlace(Careless(client, self.keeps or (lambda comparison: True), self.lost_share))  # type: ignore[arg-type]
 
     @contextmanager
     def recorded(self, process: RecordedProcess) -> Iterator[None]:
@@ -350,6 +357,8 @@ def run_chained_barrier(seed: int, faults: int, keeps: Holds | None = None) -> B
 
 class CounterWorld(World):
     """All add to one counter, read it, and swap it."""
+
+    lost_share = 0
 
     def __init__(self, cluster: SimulatedCluster, seed: int, keeps: Holds | None = None) -> None:
         self.history = Recorder(now_ns=lambda: cluster.loop.now_ns)
