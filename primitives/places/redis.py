@@ -1,220 +1,170 @@
-"""Queues for locks in a Redis server: a counter, and for each name who is in it and until when, changed by scripts only.
+"""Locks in Redis: the backend, its waiters and its holders. The keys and scripts are in redis_scripts.py.
 
-Each contender has an ID in a sorted set. Its score is its token, from a counter that only grows: the oldest ID holds the lock, or the
-oldest `permits` IDs. Each lives until a time by the server's clock, which holders and waiters put off every third of their ttl; whoever
-runs a script first removes the dead. An ID that comes in because another one was removed is published to its process: nobody polls.
-
-A script finds an entry by its ID only. So a late renewal or release finds nothing, and never touches a later grant.
+A holder or waiter renews its entry every third of its ttl. It counts the entry as lost one ttl after it sent the last renewal that was
+answered, which is before Redis removes the entry.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from random import SystemRandom
-from typing import TYPE_CHECKING, Any, NamedTuple
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, LoopTiming, sleep, to_ms
 from quorate.cluster.runtime.clock import unix_ms
-from quorate.cluster.wire.errors import BadRequest, Overloaded, Unavailable
+from quorate.cluster.runtime.logs import program_logger
+from quorate.cluster.wire.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.primitives.errors import LockLost
-from quorate.primitives.places.place import Contender, Hold, Place, Wanted
+from quorate.primitives.places.per_loop import PerLoop
+from quorate.primitives.places.place import OBSERVE_S, Contender, Hold, Place, Wanted
+from quorate.primitives.places.redis_cluster import ClusterRouter
+from quorate.primitives.places.redis_notifications import Notifications
+from quorate.primitives.places.redis_pipeline import Pipeline, Priority, Request, explain, text
+from quorate.primitives.places.redis_scripts import CONTENDERS_MAX, FIRST, LEAVE, LIST, PREFIX, STAND, keys_of
+from quorate.primitives.places.silence import SILENCE_S, unless_silent
 from quorate.primitives.places.waiter import Waiter, contender_of, refuse_what_only_clusters_have
 
 if TYPE_CHECKING:
-    from redis.asyncio import Redis
-    from redis.asyncio.client import PubSub
-with suppress(ModuleNotFoundError):  # `from quorate import *` works without it; to make a place does not
-    from redis.exceptions import RedisError
+    from redis.asyncio import Redis, RedisCluster
 
-PREFIX = "quorate"
-"""Of all keys and channels."""
 RENEWALS_PER_TTL = 3
-"""So many in one ttl: two may be lost."""
+"""Two renewals in a row may be lost."""
 TRY_AGAIN_MS = 100
-"""What Redis did not answer is asked again after this time, for as long as the entry lives."""
+"""A request that failed is repeated after this time, for as long as the entry lives."""
 LEAVE_S = 0.2
-"""Who stops waiting waits so long for Redis to know it; after that it is told in the background."""
-CONTENDERS_MAX = 100_000
-"""In one queue; the next one gets Overloaded. Each is a few hundred bytes in Redis."""
+"""A waiter that gives up waits this long for its removal, which then continues in the background."""
+POLL_MS = 25
+"""If the server allows no notifications, a waiter polls this often, times its distance from the head of the queue."""
 
-COMMON = (
-    """
-local queue, deadlines, descriptions, counter = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local id, permits, ttl = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
-local time = redis.call('TIME')
-local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
-local function remove(gone)
-  local place = redis.call('ZRANK', queue, gone)
-  redis.call('ZREM', queue, gone)
-  redis.call('ZREM', deadlines, gone)
-  redis.call('HDEL', descriptions, gone)
-  if place and place < permits then
-    local entered = redis.call('ZRANGE', queue, permits - 1, permits - 1)[1]
-    if entered then redis.call('PUBLISH', '"""
-    + PREFIX
-    + """:' .. string.match(entered, '^%x+'), entered) end
-  end
-end
+class Link(NamedTuple):
+    """The connections of one backend in one event loop."""
 
-local function live(who)
-  redis.call('ZADD', deadlines, now + ttl, who)
-  local last = redis.call('ZRANGE', deadlines, -1, -1, 'WITHSCORES')[2]
-  for _, key in ipairs({queue, deadlines, descriptions}) do redis.call('PEXPIREAT', key, last + 1) end
-end
-
-for _, dead in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', now)) do remove(dead) end
-"""
-)
-"""Keys: the queue (ID, token), deadlines (ID, unix ms), descriptions (ID, JSON), and the counter, which never expires."""
-
-STAND = (
-    COMMON
-    + """
-local mode, description = ARGV[4], ARGV[5]
-if not redis.call('ZSCORE', queue, id) then
-  if mode == 'stay' or redis.call('ZSCORE', deadlines, id) then return {'gone'} end
-  local count = redis.call('ZCARD', queue)
-  if count >= """
-    + str(CONTENDERS_MAX)
-    + """ then return {'full'} end
-  if mode == 'try' and count >= permits then
-    return {'waits', count, 0, redis.call('HGET', descriptions, redis.call('ZRANGE', queue, 0, 0)[1])}
-  end
-  redis.call('ZADD', queue, redis.call('INCR', counter), id)
-end
-redis.call('HSET', descriptions, id, description)
-live(id)
-local place = redis.call('ZRANK', queue, id)
-if place < permits then return {'in', tonumber(redis.call('ZSCORE', queue, id))} end
-local next = now + ttl
-for _, before in ipairs(redis.call('ZRANGE', queue, place - permits, place - 1)) do
-  next = math.min(next, tonumber(redis.call('ZSCORE', deadlines, before)))
-end
-return {'waits', place, next - now, redis.call('HGET', descriptions, redis.call('ZRANGE', queue, 0, 0)[1])}
-"""
-)
-"""Join the queue (mode "join"; "try": only if that is to get in at once), or stay in it ("stay"), for another ttl. Gives "in" and the
-token; or "waits", how many are in or before, when one of those that have to go first may be dead, and who holds it."""
-
-LEAVE = (
-    COMMON
-    + """
-remove(id)
-if ARGV[4] == 'unsure' then live(id) end
-return {}
-"""
-)
-"""Out of the queue. "unsure": a request to join it may still be on its way, and finds a deadline without a place: that is refused."""
-
-LIST = COMMON + "return {redis.call('ZRANGE', queue, 0, -1, 'WITHSCORES'), redis.call('HGETALL', descriptions)}"
+    requests: Pipeline | ClusterRouter
+    notifications: Notifications
+    background: BackgroundTasks
 
 
 class RedisPlace(Place):
-    """A Redis server, by the program's own `redis.asyncio.Redis` client, which has to outlive the locks."""
+    """The backend for locks, semaphores and elections in Redis.
+
+    `redis` is a `redis.asyncio.Redis`, the `master_for` of a Sentinel, or a `redis.asyncio.RedisCluster`; anything else raises BadRequest.
+    The backend opens its own connections with that client's settings: one to each primary, and one for notifications. It can be created
+    without a running event loop, and used in any number of them."""
 
     promise = "where after a failover two may hold it, and tokens may repeat"
 
-    def __init__(self, redis: "Redis") -> None:
+    def __init__(self, redis: "Redis | RedisCluster") -> None:
         if find_spec("redis") is None:
             raise ModuleNotFoundError('a RedisPlace needs redis-py: pip install "quorate[redis]"')
-        from redis.asyncio import Redis
+        from redis.asyncio import Redis, RedisCluster
 
-        if not isinstance(redis, Redis):
-            raise BadRequest(f"a RedisPlace needs a client of redis.asyncio, not {redis!r:.80}")
+        if not isinstance(redis, Redis | RedisCluster):
+            raise BadRequest(f"a RedisPlace needs a Redis or RedisCluster client of redis.asyncio, got {redis!r:.80}")
         self.redis = redis
         self.timing = LoopTiming()
         self.background = BackgroundTasks()
-        self.id = f"{SystemRandom().getrandbits(64):016x}"
-        """Its IDs begin with this, and its channel has it in its name."""
-        self.news = News(self)
-        self._scripts = {script: redis.register_script(script) for script in (STAND, LEAVE, LIST)}
-        self._running: set[asyncio.Future[Any]] = set()
+        self._is_cluster = isinstance(redis, RedisCluster)
+        self._links = PerLoop(self._new_link)
+        self._has_warned = False
 
     def __repr__(self) -> str:
-        at = self.redis.connection_pool.connection_kwargs
+        redis: Any = self.redis
+        if self._is_cluster:
+            return f"Redis Cluster at {min(redis.nodes_manager.startup_nodes, default='no address')}"
+        if service := getattr(redis.connection_pool, "service_name", None):
+            return f"Redis Sentinel service {service}"
+        at = redis.connection_pool.connection_kwargs
         return f"Redis at {at.get('path') or '{}:{}'.format(at.get('host', 'localhost'), at.get('port', 6379))}"
+
+    @property
+    def id(self) -> str:
+        """Distinguishes the tasks of this process and event loop from all others."""
+        return self.news.id
+
+    @property
+    def news(self) -> Notifications:
+        """The notifications for the waiters of the running event loop."""
+        return self._links.get().notifications
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the backend's connections now instead of when they are idle. Any further use, also a renewal, opens new ones."""
+        if (link := self._links.pop()) is not None:
+            await link.background.close()
 
     async def enter(self, wanted: Wanted) -> Hold:
         refuse_what_only_clusters_have(wanted, "Redis")
         return await RedisWaiter(self, wanted).enter()
 
-    async def run(self, script: str, keys: list[str], *arguments: str | int) -> list[Any]:
-        """RedisError. Whoever stops waiting does not stop the request: redis-py swallows a cancellation that comes while it connects."""
-        running = asyncio.ensure_future(self._scripts[script](keys=keys, args=arguments))
-        self._running.add(running)
-        running.add_done_callback(self._running.discard)
-        answer: list[Any] = await asyncio.shield(running)
-        return answer
-
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
-        try:
-            queue, descriptions = await self.run(LIST, keys_of(kind, name), "", 1, 0)
-        except RedisError as error:
-            raise Unavailable(f"{self!r} does not answer: {error}") from error
+        queue, descriptions = await self.run(LIST, self._keys_of(kind, name), "", 1, 0)
         described = dict(zip(descriptions[::2], descriptions[1::2]))
         return [contender_of(described.get(id, ""), int(token)) for id, token in zip(queue[::2], queue[1::2])]
 
+    async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
+        while True:
+            found = await self.run(FIRST, self._keys_of(kind, name), "", 1, 0)
+            yield contender_of(found[1], int(found[0])) if found else None
+            await asyncio.sleep(OBSERVE_S)
+
+    async def run(self, script: str, keys: list[str], *arguments: str | int) -> list[Any]:
+        """Runs a Lua script that is safe to repeat, and returns its reply. Raises Unavailable, Forbidden or Refused."""
+        return await self._call(Request.of_script(script, keys, *arguments))
+
+    async def _call(self, request: Request) -> list[Any]:
+        try:
+            reply: list[Any] = await self._links.get().requests.call(request)
+        except Exception as error:
+            raise explain(repr(self), error) from error
+        return reply
+
+    def _answer_count(self) -> int:
+        return self._links.get().requests.answer_count
+
+    def _keys_of(self, kind: str, name: str) -> list[str]:
+        return keys_of(kind, name, is_tagged=self._is_cluster)
+
+    def _new_link(self) -> Link:
+        redis: Any = self.redis
+        background = BackgroundTasks()
+        requests = (
+            ClusterRouter(redis, self.timing, background)
+            if self._is_cluster
+            else Pipeline(redis.connection_pool.make_connection, self.timing, background)
+        )
+        news = Notifications(requests.new_connection, self.timing, background, self._warn_of_channels, has_list=not self._is_cluster)
+        return Link(requests, news, background)
+
+    def _warn_of_channels(self, reason: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            program_logger().warning(
+                f"the Redis user cannot use the channels {PREFIX}:*, which can delay lock hand-overs",
+                server=repr(self),
+                fix=f"ACL SETUSER <user> &{PREFIX}:* +publish +subscribe",
+                reason=reason,
+            )
+
 
 class Answer(NamedTuple):
-    """Of STAND."""
+    """The reply of the STAND script."""
 
     state: str
+    """"in", "waits", "busy" (it has not joined), "gone" (it was removed) or "full"."""
     number: int = 0
-    """The token, or how many are in or before."""
+    """The token of a holder; otherwise the number of contenders ahead."""
     next_ms: int = 0
+    """The time until a contender ahead may expire."""
     first: str | bytes = ""
-
-
-class News:
-    """What Redis publishes to this process: the IDs that have come in. It listens while somebody waits."""
-
-    def __init__(self, place: RedisPlace) -> None:
-        self._place = place
-        self._waiting: dict[str, asyncio.Event] = {}
-        self._listening: asyncio.Task[None] | None = None
-        self._is_listening = asyncio.Event()
-
-    async def listen(self, id: str) -> asyncio.Event:
-        """Is set when there may be news of it. Ask once more after this: what came before is not told."""
-        woken = self._waiting[id] = asyncio.Event()
-        if self._listening is None:
-            self._is_listening = asyncio.Event()
-            self._listening = self._place.background.start(self._listen(self._is_listening))
-        await self._is_listening.wait()
-        return woken
-
-    def forget(self, id: str) -> None:
-        self._waiting.pop(id, None)
-        if not self._waiting and self._listening is not None:
-            self._listening.cancel()
-            self._listening = None
-
-    def _is_wanted(self) -> bool:
-        """The cancellation in `forget` may have been swallowed: see RedisPlace.run."""
-        return self._listening is asyncio.current_task()
-
-    async def _listen(self, is_listening: asyncio.Event) -> None:
-        while self._is_wanted():
-            try:
-                async with self._place.redis.pubsub() as subscription:
-                    await subscription.subscribe(f"{PREFIX}:{self._place.id}")
-                    await self._read(subscription, is_listening)
-            except RedisError:
-                is_listening.set()  # who waits asks from time to time, and is told by that what is wrong
-                await sleep(self._place.timing, TRY_AGAIN_MS)
-
-    async def _read(self, subscription: "PubSub", is_listening: asyncio.Event) -> None:
-        async for message in subscription.listen():
-            if not self._is_wanted():
-                return
-            if message["type"] == "subscribe":  # also after a new connection, before which something may have been missed
-                is_listening.set()
-                for woken in self._waiting.values():
-                    woken.set()
-            elif (entered := self._waiting.get(text(message["data"]))) is not None:
-                entered.set()
+    """The description of the oldest holder."""
 
 
 class Entry:
@@ -225,28 +175,45 @@ class Entry:
         self.id = f"{place.id}/{SystemRandom().getrandbits(64):016x}"
         self.ttl_ms = to_ms(wanted.ttl)
         self.cut_off: Callable[[], None] = lambda: None
-        """Called when it may have ended."""
+        """Called when the entry may have expired."""
+        self.failure = ""
+        """Why the latest request failed; empty if it succeeded."""
         self._wanted = wanted
-        self._keys = keys_of(wanted.kind, wanted.name)
+        self._keys = place._keys_of(wanted.kind, wanted.name)
+        self._priority = Priority.NEWCOMER
+        self._joining: Request | None = None
+        """The request to join, until it has been answered."""
         self._certain_ms = 0
-        self._possible_ms = 0
         self._expiry: Cancellable | None = None
 
     @property
     def left_ms(self) -> int:
-        """So long it is there for certain, by this process's clock."""
+        """How long the entry is certain to exist, by this process's clock."""
         return max(0, self._certain_ms - self.place.timing.now_ms())
 
+    @property
+    def may_exist(self) -> bool:
+        return self._expiry is not None or (self._joining is not None and self._joining.sent_ms is not None)
+
     async def stand(self, mode: str, description: str) -> Answer:
-        """Run STAND. RedisError."""
-        sent_ms = self.place.timing.now_ms()
-        self._possible_ms = sent_ms + self.ttl_ms
-        found = await self.place.run(STAND, self._keys, self.id, self._wanted.permits, self.ttl_ms, mode, description)
+        """Runs the STAND script."""
+        arguments = self.id, self._wanted.permits, self.ttl_ms, mode, description
+        request = Request.of_script(STAND, self._keys, *arguments, priority=self._priority)
+        if mode != "stay":
+            self._joining = request
+        try:
+            found = await self.place._call(request)
+        except QuorateError as error:
+            self.failure = str(error)
+            raise
         answer = Answer(text(found[0]), *found[1:])
-        if answer.state == "in" or (answer.state == "waits" and mode != "try"):
-            self._certain_ms = sent_ms + self.ttl_ms
+        self._joining, self.failure = None, ""
+        if answer.state in ("in", "waits"):
+            assert request.sent_ms is not None, request
+            self._priority = Priority.HOLDER if answer.state == "in" else Priority.WAITER
+            self._certain_ms = max(self._certain_ms, request.sent_ms + self.ttl_ms)
             if self._expiry is None:
-                self._watch_expiry()
+                self._expiry = self.place.timing.call_later(self.left_ms, self._watch_expiry)
         return answer
 
     def _watch_expiry(self) -> None:
@@ -260,20 +227,24 @@ class Entry:
             self._expiry.cancel()
 
     async def leave(self) -> None:
-        """RedisError. Only for an entry of which an answer has told."""
-        await self.place.run(LEAVE, self._keys, self.id, self._wanted.permits, 0, "sure")
+        """Runs the LEAVE script."""
+        arguments = self.id, self._wanted.permits, self.ttl_ms, "sure" if self._joining is None else "unsure"
+        priority = min(self._priority, Priority.WAITER)
+        [cannot_publish] = await self.place._call(Request.of_script(LEAVE, self._keys, *arguments, priority=priority))
+        if cannot_publish:
+            self.place._warn_of_channels("PUBLISH was refused")
 
     async def leave_in_the_end(self) -> None:
-        """Whatever has become of earlier requests: until it has worked, or the entry has ended by itself. It is tried in any case: if this
-        process stood still, a request to join that is older than the ttl may not have been sent yet."""
-        while True:
-            try:
-                await self.place.run(LEAVE, self._keys, self.id, self._wanted.permits, self.ttl_ms, "unsure")
-                return
-            except RedisError:
-                if self.place.timing.now_ms() >= self._possible_ms:
-                    return
-                await sleep(self.place.timing, TRY_AGAIN_MS)
+        """Repeats `leave` until it succeeds, or until the entry has expired by itself."""
+        with suppress(TimeoutError, Forbidden):
+            async with asyncio.timeout(self._wanted.ttl):
+                while True:
+                    try:
+                        return await self.leave()
+                    except Forbidden:
+                        raise
+                    except QuorateError:
+                        await sleep(self.place.timing, TRY_AGAIN_MS)
 
 
 class RedisWaiter(Waiter):
@@ -289,41 +260,57 @@ class RedisWaiter(Waiter):
             return await super().enter()
         finally:
             if self._leaving is not None:
-                # The program may end after this, and its background tasks with it: then others would wait for the ttl.
+                # The program may end after this, and its background tasks with it. Others would then wait for the ttl.
                 await asyncio.wait([self._leaving], timeout=LEAVE_S)
 
+    def why_not(self) -> QuorateError:
+        error = super().why_not()
+        return type(error)(f"{error}; {self.entry.failure}") if self.entry.failure else error
+
     async def _line_up(self) -> Hold:
-        try:
-            answer = await self._stand("join" if self.wanted.timeout != 0 else "try")
-        except RedisError as error:
-            raise Unavailable(f"{self.wanted}: {self.place!r} does not answer: {error}") from error
-        if answer.state == "waits":
-            if self.wanted.timeout == 0:
-                raise self.why_not()
-            answer = await self._wait()
-            self.entered_ms = unix_ms()
+        answer = await (self._try() if self.wanted.timeout == 0 else self._join())
         return RedisHold(self, answer.number)
 
-    async def _wait(self) -> Answer:
+    async def _try(self) -> Answer:
         try:
-            return await self._wait_for_news(await self.place.news.listen(self.entry.id))
-        finally:
-            self.place.news.forget(self.entry.id)
+            async with unless_silent(self.place._answer_count):
+                answer = await self._stand("try")
+        except TimeoutError:
+            raise Unavailable(f"{self.wanted}: {self.place!r} does not answer within {SILENCE_S:g} s") from None
+        if answer.state != "in":
+            raise self.why_not()
+        return answer
 
-    async def _wait_for_news(self, woken: asyncio.Event) -> Answer:
+    async def _join(self) -> Answer:
+        news = self.place.news
+        woken = news.register(self.entry.id)
+        try:
+            answer = await self._stand("join")
+            while answer.state != "in":
+                news.listen()
+                pause_ms = min(self.entry.ttl_ms // RENEWALS_PER_TTL, answer.next_ms + 1)
+                if news.is_refused:
+                    pause_ms = min(pause_ms, POLL_MS * (answer.number // self.wanted.permits))
+                answer = await self._renew_after(pause_ms, woken)
+                self.entered_ms = unix_ms() if answer.state == "in" else 0
+            return answer
+        finally:
+            news.forget(self.entry.id)
+
+    async def _renew_after(self, pause_ms: int, woken: asyncio.Event) -> Answer:
+        timer = self.place.timing.call_later(pause_ms, woken.set)
+        try:
+            await woken.wait()
+        finally:
+            timer.cancel()
         while True:
             woken.clear()
-            pause_ms = TRY_AGAIN_MS
-            with suppress(RedisError):  # the entry's own time tells when that has lasted too long
-                answer = await self._stand("stay")
-                if answer.state == "in":
-                    return answer
-                pause_ms = min(self.entry.ttl_ms // RENEWALS_PER_TTL, answer.next_ms + 1)
-            timer = self.place.timing.call_later(pause_ms, woken.set)
             try:
-                await woken.wait()
-            finally:
-                timer.cancel()
+                return await self._stand("stay")
+            except (Forbidden, LockLost):
+                raise
+            except QuorateError:  # The expiry of the entry ends these attempts.
+                await sleep(self.place.timing, TRY_AGAIN_MS)
 
     async def _stand(self, mode: str) -> Answer:
         answer = await self.entry.stand(mode, self.description())
@@ -331,14 +318,15 @@ class RedisWaiter(Waiter):
             case "full":
                 raise Overloaded(f"{self.wanted}: {CONTENDERS_MAX} wait for it already")
             case "gone":
-                raise LockLost(f"{self.wanted}: this process has lost its place in the queue: Redis heard nothing of it for too long")
-            case "waits":
+                raise LockLost(f"{self.wanted}: this process has lost its place in the queue: its entry in Redis expired or was removed")
+            case "waits" | "busy":
                 self.saw(contender_of(answer.first, 0), answer.number)
         return answer
 
     def _leave(self) -> None:
         self.entry.stop()
-        self._leaving = self.place.background.start(self.entry.leave_in_the_end())
+        if self.entry.may_exist:
+            self._leaving = self.place.background.start(self.entry.leave_in_the_end())
 
 
 class RedisHold(Hold):
@@ -358,7 +346,8 @@ class RedisHold(Hold):
 
     def _cut_off(self) -> None:
         self._renewing.cancel()
-        self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s")
+        reason = f" ({self._entry.failure})" if self._entry.failure else ""
+        self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s{reason}")
 
     async def _renew(self) -> None:
         timing, pause_ms = self._waiter.place.timing, self._entry.ttl_ms // RENEWALS_PER_TTL
@@ -366,13 +355,13 @@ class RedisHold(Hold):
             await sleep(timing, pause_ms)
             try:
                 answer = await self._entry.stand("stay", self._waiter.description())
-            except RedisError:
+            except QuorateError:
                 pause_ms = TRY_AGAIN_MS
                 continue
             pause_ms = self._entry.ttl_ms // RENEWALS_PER_TTL
             if answer.state != "in":
                 self._entry.stop()
-                self.lose("is not this process's any more in Redis: its time was over there, or it was removed")
+                self.lose("is no longer held by this process: its entry in Redis expired or was removed")
                 return
 
     async def release(self) -> None:
@@ -382,31 +371,21 @@ class RedisHold(Hold):
         self._renewing.cancel()
         self._entry.stop()
         if self.lost.is_set():
-            return  # it has gone, or will in a moment
+            return  # The entry is gone, or expires in a moment.
+        place = self._waiter.place
         try:
-            async with asyncio.timeout(self._entry.left_ms / 1000):  # then it is free in any case
+            async with unless_silent(place._answer_count):
                 await self._entry.leave()
         except GeneratorExit:
-            raise  # the event loop has gone
+            raise  # The event loop has gone.
         except BaseException as error:
-            self._waiter.place.background.start(self._entry.leave_in_the_end())
-            if not isinstance(error, RedisError | TimeoutError):
+            place.background.start(self._entry.leave_in_the_end())
+            if not isinstance(error, QuorateError | TimeoutError):
                 raise
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note
         try:
             await self._entry.stand("stay", self._waiter.description())
-        except RedisError as error:
-            raise Unavailable(f"{self._waiter.place!r} does not answer: {error}; it is told with the next renewal") from error
-
-
-def keys_of(kind: str, name: str) -> list[str]:
-    if not name:
-        raise BadRequest(f"a {kind} needs a name")
-    return [f"{PREFIX}:{what}:{kind}/{name}" for what in ("queue", "deadlines", "descriptions", "token")]
-
-
-def text(value: str | bytes) -> str:
-    """A client with `decode_responses` gives the one, without it the other."""
-    return value if isinstance(value, str) else value.decode()
+        except Unavailable as error:
+            raise Unavailable(f"{error}; the note is sent with the next renewal") from error

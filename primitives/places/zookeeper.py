@@ -1,59 +1,68 @@
-"""Queues for locks in ZooKeeper: its recipe for locks, with ephemeral sequential nodes.
+"""Locks in ZooKeeper: the backend, its waiters and its holders. It follows ZooKeeper's lock recipe, with ephemeral sequential nodes.
 
-Each contender has a node `/quorate/KIND/NAME/GUID-0000000042`, which vanishes with its session. The oldest holds the lock, or the oldest
-`permits` nodes. Its token is the node's czxid: the position in ZooKeeper's log that made it, which grows even where the numbers begin anew.
-
-Who has to wait watches the `permits` nodes before its own: one of these has to go before its turn comes. So a release wakes one waiter, or
-as many as there are permits. The GUID finds a node of which the answer was lost: it is one place in the queue, and none stays behind.
+Each contender has a node `/quorate/KIND/NAME/PREFIX-0000000042`, which vanishes with its session. The oldest `permits` nodes hold the lock
+(zookeeper_queue.py finds them). A token is the node's czxid: the position in ZooKeeper's log that created it, which grows even when the
+sequence numbers start anew. An ID in the node's data identifies a node whose creation was not acknowledged, so none is left behind.
 """
 
 import asyncio
-import re
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from types import TracebackType
-from typing import TYPE_CHECKING
-from urllib.parse import quote
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
-from quorate.cluster.client.scheduling import LoopTiming, sleep
+from quorate.cluster.client.scheduling import LoopTiming, sleep, to_ms
 from quorate.cluster.runtime.clock import unix_ms
-from quorate.cluster.wire.errors import BadRequest, Refused
+from quorate.cluster.wire.errors import Forbidden, Refused, Unavailable
 from quorate.primitives.errors import LockLost
-from quorate.primitives.places.place import Contender, Hold, Place, Wanted
-from quorate.primitives.places.waiter import Waiter, contender_of, refuse_what_only_clusters_have
-from quorate.primitives.places.zookeeper_session import Session, Sessions, answer
+from quorate.primitives.places.per_loop import PerLoop
+from quorate.primitives.places.place import OBSERVE_S, Contender, Hold, Place, Wanted
+from quorate.primitives.places.silence import SILENCE_S, unless_silent
+from quorate.primitives.places.waiter import Waiter, refuse_what_only_clusters_have
+from quorate.primitives.places.zookeeper_queue import Position, QueueView, Removed, folder_of, look, nodes, number_of
+from quorate.primitives.places.zookeeper_queue import in_order as in_order
+from quorate.primitives.places.zookeeper_session import Call, Node, Session, Sessions
 
 if TYPE_CHECKING:
-    from kazoo.protocol.states import ZnodeStat
-with suppress(ModuleNotFoundError):  # `from quorate import *` works without it; to make a place does not
-    from kazoo.exceptions import ConnectionLoss, KazooException, NoNodeError, OperationTimeoutError, SessionExpiredError, SessionMovedError
+    from kazoo.client import KazooClient
+    from kazoo.interfaces import IAsyncResult
+with suppress(ModuleNotFoundError):  # `from quorate import *` works without kazoo; creating the backend does not
+    from kazoo import exceptions
 
-ROOT = "/quorate"
-GUID_CHARS = 32
-IS_CONTENDER = re.compile(rf"[0-9a-f]{{{GUID_CHARS}}}--?[0-9]+")
 SETTLED_MS = 1_000
-"""Whoever holds a lock for so long notes when it got in, and watches whether an operator breaks it. Shorter holds cost nothing more."""
-NUMBERS = 2**32
-"""ZooKeeper's numbers of nodes have 32 bits, and go on with the smallest."""
+"""After this time a holder records when it acquired the lock, and watches for a force-release. Shorter holds cost nothing more."""
+SESSION_COUNT_MAX = 3
+"""A contender that has not joined the queue yet tries this many sessions, if each of them expires."""
 
 
 class ZooKeeperPlace(Place):
-    """An ensemble, by its addresses: "zk1:2181,zk2:2181". It connects when it is first used, and belongs to that event loop. `options` go
-    to kazoo's KazooClient: `use_ssl`, `auth_data`, `default_acl` and others.
+    """The backend for locks, semaphores and elections in ZooKeeper.
 
-    Its sessions end with the process, with `close`, or with the block: `async with ZooKeeperPlace("zk1:2181") as place`."""
+    `hosts` has the form "zk1:2181,zk2:2181". `options` go to kazoo's KazooClient: `use_ssl`, `auth_data`, `default_acl` and others. The
+    backend can be created without a running event loop, and connects when it is first used in one. The sessions of an event loop end with
+    that loop, with `close`, or with the block `async with ZooKeeperPlace("zk1:2181") as place`."""
 
     def __init__(self, hosts: str, **options: object) -> None:
         if find_spec("kazoo") is None:
             raise ModuleNotFoundError('a ZooKeeperPlace needs kazoo: pip install "quorate[zookeeper]"')
-        self.id = uuid4().hex[:16]
-        """Distinguishes the tasks of this process from those of others."""
-        self.sessions = Sessions(hosts, options)
+        self._hosts = hosts
+        self._timing = LoopTiming()
+        self._sessions = PerLoop(lambda: Sessions(hosts, options, self._timing))
 
     def __repr__(self) -> str:
-        return f"ZooKeeper at {self.sessions.hosts}"
+        return f"ZooKeeper at {self._hosts}"
+
+    @property
+    def id(self) -> str:
+        """Distinguishes the tasks of this process and event loop from all others."""
+        return self.sessions.id
+
+    @property
+    def sessions(self) -> Sessions:
+        """The sessions of the running event loop."""
+        return self._sessions.get()
 
     async def __aenter__(self) -> "ZooKeeperPlace":
         return self
@@ -62,130 +71,212 @@ class ZooKeeperPlace(Place):
         await self.close()
 
     async def close(self) -> None:
-        """End the sessions: what is still held is lost, and free at once."""
+        """Ends the sessions of the running event loop. Locks that are still held are lost, and are free at once."""
         await self.sessions.close()
 
     async def enter(self, wanted: Wanted) -> Hold:
         refuse_what_only_clusters_have(wanted, "ZooKeeper")
+        to_ms(wanted.ttl)  # raises BadRequest
         return await ZooKeeperWaiter(self, wanted).enter()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
-        session = await self.sessions.any()
         folder = folder_of(kind, name)
-        try:
+        with self._explaining(), (await self.sessions.any()).reading() as session:
             found = await asyncio.gather(*(look(session, f"{folder}/{node}") for node in await nodes(session, folder)))
-        except KazooException as error:
-            raise refused(self, error) from error
         return sorted((contender for contender in found if contender is not None), key=lambda contender: contender.token)
+
+    async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
+        path = folder_of(kind, name)
+        while True:
+            with self._explaining(), (await self.sessions.any()).reading() as session:
+                folder = await session.read(path)
+                first = None if folder is None else await QueueView(session, path, folder).first()
+            yield first
+            await asyncio.sleep(OBSERVE_S)
+
+    @contextmanager
+    def _explaining(self) -> Iterator[None]:
+        """Translates the errors of kazoo."""
+        try:
+            yield
+        except exceptions.SessionExpiredError as error:
+            raise Unavailable(f"{self!r} does not answer: the session has expired") from error
+        except exceptions.KazooException as error:
+            kind = Forbidden if isinstance(error, exceptions.NoAuthError | exceptions.AuthFailedError) else Refused
+            raise kind(f"{self!r} refuses: {type(error).__name__} {error}".rstrip()) from error
+
+
+class Creation(NamedTuple):
+    """A request that creates a contender's node."""
+
+    call: Call
+    prefix: str
+    folder: Node
+    """The folder before the request, with the data that the request writes."""
+    lowest_number: int
 
 
 class ZooKeeperWaiter(Waiter):
-    """A node, once it is made."""
-
     def __init__(self, place: ZooKeeperPlace, wanted: Wanted) -> None:
-        super().__init__(wanted, LoopTiming(), place.id)
+        super().__init__(wanted, place._timing, place.id)
         self.place = place
         self.folder = folder_of(wanted.kind, wanted.name)
-        self.guid = uuid4().hex
-        self.node = ""
+        self.path = ""
+        """The path of the node, once it is known."""
         self.token = 0
+        self._id = uuid4().hex
         self._session: Session | None = None
-        self._creating: asyncio.Future[tuple[str, ZnodeStat]] | None = None
+        self._creation: Creation | None = None
+
+    def description(self) -> str:
+        return f'{super().description()[:-1]}, "id": "{self._id}"}}'
+
+    def cut_off(self) -> None:
+        if self.path:  # Until then, it goes on with a new session.
+            super().cut_off()
 
     async def _line_up(self) -> Hold:
+        if self.wanted.timeout != 0:
+            return await self._acquire()
         try:
-            if self.wanted.timeout == 0:  # do not write only to find that others are in
-                session = await self.place.sessions.get(self.wanted.ttl)
-                others = in_order(await nodes(session, self.folder))
-                if len(others) >= self.wanted.permits:
-                    await self._look_at_first(session, others)
-                    raise self.why_not()
-            session = await self._create()
-            while blocking := await self._blocking(session):
+            async with unless_silent(lambda: 0 if self._session is None else self._session.answer_count):
+                return await self._acquire()
+        except TimeoutError as error:
+            if type(error) is not TimeoutError:
+                raise  # Busy
+            raise Unavailable(f"{self.wanted}: {self.place!r} does not answer within {SILENCE_S:g} s") from None
+
+    async def _acquire(self) -> Hold:
+        with self.place._explaining():
+            for _ in range(SESSION_COUNT_MAX):
+                session = self._session = await self.place.sessions.get(self.wanted.ttl)
+                session.dependents[self] = None
+                with suppress(exceptions.SessionExpiredError):
+                    await self._wait_for_turn(session, await self._join(session))
+                    if session.is_usable:
+                        return ZooKeeperHold(self, session)
+                del session.dependents[self]
+                session.retire()
+                if self.path or session.is_closed:
+                    break
+        self._is_cut_off = True
+        raise self.why_not()
+
+    async def _join(self, session: Session) -> Position:
+        """Creates exactly one node, however often the request has to be made."""
+        may_write_folder = True
+        while True:
+            folder = await self._open_folder(session)
+            view = QueueView(session, self.folder, folder, self.wanted.permits)
+            if self.wanted.timeout == 0 and view.count >= self.wanted.permits:
+                await self._refuse_if_held(view)
+            is_regular = view.is_regular and may_write_folder
+            creation = self._creation = self._create(session, view, folder, is_regular=is_regular)
+            try:
+                written = await self._await_creation(session, creation)
+            except exceptions.NoNodeError:
+                continue  # The folder has just been deleted.
+            except exceptions.NoAuthError:
+                if not is_regular:
+                    raise
+                may_write_folder = False
+                continue
+            if not self.path:
+                continue
+            if is_regular and (written or await self._open_folder(session)).stat.czxid != folder.stat.czxid:
+                await self.remove(session)  # The folder was replaced, so other waiters would not find this name.
+                self.path, self._creation = "", None
+                continue
+            return Position(session, self.folder, written or folder, self.wanted.permits, self.path.rpartition("/")[2])
+
+    async def _open_folder(self, session: Session) -> Node:
+        while (folder := await session.read(self.folder)) is None:
+            with suppress(exceptions.NodeExistsError):
+                _, stat = await session.ask(lambda client: client.create_async(self.folder, makepath=True, include_data=True))
+                return Node(b"", stat)
+        return folder
+
+    async def _refuse_if_held(self, view: QueueView) -> None:
+        """Raises Busy without a write."""
+        first = await view.first()
+        if first is not None and view.count >= self.wanted.permits:
+            self.saw(first, view.count)
+            raise self.why_not()
+
+    def _create(self, session: Session, view: QueueView, folder: Node, *, is_regular: bool) -> Creation:
+        prefix = view.prefix if is_regular else self._id
+        path, description, folder_data = f"{self.folder}/{prefix}-", self.description().encode(), view.folder_data()
+
+        def create(client: "KazooClient") -> "IAsyncResult[Any]":
+            if not is_regular:
+                return client.create_async(path, description, ephemeral=True, sequence=True, include_data=True)
+            transaction = client.transaction()
+            transaction.create(path, description, ephemeral=True, sequence=True)
+            transaction.set_data(self.folder, folder_data)
+            return transaction.commit_async()
+
+        return Creation(session.submit(create), prefix, Node(folder_data, folder.stat), view.end if is_regular else -(2**31))
+
+    async def _await_creation(self, session: Session, creation: Creation) -> Node | None:
+        """Sets `path` and `token` if the node was created. Returns the folder if the reply describes it."""
+        try:
+            results = await creation.call.result()
+        except (exceptions.ConnectionLoss, exceptions.OperationTimeoutError, exceptions.SessionMovedError):
+            await self._find(session, creation)
+            return None
+        for result in results:  # A failed transaction has an error for each of its operations.
+            if isinstance(result, Exception) and not isinstance(result, exceptions.RolledBackError):
+                raise result
+        path, stat = results
+        self._own(session, path, stat.mzxid)  # One transaction has one zxid, so the folder's mzxid is the node's czxid.
+        return None if creation.prefix == self._id else Node(creation.folder.data, stat)
+
+    async def _find(self, session: Session, creation: Creation) -> None:
+        await session.ask(lambda client: client.sync_async(self.folder))  # The new server may lag behind.
+        for name in sorted(await nodes(session, self.folder), key=number_of):
+            path = f"{self.folder}/{name}"
+            if name.startswith(creation.prefix) and number_of(name) >= creation.lowest_number and path not in session.own_paths:
+                node = await session.read(path)
+                if node is not None and self._id.encode() in node.data:
+                    self._own(session, path, node.stat.czxid)
+                    return
+
+    def _own(self, session: Session, path: str, token: int) -> None:
+        self.path, self.token = path, token
+        session.own_paths.add(path)
+
+    async def _wait_for_turn(self, session: Session, position: Position) -> None:
+        try:
+            has_waited, first_path = False, None
+            while not await position.has_turn():
+                self.saw(self._first, position.ahead_count)
+                if first_path != position.first_path:
+                    first_path = position.first_path
+                    self.saw(await (look(session, first_path) if first_path else position.first(may_list=False)), position.ahead_count)
                 if self.wanted.timeout == 0:
                     raise self.why_not()
-                await self._wait_for_one_of(session, blocking)
-                self.entered_ms = unix_ms()
-        except SessionExpiredError:
-            self._is_cut_off = True
-            raise self.why_not() from None
-        except KazooException as error:
-            raise refused(self.place, error) from error
-        return ZooKeeperHold(self, session)
-
-    async def _create(self) -> Session:
-        """In the queue, in one place, however often it has to be tried."""
-        while True:
-            session = self._session = await self.place.sessions.get(self.wanted.ttl)
-            request = session.client.create_async(
-                f"{self.folder}/{self.guid}-",
-                self.description().encode(),
-                ephemeral=True,
-                sequence=True,
-                makepath=True,
-                include_data=True,
-            )
-            self._creating = asyncio.ensure_future(answer(request))
-            self._creating.add_done_callback(lambda done: done.cancelled() or done.exception())  # whoever has left does not ask for it
-            try:
-                path, stat = await asyncio.shield(self._creating)  # kazoo goes on with it in any case: see _remove
-                self.node, self.token = path.rpartition("/")[2], stat.czxid
-            except SessionExpiredError:
-                session.end()
-                continue
-            except (ConnectionLoss, OperationTimeoutError, SessionMovedError):
-                self.node = await self._find(session)
-                if not self.node:
-                    continue
-                _, stat = await session.ask(session.client.get_async, f"{self.folder}/{self.node}")
-                self.token = stat.czxid
-            session.dependents[self] = None
-            return session
-
-    async def _find(self, session: Session) -> str:
-        return next((node for node in await nodes(session, self.folder) if node.startswith(self.guid)), "")
-
-    async def _blocking(self, session: Session) -> list[str]:
-        """Nodes of which one has to go before the turn comes; none: it has come."""
-        queue = in_order(await nodes(session, self.folder), number_of(self.node))
-        if self.node not in queue:
-            raise LockLost(f"{self.wanted}: somebody has removed this process from the queue")
-        older = queue[: queue.index(self.node)]
-        if len(older) < self.wanted.permits:
-            return []
-        await self._look_at_first(session, older)
-        return older[-self.wanted.permits :]
-
-    async def _look_at_first(self, session: Session, older: list[str]) -> None:
-        first = await look(session, f"{self.folder}/{older[0]}")
-        self.saw(first or self._first, len(older))
-
-    async def _wait_for_one_of(self, session: Session, blocking: list[str]) -> None:
-        changed = asyncio.Event()
-        paths = [f"{self.folder}/{node}" for node in blocking]
-        try:
-            found = await asyncio.gather(*(session.watch(path, changed) for path in paths))
-            if None not in found:
-                await changed.wait()
+                await position.changed.wait()
+                has_waited = True
+            self.entered_ms = unix_ms() if has_waited else 0
+        except Removed:
+            raise LockLost(f"{self.wanted}: somebody has removed this process from the queue") from None
         finally:
-            for path in paths:
-                session.forget(path, changed)
+            position.close()
 
     def _leave(self) -> None:
-        if self._session is not None:
-            self._session.dependents.pop(self, None)
-            self._session.background.start(self.remove(self._session))
+        if (session := self._session) is not None:
+            session.dependents.pop(self, None)
+            if self._creation is not None and not session.withdraw(self._creation.call):
+                session.background.start(self.remove(session))
 
     async def remove(self, session: Session) -> None:
-        """The node, whatever has become of the request that makes it. It ends with the session in any case."""
-        if self._creating is not None:
-            await asyncio.wait([self._creating])
-            if not self.node and self._creating.exception() is None:
-                self.node = self._creating.result()[0].rpartition("/")[2]
-        with suppress(KazooException):
-            node = self.node or await self._find(session)
-            if node:
-                await session.ask(session.client.delete_async, f"{self.folder}/{node}")
+        """Deletes the node, whatever has become of the request that creates it. The end of the session deletes it in any case."""
+        with suppress(exceptions.KazooException):
+            if not self.path and self._creation is not None:
+                await self._await_creation(session, self._creation)
+            if path := self.path:
+                session.own_paths.discard(path)
+                await session.ask(lambda client: client.delete_async(path), is_urgent=True)
 
 
 class ZooKeeperHold(Hold):
@@ -195,7 +286,6 @@ class ZooKeeperHold(Hold):
         super().__init__(waiter.token)
         self._waiter = waiter
         self._session = session
-        self._path = f"{waiter.folder}/{waiter.node}"
         session.dependents.pop(waiter)
         session.dependents[self] = None
         self._is_released = False
@@ -210,90 +300,45 @@ class ZooKeeperHold(Hold):
         self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s")
 
     async def _look(self) -> None:
-        """Whether the node is still there. It can only go with the session, or by an operator's hand."""
+        """Watches the node, which only the end of the session or an operator can delete."""
         await sleep(self._session.timing, SETTLED_MS)
-        changed = asyncio.Event()
+        path, changed = self._waiter.path, asyncio.Event()
         try:
             if self._waiter.entered_ms:
                 await self._describe()
-            while await self._session.watch(self._path, changed) is not None:
+            while all(await self._session.watch([path], changed)):
                 await changed.wait()
                 changed.clear()
-        except NoNodeError:
+        except exceptions.NoNodeError:
             pass
-        except KazooException:
-            return  # the session tells
+        except exceptions.KazooException:
+            return  # The session reports its own end.
         finally:
-            self._session.forget(self._path, changed)
+            self._session.forget(path, changed)
         self.lose("was taken away by an operator")
 
     async def release(self) -> None:
         if self._is_released:
             return
         self._is_released = True
-        self._session.dependents.pop(self, None)
+        session = self._session
+        session.dependents.pop(self, None)
+        session.own_paths.discard(self._waiter.path)
         self._looking.cancel()
         if self.lost.is_set():
-            return  # it has gone, or goes with the session
-        try:
-            await answer(self._session.client.delete_async(self._path))
-        except (NoNodeError, SessionExpiredError):
-            return  # it is gone
-        except GeneratorExit:
-            raise  # the event loop has gone
-        except BaseException as error:
-            self._session.background.start(self._waiter.remove(self._session))
-            if not isinstance(error, KazooException):
-                raise
+            return  # The node is gone, or goes with the session.
+        removing = session.background.start(self._waiter.remove(session))
+        if session.is_connected:
+            with suppress(TimeoutError):
+                async with unless_silent(lambda: session.answer_count):
+                    await asyncio.wait([removing])
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note
-        try:
+        # After these errors the lock is lost, which is reported separately.
+        with self._waiter.place._explaining(), suppress(exceptions.NoNodeError, exceptions.SessionExpiredError):
             await self._describe()
-        except (NoNodeError, SessionExpiredError):
-            return  # it is lost, and this is being told
-        except KazooException as error:
-            raise refused(self._waiter.place, error) from error
 
     async def _describe(self) -> None:
-        await self._session.ask(self._session.client.set_async, self._path, self._waiter.description().encode())
-
-
-def folder_of(kind: str, name: str) -> str:
-    if not name:
-        raise BadRequest(f"a {kind} needs a name")
-    return f"{ROOT}/{kind}/{quote(name, safe='').replace('.', '%2E')}"  # "." and ".." are no names of nodes
-
-
-def number_of(node: str) -> int:
-    return int(node[GUID_CHARS + 1 :])
-
-
-def in_order(found: Sequence[str], own: int | None = None) -> list[str]:
-    """The oldest first. The numbers run in a circle, so "older" is what is less than half of it behind."""
-    numbers = {node: number_of(node) for node in found}
-    start = next(iter(numbers.values()), 0) if own is None else own
-    return sorted(found, key=lambda node: (numbers[node] - start + NUMBERS // 2) % NUMBERS)
-
-
-async def nodes(session: Session, folder: str) -> list[str]:
-    """Of all contenders, in no order."""
-    try:
-        found: list[str] = await session.ask(session.client.get_children_async, folder)
-    except NoNodeError:
-        return []
-    return [node for node in found if IS_CONTENDER.fullmatch(node)]
-
-
-async def look(session: Session, path: str) -> Contender | None:
-    description: bytes
-    stat: ZnodeStat
-    try:
-        description, stat = await session.ask(session.client.get_async, path)
-    except NoNodeError:
-        return None
-    return contender_of(description, stat.czxid)
-
-
-def refused(place: ZooKeeperPlace, error: "KazooException") -> Refused:
-    return Refused(f"{place!r} refuses: {type(error).__name__} {error}".rstrip())
+        path, description = self._waiter.path, self._waiter.description().encode()
+        await self._session.ask(lambda client: client.set_async(path, description))

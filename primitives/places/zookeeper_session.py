@@ -1,139 +1,177 @@
-"""One ZooKeeper session for an event loop: kazoo's client, whose threads hand everything to the loop, and how long the session lives for
-certain.
+"""One ZooKeeper session on an event loop: its requests, its watches, and how long it is certain to live.
 
-The rule: the session counts as lost before the ensemble can end it, by this process's own clock. kazoo tells of a lost session only once it
-reaches a server again.
+The session counts as lost, by this process's clock, before the ensemble can expire it. kazoo reports an expired session only once it
+reaches a server again. Requests wait here and not in kazoo, so those that are given up during an outage are never sent.
 """
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
-from threading import Thread
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from uuid import uuid4
 
-from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, LoopTiming, sleep, to_ms
+from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing, sleep, to_ms
 from quorate.cluster.wire.errors import Unavailable
+from quorate.primitives.places.session_pool import SessionPool
+from quorate.primitives.places.zookeeper_client import CLOSE_S_MAX, CONNECT_S_MAX, Operation, ThreadedClient
 
 if TYPE_CHECKING:
-    from kazoo.interfaces import IAsyncResult
-    from kazoo.protocol.states import WatchedEvent, ZnodeStat
+    from kazoo.protocol.states import ZnodeStat
 with suppress(ModuleNotFoundError):  # see ZooKeeperPlace
-    from kazoo.client import KazooClient
-    from kazoo.exceptions import ConnectionLoss, KazooException, NoNodeError, OperationTimeoutError, SessionMovedError
-    from kazoo.protocol.states import KazooState
+    from kazoo.exceptions import ConnectionLoss, KazooException, NoNodeError, OperationTimeoutError, SessionExpiredError, SessionMovedError
+
+    INTERRUPTED = ConnectionLoss, OperationTimeoutError, SessionMovedError
+    """After these errors the request may or may not have been executed, and the session may still live."""
 
 RENEWALS_PER_TTL = 3
-CONNECT_S_MAX = 10.0
-"""An ensemble that does not answer for so long is not there."""
-CLOSE_S_MAX = 1.0
-"""Closing tells the ensemble, but does not wait long for it."""
 READER_TTL_S = 10.0
-"""Of a session that is only there to read."""
+"""The ttl of a session that is opened only to read."""
 TRY_AGAIN_MS = 100
-"""After a lost connection."""
-
-T = TypeVar("T")
+"""The pause before an interrupted request is repeated."""
+IN_FLIGHT_MAX = 64
+"""A renewal or a release waits behind at most this many requests."""
 
 
 class Dependent(Protocol):
-    """What ends with the session."""
+    """A holder or waiter, which ends with the session."""
 
     def cut_off(self) -> None: ...
 
 
-class Session:
-    """Everything shares it that one place holds with the same ttl."""
+class Node(NamedTuple):
+    data: bytes
+    stat: "ZnodeStat"
 
-    def __init__(self, hosts: str, ttl: float, options: dict[str, object]) -> None:
-        self.client = KazooClient(hosts, timeout=ttl, **options)
-        self.timing = LoopTiming()
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """A request. Its reply is the result or the exception, so that a reply that nobody awaits is not logged."""
+
+    operation: Operation
+    reply: "asyncio.Future[Any]"
+
+    async def result(self) -> Any:
+        """Cancelling the caller does not affect the request."""
+        reply = self.reply.result() if self.reply.done() else await asyncio.shield(self.reply)
+        if isinstance(reply, Exception):
+            raise reply.with_traceback(None)
+        return reply
+
+
+@dataclass(slots=True)
+class Watch:
+    """One node, as all its watchers in this session see it."""
+
+    watchers: dict[asyncio.Event, None] = field(default_factory=dict)
+    reading: Call | None = None
+    """The request that has set the watch. Its reply holds until the watch fires."""
+    is_deleted: bool = False
+
+
+class Session:
+    """Is shared by all holders and waiters of one backend that have the same ttl."""
+
+    def __init__(self, hosts: str, ttl: float, options: dict[str, Any], timing: Timing) -> None:
+        self.timing = timing
         self.background = BackgroundTasks()
         self.dependents: dict[Dependent, None] = {}
-        self.is_over = False
-        self._loop = asyncio.get_running_loop()
+        self.own_paths: set[str] = set()
+        """The nodes that are known to belong to a holder or waiter of this session."""
+        self.is_connected = False
+        self.is_closed = False
+        """True if the backend was closed, so that waiters must not open another session."""
+        self.answer_count = 0
+        self._error: Exception | None = None
+        """Why the session has ended."""
         self._wanted_ttl_ms = self._ttl_ms = to_ms(ttl)
         self._renewed_ms = 0
         self._certain_ms = 0
-        self._is_connected = asyncio.Event()
         self._expiry: Cancellable | None = None
-        self._waiting: dict[str, dict[asyncio.Event, None]] = {}
-        """By path: who waits for a change there."""
-        # kazoo does not tell what session timeout the server has granted, and when it asked.
-        self._connect, self.client._connection._connect = self.client._connection._connect, self._connect_and_tell
+        self._renewing: asyncio.Task[None] | None = None
+        self._urgent: OrderedDict[Call, None] = OrderedDict()
+        self._backlog: OrderedDict[Call, None] = OrderedDict()
+        self._in_flight: set[Call] = set()
+        self._watches: dict[str, Watch] = {}
+        self._loop = asyncio.get_running_loop()
+        self._client = ThreadedClient(hosts, ttl, options, timing.now_ms, self)
+
+    # Life cycle
 
     @property
     def left_ms(self) -> int:
-        """So long it lives for certain."""
-        return 0 if self.is_over else max(0, self._certain_ms - self.timing.now_ms())
+        """How long the session is certain to live."""
+        return 0 if self._error is not None else max(0, self._certain_ms - self.timing.now_ms())
+
+    @property
+    def is_usable(self) -> bool:
+        return self.left_ms > 0
 
     async def start(self) -> None:
-        """Unavailable if nobody answers."""
-        self.client.add_listener(self._on_state)
-        self.client.start_async()
+        """Returns once the server has answered a request, or the session has expired. Raises TimeoutError or an error of kazoo."""
         try:
             async with asyncio.timeout(CONNECT_S_MAX):
-                await self._is_connected.wait()
-        except BaseException as error:
-            self.end()
-            if isinstance(error, TimeoutError):
-                hosts = ",".join(f"{host}:{port}" for host, port in self.client.hosts)
-                raise Unavailable(f"ZooKeeper at {hosts} does not answer") from None
+                await self.ask(lambda client: client.sync_async("/"))
+        except SessionExpiredError:
+            self.retire()
+        except BaseException:
+            self.retire()
             raise
-        self.background.start(self._renew())
+        else:
+            self._renewing = self.background.start(self._renew())
+            self._renewing.add_done_callback(lambda _: self.retire())  # The end of the event loop cancels the task.
 
-    def end(self) -> None:
-        """Tell all that depend on it. Its nodes vanish when the ensemble hears of it, or after the ttl."""
-        if self.is_over:
+    def retire(self) -> None:
+        self.end(SessionExpiredError())
+
+    def end(self, error: Exception) -> None:
+        """Fails all requests and notifies the dependents. The nodes vanish when the ensemble hears of it, or after the ttl."""
+        if self._error is not None:
             return
-        self.is_over = True
+        self._error, self.is_connected = error, False
         if self._expiry is not None:
             self._expiry.cancel()
-        self.stopping = Thread(target=self._stop, name="quorate-zookeeper-stop", daemon=True)
-        self.stopping.start()
+        self._client.stop()
         for dependent in list(self.dependents):
             dependent.cut_off()
+        for calls in (self._in_flight, self._urgent, self._backlog):
+            for call in calls:
+                call.reply.set_result(error)
+            calls.clear()
+        if self._renewing is not None:
+            self._renewing.cancel()
 
-    def _stop(self) -> None:
-        """Waits for kazoo's threads."""
-        with suppress(KazooException):
-            self.client.stop()
-            self.client.close()
+    async def wait_closed(self) -> None:
+        await self.background.close()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(2 * CLOSE_S_MAX):
+                await self._client.stopped.wait()
 
-    async def ask(self, request: "Callable[..., IAsyncResult[T]]", *arguments: object) -> T:
-        """One of kazoo's asynchronous calls that may be repeated: it is, while the connection is lost and the session lives.
-        KazooException."""
-        while True:
-            try:
-                return await answer(request(*arguments))
-            except (ConnectionLoss, OperationTimeoutError, SessionMovedError):
-                await sleep(self.timing, TRY_AGAIN_MS)
-
-    async def watch(self, path: str, changed: asyncio.Event) -> "tuple[bytes, ZnodeStat] | None":
-        """This node, if it is there. The event is set with its next change, and maybe without one, until `forget`."""
-        self._waiting.setdefault(path, {})[changed] = None
+    @contextmanager
+    def reading(self) -> Iterator["Session"]:
+        """Keeps the pool from closing the session as idle."""
+        reader = _Reader()
+        self.dependents[reader] = None
         try:
-            return await self.ask(self.client.get_async, path, self._on_change)  # `exists` would leave a watch on what is gone
-        except NoNodeError:
-            return None
-
-    def forget(self, path: str, changed: asyncio.Event) -> None:
-        waiting = self._waiting.get(path, {})
-        waiting.pop(changed, None)
-        if not waiting:
-            self._waiting.pop(path, None)
+            yield self
+        finally:
+            del self.dependents[reader]
 
     async def _renew(self) -> None:
-        """`sync` goes through the leader, which ends sessions. It knows of a session by what the other servers pass on to it every half
-        tick: by the time it answers a `sync`, it has heard of the one before."""
-        while not self.is_over:
+        """`sync` goes through the leader, which expires sessions. The other servers report their sessions to it every half tick, so by the
+        time that it answers a `sync`, it has heard of the one before."""
+        while self._error is None:
             await sleep(self.timing, self._ttl_ms // RENEWALS_PER_TTL)
             sent_ms = self.timing.now_ms()
-            try:
-                await answer(self.client.sync_async("/"))
-            except KazooException:
-                continue
-            self._extend(self._renewed_ms)
-            self._renewed_ms = sent_ms
+            call = self.submit(lambda client: client.sync_async("/"), is_urgent=True)
+            if self.is_connected and self.withdraw(call):
+                self._send(call)  # Not even a burst of releases delays it.
+            with suppress(KazooException):
+                await call.result()
+                self._extend(self._renewed_ms)
+                self._renewed_ms = sent_ms
 
     def _extend(self, heard_ms: int) -> None:
         self._certain_ms = max(self._certain_ms, heard_ms + self._ttl_ms)
@@ -144,93 +182,159 @@ class Session:
         if self.left_ms > 0:
             self._expiry = self.timing.call_later(self.left_ms, self._watch_expiry)
         else:
-            self.end()
+            self.retire()
 
-    def _on_connected(self, asked_ms: int, granted_ms: int) -> None:
+    def on_granted(self, asked_ms: int, granted_ms: int) -> None:
         self._ttl_ms = min(self._wanted_ttl_ms, granted_ms)
         self._renewed_ms = max(self._renewed_ms, asked_ms)
         self._extend(asked_ms)
-        self._is_connected.set()
 
-    def _wake(self, path: str | None) -> None:
-        """Without a path the connection was lost, and all watches with it."""
-        for waiting in [self._waiting.get(path, {})] if path is not None else list(self._waiting.values()):
-            for changed in waiting:
+    def on_connected(self) -> None:
+        self.is_connected = self._error is None
+        self._send_waiting()
+
+    def on_disconnected(self) -> None:
+        self.is_connected = False
+        for path in self._watches:
+            self.on_changed(path, is_deleted=False)
+
+    # Requests
+
+    def submit(self, operation: Operation, *, is_urgent: bool = False) -> Call:
+        """Queues a request, which is sent once and only while the session is connected."""
+        call = Call(operation, self._loop.create_future())
+        if self._error is not None:
+            call.reply.set_result(self._error)
+        else:
+            (self._urgent if is_urgent else self._backlog)[call] = None
+            self._send_waiting()
+        return call
+
+    def withdraw(self, call: Call) -> bool:
+        """Removes the request if it has not been sent, and returns whether that was so."""
+        for calls in (self._urgent, self._backlog):
+            if call in calls:
+                del calls[call]
+                return True
+        return False
+
+    async def ask(self, operation: Operation, *, is_urgent: bool = False) -> Any:
+        """Makes a request that is safe to repeat, and returns its result. Raises the errors of kazoo."""
+        return await self.finish(self.submit(operation, is_urgent=is_urgent))
+
+    async def finish(self, call: Call) -> Any:
+        """Waits for the result of a request, and repeats the request after a lost connection."""
+        while True:
+            try:
+                return await call.result()
+            except INTERRUPTED:
+                await sleep(self.timing, TRY_AGAIN_MS)
+            finally:
+                self.withdraw(call)
+            call = self.submit(call.operation, is_urgent=True)
+
+    async def read(self, path: str) -> Node | None:
+        try:
+            return Node(*await self.ask(lambda client: client.get_async(path)))
+        except NoNodeError:
+            return None
+
+    def _send_waiting(self) -> None:
+        while self.is_connected and len(self._in_flight) < IN_FLIGHT_MAX and (calls := self._urgent or self._backlog):
+            self._send(calls.popitem(last=False)[0])
+
+    def _send(self, call: Call) -> None:
+        self._in_flight.add(call)
+        self._client.call(call.operation, partial(self._on_reply, call))
+
+    def _on_reply(self, call: Call, reply: object) -> None:
+        if call in self._in_flight:
+            self._in_flight.remove(call)
+            self.answer_count += not isinstance(reply, INTERRUPTED)
+            call.reply.set_result(reply)
+            self._send_waiting()
+
+    # Watches
+
+    async def watch(self, paths: Sequence[str], changed: asyncio.Event) -> list[bool]:
+        """Returns whether each node exists. Until `forget`, the event is set when one of them changes, and possibly at other times.
+
+        A node that is being watched already costs no request. A deleted path must never be created again."""
+        for path in paths:
+            self._watches.setdefault(path, Watch()).watchers[changed] = None
+            self._arm(path)
+        return [await self._exists(path) for path in paths]
+
+    def _arm(self, path: str) -> Call | None:
+        """Returns the request that sets the watch, or None if the node is gone."""
+        watch = self._watches[path]
+        if watch.reading is None and not watch.is_deleted:  # `exists` would leave a watch on a node that is gone.
+            watch.reading = self.submit(lambda client: client.get_async(path, self._client.watcher))
+        return None if watch.is_deleted else watch.reading
+
+    async def _exists(self, path: str) -> bool:
+        watch = self._watches[path]
+        while (reading := self._arm(path)) is not None:
+            try:
+                await reading.result()
+                return True
+            except NoNodeError:
+                watch.is_deleted = True
+            except INTERRUPTED:
+                if watch.reading is reading:
+                    watch.reading = None
+                await sleep(self.timing, TRY_AGAIN_MS)
+        return False
+
+    def is_deleted(self, path: str) -> bool:
+        """Whether a watched node is known to be gone."""
+        return path in self._watches and self._watches[path].is_deleted
+
+    def forget(self, path: str, changed: asyncio.Event) -> None:
+        if (watch := self._watches.get(path)) is not None:
+            watch.watchers.pop(changed, None)
+            if not watch.watchers:
+                del self._watches[path]
+                if watch.reading is not None:
+                    self.withdraw(watch.reading)
+
+    def on_changed(self, path: str, is_deleted: bool) -> None:
+        if (watch := self._watches.get(path)) is not None:
+            watch.reading = None
+            watch.is_deleted |= is_deleted
+            for changed in watch.watchers:
                 changed.set()
 
-    # In kazoo's threads:
 
-    def _connect_and_tell(self, *where: object) -> tuple[float, float]:
-        asked_ms = self.timing.now_ms()
-        read_timeout_ms, connect_timeout_ms = self._connect(*where)
-        self._tell(self._on_connected, asked_ms, round(read_timeout_ms * 1.5))  # kazoo reads for two thirds of the session timeout
-        return read_timeout_ms, connect_timeout_ms
-
-    def _on_state(self, state: str) -> None:
-        if state == KazooState.LOST:
-            self._tell(self.end)
-
-    def _on_change(self, event: "WatchedEvent") -> None:
-        self._tell(self._wake, event.path)
-
-    def _tell(self, callback: Callable[..., None], *arguments: object) -> None:
-        with suppress(RuntimeError):  # the loop is closed: nobody is left to be told
-            self._loop.call_soon_threadsafe(callback, *arguments)
+class _Reader:
+    def cut_off(self) -> None:
+        """A reader learns of the end of the session from its requests."""
 
 
-class Sessions:
-    """Those of one place, by their ttl."""
+class Sessions(SessionPool[Session]):
+    """The sessions of one backend in one event loop."""
 
-    def __init__(self, hosts: str, options: dict[str, object]) -> None:
+    def __init__(self, hosts: str, options: dict[str, Any], timing: Timing) -> None:
+        super().__init__(timing, BackgroundTasks())
+        self.id = uuid4().hex[:16]
         self.hosts = hosts
         self._options = options
-        self._sessions: dict[float, Session] = {}
-        self._connecting = asyncio.Lock()
 
-    async def get(self, ttl: float) -> Session:
-        """A new one where the last one was lost."""
-        session = self._sessions.get(ttl)
-        if session is not None and session.left_ms:
-            return session
-        async with self._connecting:
-            session = self._sessions.get(ttl)
-            if session is None or not session.left_ms:
-                if session is not None:
-                    session.end()
-                session = Session(self.hosts, ttl, self._options)
-                await session.start()
-                self._sessions[ttl] = session
+    async def _open(self, ttl: float) -> Session:
+        session = Session(self.hosts, ttl, self._options, self._timing)
+        try:
+            await session.start()
+        except TimeoutError:
+            raise Unavailable(f"ZooKeeper at {self.hosts} does not answer") from None
         return session
 
     async def any(self) -> Session:
-        """To read with."""
-        return next((session for session in self._sessions.values() if session.left_ms), None) or await self.get(READER_TTL_S)
+        """Returns a session to read with."""
+        return next((session for session in self.sessions if session.is_usable), None) or await self.get(READER_TTL_S)
 
     async def close(self) -> None:
-        sessions, self._sessions = list(self._sessions.values()), {}
+        sessions = self.drain()
         for session in sessions:
-            session.end()
-            await session.background.close()
-        for session in sessions:
-            await asyncio.to_thread(session.stopping.join, CLOSE_S_MAX)
-
-
-async def answer(result: "IAsyncResult[T]") -> T:
-    """Of one of kazoo's asynchronous calls. Whoever stops waiting does not stop the call."""
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[T] = loop.create_future()
-
-    def settle() -> None:
-        if future.done():
-            return
-        if result.exception is None:
-            future.set_result(result.value)
-        else:
-            future.set_exception(result.exception)
-
-    def tell(_: object) -> None:
-        with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(settle)
-
-    result.rawlink(tell)
-    return await future
+            session.is_closed = True
+            session.retire()
+        await asyncio.gather(self._background.close(), *(session.wait_closed() for session in sessions))

@@ -1,4 +1,4 @@
-"""One private Redis server and one ZooKeeper server for a whole run of the tests, shared by its workers, as the databases are."""
+"""Private Redis and ZooKeeper servers. One of each is shared by a whole run; a test that disturbs or measures a server has its own."""
 
 import os
 import shutil
@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.databases import RUN, Server, running
 
-__all__ = ["RedisServer", "ZooKeeperServer", "redis_server", "zookeeper_server"]
+__all__ = ["RedisServer", "ZooKeeperServer", "own_redis", "own_zookeeper", "redis_server", "zookeeper_server"]
 
 JARS = (Path("/usr/share/java/zookeeper.jar"), Path("/usr/share/java/slf4j-simple.jar"))
 
@@ -70,7 +70,8 @@ class ZooKeeperServer(PlainServer):
         words = ["-Xmx200m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]  # it lives for a minute
         words += ["-Xrs"]  # else SIGQUIT does not end it
         words += ["-Dzookeeper.forceSync=no", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", os.pathsep.join(map(str, JARS))]
-        return ["java", *words, "org.apache.zookeeper.server.ZooKeeperServerMain", str(self.folder / "zoo.cfg")]
+        java = ["java", *words, "org.apache.zookeeper.server.ZooKeeperServerMain", str(self.folder / "zoo.cfg")]
+        return ["sh", "-c", 'echo $$ >pid; exec "$@"', "sh", *java]
 
 
 @pytest.fixture(scope="session")
@@ -82,4 +83,17 @@ def redis_server() -> Iterator[Server]:
 @pytest.fixture(scope="session")
 def zookeeper_server() -> Iterator[Server]:
     with running(ZooKeeperServer, RUN) as server:
+        yield server
+
+
+@pytest.fixture
+def own_redis() -> Iterator[Server]:
+    with running(RedisServer, "") as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def own_zookeeper() -> Iterator[Server]:
+    """A test that stops it must start it again."""
+    with running(ZooKeeperServer, "") as server:
         yield server

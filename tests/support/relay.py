@@ -19,6 +19,8 @@ class Relay:
         self._lost: tuple[Lost, bytes] | None = None
         self._sent_before = b""
         self.port = 0
+        self.byte_count = 0
+        """The bytes that have been forwarded, in both directions."""
         self.ended = asyncio.Event()
         """Connections that are still open end too: a pool may keep some."""
         self.connections: set[asyncio.Task[None] | None] = set()
@@ -64,11 +66,13 @@ class Relay:
                         return
                     is_cut = True
                 await lets_pass.wait()
+                self.byte_count += len(data)
                 server_writer.write(data)
 
         async def answer() -> None:
             while (data := await server_reader.read(CHUNK_BYTES)) and not is_cut:
                 await lets_pass.wait()
+                self.byte_count += len(data)
                 writer.write(data)
             await lets_pass.wait()  # not even the end is heard of
 

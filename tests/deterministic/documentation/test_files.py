@@ -18,7 +18,7 @@ HISTORIES, LOCKS, SERVICES, TRANSACTIONS = "docs/histories.md", "docs/locks.md",
 """Pages whose examples have a test file of their own."""
 TESTED = {
     "console": (*TOURS, *COMMANDS, *PROGRAMS, HISTORIES, SERVICES, TRANSACTIONS),
-    "python": (*TOURS, *SESSIONS, *PROGRAMS, HISTORIES, LOCKS, SERVICES),
+    "python": ("docs/locks-backends.md", *TOURS, *SESSIONS, *PROGRAMS, HISTORIES, LOCKS, SERVICES),
     "toml": ("docs/configuration.md", "docs/groups.md", "docs/proxy.md", "docs/security.md", SERVICES, TRANSACTIONS),
     "yaml": ("docs/chaos.md",),
     "json": (HISTORIES,),

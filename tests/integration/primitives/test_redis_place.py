@@ -1,7 +1,6 @@
 """What can go wrong between a program and Redis, beside what every place for locks has to bear."""
 
 import asyncio
-from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 
 import pytest
@@ -12,13 +11,13 @@ from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisPlace
 from quorate.primitives.places.place import Wanted
 from quorate.primitives.places.redis import LEAVE, Entry, keys_of
 from tests.contracts.places import LONG_S, SHORT_S, line_up, lock, name
-from tests.support.databases import Server, running
-from tests.support.lock_servers import RedisServer, redis_server
+from tests.support.databases import Server
+from tests.support.lock_servers import own_redis, redis_server
 from tests.support.primitives.backends import RedisWorld, entered
 from tests.support.relay import Lost
 from tests.support.waiting import PATIENCE_S, doubling, until
 
-__all__ = ["entered", "name", "redis_server"]
+__all__ = ["entered", "name", "own_redis", "redis_server"]
 
 
 @pytest.fixture
@@ -65,14 +64,8 @@ async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisW
     assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
 
 
-@pytest.fixture
-def own_server() -> Iterator[Server]:
-    with running(RedisServer, "") as server:
-        yield server
-
-
-async def test_a_lost_publication_is_made_up_for(own_server: Server, entered: AsyncExitStack, name: str) -> None:
-    world = RedisWorld(entered, own_server)  # all its subscribers are cut off
+async def test_a_lost_publication_is_made_up_for(own_redis: Server, entered: AsyncExitStack, name: str) -> None:
+    world = RedisWorld(entered, own_redis)  # all its subscribers are cut off
     place, other = await world.place(), await world.place()
     hold = await place.enter(lock(name, ttl=1000))
     waiting = await line_up(other, lock(name, ttl=1000))

@@ -1,15 +1,17 @@
 """Lock backends that reach their servers through a relay, so that a test can cut the connection."""
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 
 import pytest
-from redis.asyncio import Redis
+from redis.asyncio import Redis, RedisCluster
 
 from quorate import RedisPlace, ZooKeeperPlace, connect
 from quorate.primitives.places.keys import place_of
 from quorate.primitives.places.place import Place
 from tests.support.databases import Server
+from tests.support.primitives.costs import Cost
 from tests.support.relay import Relay, relay
 from tests.support.waiting import PATIENCE_S
 
@@ -51,25 +53,65 @@ class ClusterWorld(RelayedWorld):
         return place
 
 
-class RedisWorld(RelayedWorld):
+class ServerWorld(RelayedWorld):
     def __init__(self, entered: AsyncExitStack, server: Server) -> None:
         super().__init__(entered)
         self.server = server
 
-    async def place(self) -> Place:
+    @property
+    def byte_count(self) -> int:
+        return sum(each.byte_count for relays in self.relays.values() for each in relays)
+
+
+class RedisWorld(ServerWorld):
+    async def place(self, **options: object) -> Place:
         [through] = await self.relay(self.server.port)
-        place = RedisPlace(await self.entered.enter_async_context(Redis(port=through.port)))
+        redis = await self.entered.enter_async_context(Redis(port=through.port, **options))
+        place = await self.entered.enter_async_context(RedisPlace(redis))
         self.relays[place] = [through]
         return place
 
+    async def cost(self) -> Cost:
+        """Needs a server of its own. The requests include the commands inside scripts, and the entries are the tokens."""
+        async with Redis(port=self.server.port) as operator:
+            calls = {name.removeprefix("cmdstat_"): stats["calls"] for name, stats in (await operator.info("commandstats")).items()}
+        request_count = sum(count for name, count in calls.items() if not name.startswith(("info", "hello", "client")))
+        return Cost(request_count, self.byte_count, calls.get("incr", 0))
 
-class ZooKeeperWorld(RelayedWorld):
-    def __init__(self, entered: AsyncExitStack, server: Server) -> None:
+
+class RedisClusterWorld(RelayedWorld):
+    def __init__(self, entered: AsyncExitStack, servers: list[Server]) -> None:
         super().__init__(entered)
-        self.server = server
+        self.ports = [server.port for server in servers]
 
-    async def place(self) -> Place:
+    async def place(self, **options: object) -> Place:
+        relays = await self.relay(*self.ports)
+        through = {port: each.port for port, each in zip(self.ports, relays)}
+        redis = RedisCluster("127.0.0.1", relays[0].port, address_remap=lambda address: (address[0], through[address[1]]), **options)
+        place = await self.entered.enter_async_context(RedisPlace(redis))
+        self.relays[place] = relays
+        return place
+
+
+class ZooKeeperWorld(ServerWorld):
+    _question_count = 0
+
+    async def place(self, **options: object) -> Place:
         [through] = await self.relay(self.server.port)
-        place = await self.entered.enter_async_context(ZooKeeperPlace(f"127.0.0.1:{through.port}"))
+        place = await self.entered.enter_async_context(ZooKeeperPlace(f"127.0.0.1:{through.port}", **options))
         self.relays[place] = [through]
         return place
+
+    async def status(self) -> dict[str, str]:
+        """The answer to `srvr`, which the server counts as a packet and as a connection."""
+        self._question_count += 1
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.server.port)
+        writer.write(b"srvr")
+        lines = (await reader.read()).decode().splitlines()
+        writer.close()
+        return dict(line.split(": ", 1) for line in lines)
+
+    async def cost(self) -> Cost:
+        """Needs a server of its own. The entries are the transactions in its log."""
+        status = await self.status()
+        return Cost(int(status["Received"]) - self._question_count, self.byte_count, int(status["Zxid"], 16))

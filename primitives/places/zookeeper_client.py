@@ -1,0 +1,177 @@
+"""Runs a kazoo client in a thread of its own, and reports to an event loop.
+
+No kazoo call runs on the event loop, because even the asynchronous ones can block. Only kazoo's public interface is used. kazoo does not
+report the session timeout that the server has granted, so it is read from the server's first message, through the socket that kazoo's
+handler creates.
+"""
+
+import asyncio
+import socket
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from threading import Thread, Timer
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from kazoo.interfaces import IAsyncResult
+    from kazoo.protocol.states import WatchedEvent
+with suppress(ModuleNotFoundError):  # see ZooKeeperPlace
+    from kazoo.client import KazooClient
+    from kazoo.exceptions import AuthFailedError, SessionExpiredError
+    from kazoo.handlers.threading import SequentialThreadingHandler
+    from kazoo.protocol.states import EventType, KazooState, KeeperState
+
+CONNECT_S_MAX = 10.0
+"""An ensemble that does not answer for this long is unreachable."""
+CLOSE_S_MAX = 1.0
+"""The server has this long to confirm the end of a session. Then the socket is shut down, which ends kazoo's threads."""
+LOOP_CHECK_S = 5.0
+"""An idle thread checks this often whether its event loop has been closed."""
+RECONNECT = {"max_tries": -1, "delay": 0.1, "max_delay": 1.0}
+"""The default `connection_retry`. kazoo's own backoff grows to an hour, which no session survives."""
+CONNECT_RESPONSE = struct.Struct("!iii")
+"""The beginning of the server's first message: its length, the protocol version, and the session timeout in milliseconds."""
+
+Operation = Callable[["KazooClient"], "IAsyncResult[Any]"]
+"""Makes one asynchronous call of kazoo."""
+
+
+class Listener(Protocol):
+    """Is called on the event loop."""
+
+    def on_granted(self, asked_ms: int, granted_ms: int) -> None:
+        """The server has accepted a connection that was opened at `asked_ms`, with this session timeout."""
+
+    def on_connected(self) -> None: ...
+
+    def on_disconnected(self) -> None:
+        """The connection and all its watches are lost. The session may survive."""
+
+    def on_changed(self, path: str, is_deleted: bool) -> None: ...
+
+    def end(self, error: Exception) -> None:
+        """The session is over, or the client cannot be started."""
+
+
+class ThreadedClient:
+    def __init__(self, hosts: str, ttl: float, options: dict[str, Any], now_ms: Callable[[], int], listener: Listener) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._listener = listener
+        self._now_ms = now_ms
+        self._operations: SimpleQueue[tuple[Operation, Callable[[Any], None]] | None] = SimpleQueue()
+        self.stopped = asyncio.Event()
+        """Set when kazoo's threads have ended."""
+        Thread(target=self._run, args=(hosts, ttl, options), name="quorate-zookeeper", daemon=True).start()
+
+    def call(self, operation: Operation, on_reply: Callable[[Any], None]) -> None:
+        """`on_reply` is called on the event loop with the result or the exception."""
+        self._operations.put((operation, on_reply))
+
+    def stop(self) -> None:
+        self._operations.put(None)
+
+    # The remaining methods run in other threads.
+
+    def watcher(self, event: "WatchedEvent") -> None:
+        """The `watch` argument for kazoo's calls."""
+        if event.path is not None:
+            self._tell(self._listener.on_changed, event.path, event.type == EventType.DELETED)
+
+    def _run(self, hosts: str, ttl: float, options: dict[str, Any]) -> None:
+        try:
+            on_granted = partial(self._tell, self._listener.on_granted)
+            handler = TappedHandler(options.get("handler") or SequentialThreadingHandler(), self._now_ms, on_granted)
+            client = KazooClient(hosts, timeout=ttl, **{"connection_retry": RECONNECT, **options, "handler": handler})
+            client.add_listener(partial(self._on_state, client))
+            try:
+                client.start_async()
+                self._serve(client)
+            finally:
+                deadline = Timer(CLOSE_S_MAX, handler.abort)
+                deadline.start()
+                client.stop()
+                client.close()
+                deadline.cancel()
+        except Exception as error:
+            self._tell(self._listener.end, error)
+        finally:
+            self._tell(self.stopped.set)
+
+    def _serve(self, client: "KazooClient") -> None:
+        while not self._loop.is_closed():
+            with suppress(Empty):
+                if (next_call := self._operations.get(timeout=LOOP_CHECK_S)) is None:
+                    return
+                operation, on_reply = next_call
+                try:
+                    operation(client).rawlink(partial(self._on_result, on_reply))
+                except Exception as error:
+                    self._tell(on_reply, error)
+
+    def _on_result(self, on_reply: Callable[[Any], None], result: "IAsyncResult[Any]") -> None:
+        self._tell(on_reply, result.value if result.exception is None else result.exception)
+
+    def _on_state(self, client: "KazooClient", state: str) -> None:
+        if state == KazooState.CONNECTED:
+            self._tell(self._listener.on_connected)
+        elif state == KazooState.SUSPENDED:
+            self._tell(self._listener.on_disconnected)
+        else:
+            self._tell(self._listener.end, AuthFailedError() if client.client_state == KeeperState.AUTH_FAILED else SessionExpiredError())
+
+    def _tell(self, callback: Callable[..., None], *arguments: object) -> None:
+        with suppress(RuntimeError):  # The event loop is closed.
+            self._loop.call_soon_threadsafe(callback, *arguments)
+
+
+class TappedHandler:
+    """A kazoo handler that delegates to another one, and observes the connections that it creates."""
+
+    def __init__(self, handler: Any, now_ms: Callable[[], int], on_granted: Callable[[int, int], None]) -> None:
+        self._handler = handler
+        self._now_ms = now_ms
+        self._on_granted = on_granted
+        self._socket: socket.socket | None = None
+        self._is_aborted = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._handler, name)
+
+    def create_connection(self, *arguments: Any, timeout: float, **options: Any) -> "TappedSocket":
+        asked_ms = self._now_ms()
+        self._socket = made = self._handler.create_connection(*arguments, timeout=min(timeout, CONNECT_S_MAX), **options)
+        if self._is_aborted:
+            self.abort()
+        return TappedSocket(made, partial(self._on_granted, asked_ms))
+
+    def abort(self) -> None:
+        """Makes this connection and all later ones fail. kazoo would wait for a silent server for as long as the session timeout."""
+        self._is_aborted = True
+        if self._socket is not None:
+            with suppress(OSError):
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # The method of a TLS socket is not thread-safe.
+
+
+class TappedSocket:
+    """A socket that reports the session timeout in the first message that it receives."""
+
+    def __init__(self, connected: socket.socket, on_granted: Callable[[int], None]) -> None:
+        self._socket = connected
+        self._on_granted = on_granted
+        self._first = b""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._socket, name)
+
+    def recv(self, size: int) -> bytes:
+        data = self._socket.recv(size)
+        if len(self._first) < CONNECT_RESPONSE.size:
+            self._first += data
+            if len(self._first) >= CONNECT_RESPONSE.size:
+                _, _, granted_ms = CONNECT_RESPONSE.unpack_from(self._first)
+                if granted_ms > 0:  # Otherwise the session has expired.
+                    self._on_granted(granted_ms)
+        return data

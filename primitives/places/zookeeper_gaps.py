@@ -1,0 +1,66 @@
+"""What is known about the sequence numbers of one ZooKeeper queue: which of them belong to nodes that are gone.
+
+A node that is gone never returns, so whatever a Gaps says stays true. It can be stored, lost, cut short and merged in any order.
+"""
+
+import json
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import NamedTuple
+
+
+class Gap(NamedTuple):
+    start: int
+    end: int
+    """The first number after the gap."""
+
+
+@dataclass(slots=True)
+class Gaps:
+    folder_id: int
+    """The czxid of the folder. A folder that is deleted and created again starts its numbers anew."""
+    foreign_count: int = 0
+    """This many of the oldest foreign nodes are gone (see zookeeper_queue.py)."""
+    ranges: list[Gap] = field(default_factory=list)
+    """In ascending order, and never adjacent."""
+
+    def add(self, start: int, end: int) -> None:
+        """Notes that the numbers from `start` up to but excluding `end` are gone."""
+        if start < end:
+            low = bisect_left(self.ranges, start, key=attrgetter("end"))
+            high = bisect_right(self.ranges, end, key=attrgetter("start"))
+            if low < high:
+                start, end = min(start, self.ranges[low].start), max(end, self.ranges[high - 1].end)
+            self.ranges[low:high] = [Gap(start, end)]
+
+    def descending(self, below: int) -> Iterator[int]:
+        """Yields the numbers under `below` that may still exist, the largest first."""
+        for gap in reversed([Gap(0, 0), *self.ranges]):
+            yield from range(below - 1, gap.end - 1, -1)
+            below = min(below, gap.start)
+
+    @property
+    def lowest(self) -> int:
+        """The smallest number that may still exist."""
+        return self.ranges[0].end if self.ranges and self.ranges[0].start == 0 else 0
+
+    def encode(self, count_max: int) -> bytes:
+        """Keeps the first range, and the longest of the others."""
+        longest = sorted(self.ranges[1:], key=lambda gap: gap.start - gap.end)[:count_max]
+        stored = {"folder": self.folder_id, "foreign": self.foreign_count, "gone": self.ranges[:1] + sorted(longest)}
+        return json.dumps(stored, separators=(",", ":")).encode()
+
+    def merge(self, data: bytes | None) -> None:
+        """Adds what `encode` has returned. Data that is malformed or about another folder is ignored."""
+        try:
+            stored = json.loads(data or b"{}")
+            folder_id, foreign_count = stored["folder"], int(stored["foreign"])
+            ranges = [Gap(max(0, int(start)), int(end)) for start, end in stored["gone"]]
+        except (ValueError, TypeError, LookupError, OverflowError, RecursionError):
+            return
+        if folder_id == self.folder_id:
+            self.foreign_count = max(self.foreign_count, foreign_count)
+            for gap in ranges:
+                self.add(*gap)
