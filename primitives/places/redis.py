@@ -283,7 +283,7 @@ class RedisWaiter(Waiter):
 
     async def _join(self) -> Answer:
         news = self.place.news
-        woken = news.register(self.entry.id)
+        woken = news.register(self.entry.id, self.wanted)
         try:
             answer = await self._stand("join")
             while answer.state != "in":

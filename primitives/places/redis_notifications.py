@@ -5,11 +5,13 @@ a process without channel rights reads with BLPOP. A notification is only a hint
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from random import SystemRandom
 from typing import TYPE_CHECKING
 
 from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing, sleep
+from quorate.primitives.places.place import Wanted
 from quorate.primitives.places.redis_pipeline import is_cancelled, read_reply, take_over, text
 from quorate.primitives.places.redis_scripts import PREFIX
 
@@ -46,11 +48,13 @@ class Notifications:
         self._on_refused = on_refused
         self._has_list = has_list
         self._waiting: dict[str, asyncio.Event] = {}
+        self._wanted: dict[str, Wanted] = {}
         self._listening: asyncio.Task[None] | None = None
         self._idle: Cancellable | None = None
 
-    def register(self, id: str) -> asyncio.Event:
+    def register(self, id: str, wanted: Wanted) -> asyncio.Event:
         """Returns an event that is set whenever this entry may have acquired the lock, provided that `listen` is called."""
+        self._wanted[id] = wanted
         woken = self._waiting[id] = asyncio.Event()
         return woken
 
@@ -63,7 +67,7 @@ class Notifications:
             self._listening = self._background.start(self._listen())
 
     def forget(self, id: str) -> None:
-        del self._waiting[id]
+        del self._waiting[id], self._wanted[id]
         if not self._waiting and self._listening is not None and self._idle is None:
             self._idle = self._timing.call_later(IDLE_MS, self._listening.cancel)
 
@@ -92,7 +96,7 @@ class Notifications:
             await self._read_list(connection)
             return
         self.is_refused = False
-        self._wake_all()  # A publication may have been missed before the subscription began.
+        self._wake_oldest()  # A publication may have been missed before the subscription began.
         is_checking = False
         while not is_cancelled():
             reply = await read_reply(connection, timeout=QUIET_S, push_request=True)
@@ -106,7 +110,7 @@ class Notifications:
 
     async def _read_list(self, connection: "AbstractConnection") -> None:
         if self._has_list:
-            self._wake_all()
+            self._wake_oldest()
             connection.socket_timeout = 2 * QUIET_S
             while not is_cancelled():
                 await connection.send_command("BLPOP", f"{PREFIX}:wake:{self.id}", QUIET_S)
@@ -125,6 +129,14 @@ class Notifications:
     def _wake(self, id: str | bytes) -> None:
         if (woken := self._waiting.get(text(id))) is not None:
             woken.set()
+
+    def _wake_oldest(self) -> None:
+        """Wakes the first `permits` waiters of each queue, because the turn of the others cannot have come."""
+        counts = Counter[tuple[str, str]]()
+        for id, wanted in self._wanted.items():
+            counts[wanted.kind, wanted.name] += 1
+            if counts[wanted.kind, wanted.name] <= wanted.permits:
+                self._wake(id)
 
     def _wake_all(self) -> None:
         for woken in self._waiting.values():

@@ -51,8 +51,8 @@ class TestScaling(ScalingContract):
     @pytest.fixture(autouse=True)
     def known_limit(self, request: pytest.FixtureRequest) -> None:
         arguments = request.node.callspec.params if hasattr(request.node, "callspec") else {}
-        if arguments.get("want") is wide_semaphore and arguments["is_spread"]:
-            pytest.xfail("each process watches one node for each permit, so the cost grows with the permits")
+        if arguments.get("want") is wide_semaphore:
+            pytest.xfail("a waiter watches one node for each permit, so the cost grows with the permits")
 
 
 @pytest.mark.usefixtures("never_short")

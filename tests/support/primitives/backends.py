@@ -13,7 +13,7 @@ from quorate.primitives.places.place import Place
 from tests.support.databases import Server
 from tests.support.primitives.costs import Cost
 from tests.support.relay import Relay, relay
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, until
 
 
 class RelayedWorld:
@@ -113,5 +113,14 @@ class ZooKeeperWorld(ServerWorld):
 
     async def cost(self) -> Cost:
         """Needs a server of its own. The entries are the transactions in its log."""
+        answer_counts: list[int] = []
+
+        async def is_quiet() -> bool:
+            """Waiters make a few more requests after they have joined, which must not count toward the next measurement."""
+            sessions = [session for place in self.relays for session in place.sessions.sessions]
+            answer_counts.append(sum(session.answer_count for session in sessions))
+            return answer_counts[-3:] == answer_counts[-1:] * 3 and not any(session._in_flight for session in sessions)
+
+        await until(is_quiet, "all requests have been answered")
         status = await self.status()
         return Cost(int(status["Received"]) - self._question_count, self.byte_count, int(status["Zxid"], 16))
