@@ -163,7 +163,7 @@ def test_the_leader_keeps_nothing_once_nobody_waits(monkeypatch):
             cluster.run_for(SECOND)
         cluster.run_for(3 * SECOND)
         assert not heads._subscribers
-        cluster.run_for(60 * SECOND)  # the lease of the third contender expires
+        delete_key(cluster, 0)
 
         assert not heads._queues
 
@@ -182,7 +182,7 @@ def test_who_waits_too_long_is_told_how_many_are_before_it():
     with queue_of_three() as (cluster, *_):
         late = contend(cluster, "late", lambda client: lock(client, timeout=2))
 
-        with pytest.raises(Busy, match="; 2 wait before you"):
+        with pytest.raises(Busy, match=r"held by .* since .*; 2 wait before you"):
             cluster.run(late.grant)
 
 
@@ -258,10 +258,31 @@ def test_a_waiter_outlasts_an_outage_that_is_longer_than_the_timeout_of_requests
         assert holder.grant.result().hold.token < cluster.run(second.grant).token
 
 
-def test_locks_hold_under_faults_on_nodes_of_the_older_release(monkeypatch):
+def test_a_crowd_outlasts_a_failover_without_reading_the_queue():
+    async def take_turn(client):
+        async with semaphore(client):
+            pass
+
+    with queue_of_three(semaphore) as (cluster, *contenders):
+        cluster.restore(cluster.links())
+        client, process = cluster.client("crowd")
+        place_of(client).read_queue = None
+        turns = [process.spawn(take_turn(client)) for _ in range(100)]
+        cluster.run_for(SECOND)
+        cluster.hosts[cluster.leader()].crash(power_loss=False)
+        for contender in contenders:
+            cluster.run(contender.grant)
+            cluster.run(release(contender))
+
+        for turn in turns:
+            cluster.run(turn)
+
+
+@pytest.mark.parametrize("permits", [1, 2])
+def test_locks_hold_under_faults_on_nodes_of_the_older_release(monkeypatch, permits):
     monkeypatch.setattr(LockMethods, "methods", lambda _: {})
 
-    assert run_locks(1, 1, faults=10).entered_count > 10
+    assert run_locks(1, permits, faults=10).entered_count > 10
 
 
 def test_a_seed_finds_two_holders_if_the_leader_goes_by_the_order_of_keys_and_not_of_their_coming(monkeypatch):
