@@ -8,9 +8,9 @@ from abc import ABC, abstractmethod
 from functools import cache
 from typing import Protocol
 
-from quorate.cluster.client.scheduling import Timing, to_ms
 from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.runtime.logs import program_logger
+from quorate.cluster.runtime.timing import Timing, to_ms
 from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.primitives.errors import Busy, LockLost
 from quorate.primitives.interruption import Interruption
