@@ -4,11 +4,18 @@ A line only saves work. Nothing may rely on being alone at its head: a waiter wh
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TypeVar
 
+from quorate.cluster.client.scheduling import sleep
+from quorate.cluster.wire.errors import QuorateError
 from quorate.primitives.errors import LockLost
+from quorate.primitives.interruption import Interruption
 from quorate.primitives.places.keys import KeyHold, KeyPlace
-from quorate.primitives.places.place import Wanted
+from quorate.primitives.places.place import Wanted, prefix_of
+
+STALL_MS = 100
+"""When a waiter first checks that its line is moving. The interval then doubles, so that a long line costs few reads."""
 
 T = TypeVar("T")
 
@@ -32,3 +39,34 @@ async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Calla
             raise
         place.store.background.start(line.release())
         return result
+
+
+async def in_moving_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Callable[[KeyHold | None], Awaitable[T]]) -> T:
+    """Like `in_line`, for `work` that never waits. If the first waiter does not leave, as after a crash, run `work(None)` out of turn."""
+    interruption = Interruption()
+
+    async def interrupt_on_stall() -> None:
+        interval_ms, first_token = STALL_MS, None
+        with suppress(QuorateError):
+            while True:
+                await sleep(place.store.timing, interval_ms)
+                previous, first_token = first_token, (await place.describe(prefix_of(kind, name))).first_token
+                if first_token == previous:
+                    break
+                interval_ms *= 2
+        interruption.interrupt()
+
+    async def work_at_head(line: KeyHold) -> T:
+        checking.cancel()
+        return await work(line)
+
+    checking = place.store.background.start(interrupt_on_stall())
+    try:
+        return await in_line(place, kind, name, ttl, work_at_head)
+    except BaseException as error:
+        if not interruption.end(error):
+            raise
+    finally:
+        if not checking.get_loop().is_closed():
+            checking.cancel()
+    return await work(None)

@@ -1,6 +1,5 @@
 """Waits of everything that is not a lock: for a change in the key-value service, and for so long."""
 
-import asyncio
 from collections.abc import Callable
 
 from quorate.cluster.client import Client
@@ -8,6 +7,7 @@ from quorate.cluster.service.commands import RangeResult, TxnResult, WatchEvent
 from quorate.cluster.wire.errors import BadRequest, Compacted
 from quorate.primitives.interruption import time_limit as time_limit
 from quorate.primitives.places.keys import KeyPlace, place_of
+from quorate.primitives.places.per_loop import is_running as is_running
 from quorate.primitives.places.place import Place
 from quorate.primitives.places.store import Store
 
@@ -37,8 +37,3 @@ def found_in(result: TxnResult) -> RangeResult:
     found = result.results[-1]
     assert isinstance(found, RangeResult), found
     return found
-
-
-def is_running(task: "asyncio.Task[None] | None") -> bool:
-    """Whether a background task still runs in this event loop. It does not after its client was closed, or in a forked child."""
-    return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()

@@ -54,11 +54,18 @@ class ExpiringLease(MemoryLease):
 
     def __init__(self, store: "MemoryStore", id: int, ttl_ms: int) -> None:
         super().__init__(store, id, ttl_ms)
+        self._loop = asyncio.get_running_loop()
         self._renew()
 
     @property
     def left_ms(self) -> int:
         return 0 if self.lost.is_set() else max(0, self._expires_ms - self._store.timing.now_ms())
+
+    def expire_if_abandoned(self) -> None:
+        """If the event loop that renewed the lease is closed, let the lease expire in the running one."""
+        if self._loop.is_closed():
+            self._loop = asyncio.get_running_loop()
+            self._store.timing.call_later(self.left_ms, self.end)
 
     def _renew(self) -> None:
         self._expires_ms = self._store.timing.now_ms() + self._ttl_ms
@@ -128,6 +135,9 @@ class MemoryStore:
         return MemoryWatch(self._hub, commands.to_bytes(start), commands.to_bytes(end), from_revision)
 
     async def lease(self, *, ttl: float) -> MemoryLease:
+        for earlier in self.leases:
+            if isinstance(earlier, ExpiringLease):
+                earlier.expire_if_abandoned()
         granted = commands.decode_lease_grant(self.write(commands.lease_grant(round(ttl * 1000))))
         lease = (ExpiringLease if isinstance(self.timing, LoopTiming) else MemoryLease)(self, granted.id, granted.ttl_ms)
         self.leases.append(lease)

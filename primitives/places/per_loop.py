@@ -27,3 +27,8 @@ class PerLoop(Generic[T]):
     def pop(self) -> T | None:
         """Removes the value of the running loop and returns it, if there is one."""
         return self._values.pop(asyncio.get_running_loop(), None)
+
+
+def is_running(task: "asyncio.Task[None] | None") -> bool:
+    """Whether a background task still runs in this event loop. It does not after its client was closed, or in a forked child."""
+    return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()

@@ -14,6 +14,7 @@ from typing import Generic, Protocol, TypeVar
 
 from quorate.cluster.client.scheduling import BackgroundTasks, Timing, sleep
 from quorate.cluster.wire.errors import QuorateError, Unavailable
+from quorate.primitives.places.per_loop import is_running
 
 EXACT_COUNT_MAX = 8
 """Up to this many sessions have exactly the requested ttl. Programs with constant ttls rarely have more."""
@@ -51,7 +52,7 @@ class _Slot(Generic[S]):
 
     @property
     def is_opening(self) -> bool:
-        return self.opening is not None and not self.opening.done()
+        return is_running(self.opening)
 
 
 class SessionPool(ABC, Generic[S]):
@@ -104,7 +105,7 @@ class SessionPool(ABC, Generic[S]):
         self._remove(ttl)
         slot = self._slots[ttl] = _Slot()
         slot.opening = self._background.start(self._fill(slot, ttl))
-        if len(self._slots) > 1 and (self._sweeping is None or self._sweeping.done()):
+        if len(self._slots) > 1 and not is_running(self._sweeping):
             self._sweeping = self._background.start(self._sweep())
         return slot
 

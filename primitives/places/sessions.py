@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 
 from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.service.commands import Comparison, LimitReached, Operation, TxnResult
+from quorate.cluster.service.limits import LEASE_KEYS_MAX
 from quorate.cluster.wire.errors import Forbidden, QuorateError, TooLarge, Uncertain
 from quorate.primitives.places.session_pool import SessionPool
 from quorate.primitives.places.store import Store, StoreLease
@@ -17,6 +18,8 @@ WRITE_AGAIN_MS = 200
 """What could not be written is tried again for as long as its lease lives."""
 JOINED_MAX = 64
 """Locks of one entry: it is applied without a pause, in less than a millisecond."""
+CROWDED_COUNT = LEASE_KEYS_MAX // 4
+"""A session with this many dependents takes no more jobs. A job has two keys on the lease, so half of the lease remains for locks."""
 
 
 class Dependent(Protocol):
@@ -167,6 +170,18 @@ class Sessions(SessionPool[Session]):
     def __init__(self, store: Store) -> None:
         super().__init__(store.timing, store.background)
         self._store = store
+        self._overflow: Sessions | None = None
+
+    async def get_with_room(self, ttl: float) -> Session:
+        """Like `get`, but opens another lease with the same ttl when the session is crowded."""
+        session = await self.get(ttl)
+        if len(session.dependents) < CROWDED_COUNT:
+            return session
+        self._overflow = self._overflow or Sessions(self._store)
+        return await self._overflow.get_with_room(ttl)
+
+    def drain(self) -> list[Session]:
+        return super().drain() + (self._overflow.drain() if self._overflow else [])
 
     async def _open(self, ttl: float) -> Session:
         return Session(self._store, await self._store.lease(ttl=ttl))

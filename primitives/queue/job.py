@@ -67,7 +67,7 @@ class Job:
 
     async def __aenter__(self) -> "Job":
         if self._is_given_back:
-            raise JobLost(f"queue {self._queue.name}: the job was given back; another worker may have it")
+            raise JobLost(f"queue {self._queue.name}: the job has failed or was given back, so another worker may have it")
         _ = self.token  # Raises JobLost.
         self._cancellation = BlockCancellation()
         return self
@@ -80,7 +80,9 @@ class Job:
             return
         if error is None:
             await self._finish()
-        elif isinstance(error, GeneratorExit):  # A generator was closed, or the event loop has gone. Nothing may be awaited.
+            return
+        self._is_given_back = True  # A retry loop around the block must not run the job without a claim.
+        if isinstance(error, GeneratorExit):  # A generator was closed, or the event loop has gone. Nothing may be awaited.
             if asyncio._get_running_loop() is not None:
                 self.give_back()
         elif isinstance(error, Exception):

@@ -75,9 +75,12 @@ class Producer:
         return producer
 
     async def put(self, value: bytes, id: str, due_ms: int | None, timeout: float | None) -> None:
+        loop = asyncio.get_running_loop()
+        if self._task is not None and self._task.get_loop() is not loop:  # A forked child must not repeat the puts of its parent.
+            self._waiting, self._task, self._room_wait = OrderedDict(), None, None
         if timeout == 0 and self._room_wait is not None and self._waiting:
             raise self._full()
-        put = Put(self._call_count, value, id, due_ms, timeout != 0, asyncio.get_running_loop().create_future())
+        put = Put(self._call_count, value, id, due_ms, timeout != 0, loop.create_future())
         timer = self._store.timing.call_later(to_ms(timeout), lambda: self._on_timeout(put)) if timeout else None
         self._call_count += 1
         self._waiting[put] = None

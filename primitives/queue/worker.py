@@ -14,7 +14,7 @@ from quorate.cluster.service import commands
 from quorate.cluster.service.commands import GetResult, KeyValue, TxnResult, WatchEvent, absent, prefix
 from quorate.cluster.wire.errors import LeaseNotFound, Uncertain
 from quorate.primitives.errors import Busy
-from quorate.primitives.line import in_line
+from quorate.primitives.line import in_line, in_moving_line
 from quorate.primitives.places.keys import KeyHold, KeyPlace
 from quorate.primitives.queue.claim import Claim
 from quorate.primitives.queue.layout import CLAIM, NAME_BYTES, TRIES, Layout, Overview, now_ms
@@ -73,10 +73,10 @@ class Worker:
             return None
         if candidate is not None and (taken := await self._claim(candidate, None)) is not None:
             return taken
-        name = self._layout.name + (WAITING_LINE if waits else POLLING_LINE)
-        return await in_line(self._place, "queue-get", name, self._ttl, partial(self._take_at_head, waits=waits))
+        queue_up, suffix = (in_line, WAITING_LINE) if waits else (in_moving_line, POLLING_LINE)
+        return await queue_up(self._place, "queue-get", self._layout.name + suffix, self._ttl, partial(self._take_at_head, waits=waits))
 
-    async def _take_at_head(self, line: KeyHold, *, waits: bool) -> Taken | None:
+    async def _take_at_head(self, line: KeyHold | None, *, waits: bool) -> Taken | None:
         while True:
             overview = await self._layout.read_overview(self._store)
             if (candidate := await self._choose(overview)) is not None:
@@ -131,7 +131,7 @@ class Worker:
     async def _claim(self, candidate: Candidate, line: KeyHold | None) -> Taken | None:
         """Return None if another worker was faster."""
         while True:
-            session = await self._place.sessions.get(self._ttl)
+            session = await self._place.sessions.get_with_room(self._ttl)
             claim = Claim(self._store, self._layout, candidate.name, session)
             try:
                 result = await self._write_claim(candidate, claim, line)

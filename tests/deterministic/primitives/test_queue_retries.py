@@ -6,9 +6,13 @@ from collections.abc import AsyncIterator
 import pytest
 
 from quorate import BadRequest, Busy, Here, Job, JobLost, ManualClock, Queue, QueueStats, TooLarge, Unavailable, Uncertain
+from quorate.cluster.service import drafts
 from quorate.cluster.simulation.cluster import quiet_cluster
+from quorate.primitives.places import sessions
 from quorate.primitives.places.here import MemoryLease
+from quorate.primitives.places.place import Wanted
 from quorate.primitives.queue import JOB_BYTES_MAX
+from quorate.primitives.queue.worker import POLLING_LINE
 from quorate.protocols.simulation.schedule import SECOND
 from tests.support.cluster.client.fake import spin
 from tests.support.primitives.jobs import fail, take_all
@@ -240,6 +244,43 @@ def test_a_paused_worker_raises_job_lost_after_another_has_done_the_job() -> Non
         assert [(b"1", 2)] == cluster.run(other_process.spawn(take_all(Queue("mail", on=other))))
         process.resume()
         cluster.run(working)
+
+
+async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: Here) -> None:
+    queue = Queue("mail", on=here, max_attempts=1)
+    await queue.put("1")
+    await fail(job := await queue.get())
+
+    with pytest.raises(JobLost, match="has failed"):
+        await job.__aenter__()
+
+
+async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(here: Here, clock: ManualClock) -> None:
+    queue = Queue("mail", on=here)
+    await asyncio.gather(queue.put("1"), queue.put("2"))
+    await here.enter(Wanted("queue-get", "mail" + POLLING_LINE, 60, None, is_idle=True))
+    racing = asyncio.gather(*(queue.get(timeout=0) for _ in range(3)), return_exceptions=True)
+    for _ in range(3):
+        await spin()
+        clock.advance(0.1)
+    await spin()
+
+    assert racing.done()
+    assert [Job, Job, Busy] == [type(each) for each in racing.result()]
+    assert 1 == (await here.store.range(prefix="_quorate/queue-get/")).total
+
+
+async def test_a_client_holds_more_jobs_than_fit_on_one_lease(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(drafts, "LEASE_KEYS_MAX", 8)
+    monkeypatch.setattr(sessions, "CROWDED_COUNT", 2)
+    queue = Queue("mail", on=here)
+    for _ in range(7):
+        await queue.put("1")
+        await queue.get()
+
+    assert 7 == (await queue.stats()).running
+    await here.sessions.close()
+    assert 7 == (await queue.stats()).waiting
 
 
 def test_puts_do_not_wait_out_an_outage_one_batch_after_another() -> None:

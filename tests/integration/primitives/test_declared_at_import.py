@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
-from quorate import BadRequest, Here, Lock, connect, embedded
+from quorate import BadRequest, Here, Lock, Queue, connect, embedded
 from tests.support.cluster.runtime.single_node import alone, running
+from tests.support.forks import in_child
+from tests.support.primitives.jobs import take_all
 
 
 async def take_turns(lock: Lock) -> list[int]:
@@ -58,3 +60,26 @@ def test_the_in_memory_backend_serves_one_loop_after_another():
     tokens = asyncio.run(take_turns(lock)) + asyncio.run(take_turns(lock))
 
     assert tokens == sorted(set(tokens))
+
+
+def test_a_lock_in_memory_expires_after_the_loop_of_its_holder_has_ended():
+    lock = Lock("job", on=Here(), timeout=10)
+    abandoned = asyncio.run(lock.acquire())
+
+    assert abandoned.hold.token < asyncio.run(take_turns(lock))[0]
+
+
+async def test_a_forked_child_does_not_inherit_a_put_or_a_session_that_is_under_way():
+    here = Here()
+    queue, lock = Queue("mail", on=here), Lock("job", on=here)
+
+    async def in_own_loop() -> list[str]:
+        async with asyncio.timeout(10):
+            await queue.put("child")
+            return [value.decode() for value, _ in await take_all(queue)]
+
+    under_way = asyncio.gather(queue.put("parent"), lock.acquire())
+    await asyncio.sleep(0)
+
+    assert ["child"] == in_child(lambda: asyncio.run(in_own_loop()))
+    await under_way
