@@ -58,12 +58,15 @@ class Protection(ABC):
 
     _charges_on_entry = False
     """True if entering uses something up, so that one call must not enter twice."""
+    _needs_result = False
+    """True if the protection acts on the result of a call, and so cannot cover an iteration or a `with` block."""
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Returns `function` under this protection, with the same kind and signature.
 
         Accepts functions, coroutine functions, generators, async generators, `@contextmanager` and `@asynccontextmanager` functions,
-        static and class methods, properties, partials and callable objects. Raises BadRequest for anything that it cannot protect."""
+        static and class methods, properties, partials and callable objects. Of a class, it protects only the constructor.
+        Raises BadRequest for anything that it cannot protect."""
         return cast("Callable[P, R]", _decorate(self._layers(), function))
 
     def _layers(self) -> Sequence["Protection"]:
@@ -207,9 +210,8 @@ def _decorate(layers: Sequence[Protection], function: Any) -> object:
     if isinstance(function, property):
         accessors: list[Any] = [each and _decorate(layers, each) for each in (function.fget, function.fset, function.fdel)]
         return type(function)(*accessors)
-    if inspect.isclass(function):
-        advice = f"write retry(on={function.__name__})" if issubclass(function, BaseException) else "decorate its methods or its __init__"
-        raise BadRequest(f"{name_of(function)} is a class, and a decorator would replace it with a function: {advice}")
+    if inspect.isclass(function) and issubclass(function, BaseException):
+        raise BadRequest(f"{name_of(function)} is an exception class: to retry it, write retry(on={function.__name__})")
     if not callable(function):
         raise BadRequest(f"{function!r} is not callable: put this decorator directly above the `def`")
     for layer in layers:
@@ -253,7 +255,7 @@ def _protect_plain(layers: Sequence[Protection], function: Function) -> Function
 
     def eager(*args: object, **kwargs: object) -> object:
         result = function(*args, **kwargs)
-        if type(result) in _KINDS_BY_RESULT:
+        if type(result) in _KINDS_BY_RESULT and not _is_started_generator(result):
             raise _Lazy(result)
         if hasattr(type(result), "__await__"):
             raise BadRequest(f"{name_of(function)} returns an awaitable: declare it with `async def`, and await the result in it")
@@ -285,9 +287,16 @@ def _protect_plain(layers: Sequence[Protection], function: Function) -> Function
             return unused.pop() if unused else function(*args, **kwargs)
 
         remaining = [layer for layer in layers if not layer._charges_on_entry]
+        if kind is not hint and kind is not Kind.COROUTINE:  # The function has work of its own, which a fallback has covered.
+            remaining = [layer for layer in remaining if not layer._needs_result]
         return _protect(remaining, _named_like(function, attempt), kind)(*args, **kwargs)
 
     return dispatching
+
+
+def _is_started_generator(result: object) -> bool:
+    """A wrapper would break such a generator, because its caller may `send` to it at once."""
+    return isinstance(result, GeneratorType) and inspect.getgeneratorstate(result) != inspect.GEN_CREATED
 
 
 def _expecting(kind: Kind, function: Function) -> Function:

@@ -16,7 +16,7 @@ from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockProtection
 from quorate.primitives.errors import BulkheadFull
 from quorate.primitives.events import call_in_loop
-from quorate.primitives.guarding.timeouts import NeverSent
+from quorate.primitives.guarding.timeouts import mark_never_sent
 from quorate.primitives.threads import STATE_LOCK
 
 COLLECTION_SHARE_MAX = 0.02
@@ -114,7 +114,7 @@ class Bulkhead(BlockProtection):
                 self._waiting.pop(waiter, None)
                 if waiter.has_slot:
                     self.__exit__(None, None, None)
-            error.args = (NeverSent(error),)
+            mark_never_sent(error)
             raise
         return self
 

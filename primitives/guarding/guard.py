@@ -60,6 +60,8 @@ class InTurn(Protection):
 class Fallback(Protection):
     """Calls another function, with the same arguments, when the first one raises an exception."""
 
+    _needs_result = True
+
     def __init__(self, other: Callable[..., object]) -> None:
         self._other = other
 

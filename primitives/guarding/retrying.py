@@ -9,6 +9,7 @@ The rules:
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from random import Random
 from typing import ParamSpec, TypeVar, cast, overload
 
@@ -66,7 +67,11 @@ def predicate_of(on: RetryOn) -> Callable[[Exception], bool]:
     classes = on if isinstance(on, tuple) else (on,)
     if not classes or not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
         raise BadRequest(f"on must be a subclass of Exception, a tuple of them, or a plain function that returns a bool, got {on!r}")
-    return lambda error: isinstance(error, cast("tuple[type, ...]", classes))
+    return partial(_is_one_of, cast("tuple[type, ...]", classes))  # unlike a lambda, this can be pickled
+
+
+def _is_one_of(classes: tuple[type, ...], error: Exception) -> bool:
+    return isinstance(error, classes)
 
 
 class Retry(Protection):

@@ -24,10 +24,6 @@ class Expired(str):
     """The message of a timeout. Its type marks the CancelledError and the TimeoutError that carry it."""
 
 
-class NeverSent(str):
-    """The message of a CancelledError that ended a call while it was still queued in this process."""
-
-
 def is_timeout(error: BaseException | None) -> bool:
     """Whether a timeout of a Guard or a Service ended the call, after the call was made."""
     if not isinstance(error, asyncio.CancelledError | TimeoutError) or was_never_sent(error):
@@ -42,8 +38,13 @@ def is_timeout(error: BaseException | None) -> bool:
     return False
 
 
+def mark_never_sent(error: BaseException) -> None:
+    """Records that the error ended a call that was still queued in this process. Its `args` belong to whoever raised it."""
+    vars(error)["_quorate_never_sent"] = True
+
+
 def was_never_sent(error: BaseException) -> bool:
-    return bool(error.args) and isinstance(error.args[0], NeverSent)
+    return "_quorate_never_sent" in vars(error)
 
 
 def has_failed(error: BaseException | None, failures: type[Exception] | tuple[type[Exception], ...]) -> bool | None:
@@ -102,4 +103,10 @@ class TimedBlock:
         if _innermost.get() is self:
             _innermost.set(self.enclosing)
         if cancellation.end(error) and error is not None:
-            raise TimeoutError(NeverSent(self._message) if was_never_sent(error) else self._message) from None
+            raise self._expired(error) from None
+
+    def _expired(self, cancellation: BaseException) -> TimeoutError:
+        error = TimeoutError(self._message)
+        if was_never_sent(cancellation):
+            mark_never_sent(error)
+        return error

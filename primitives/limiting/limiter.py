@@ -173,6 +173,14 @@ class Limiter(Protection):
         worst = f"at most {self._algorithm.worst} in any {self.rate.period}"
         return f"<Limiter {self.name} {self.rate}{burst} {self.algorithm}: {worst}, in this process>"
 
+    def __getstate__(self) -> dict[str, object]:
+        """A copy, made by `pickle` or `copy.deepcopy`, has the usage of the original, but neither its lock nor its waiters."""
+        return {name: value for name, value in vars(self).items() if name not in ("_lock", "_lines")}
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update(state, _lock=RLock(), _lines={})
+        call_in_forked_child(self)
+
     def allow(self, key: str = "", cost: int = 1) -> bool:
         """Uses `cost` units of the limit for `key` and returns True, or uses nothing and returns False. This is the fastest way to ask.
 
@@ -420,7 +428,9 @@ def wake(turn: Turn) -> None:
 
 def short_key(key: str) -> str:
     """Returns the key, or its hash if it is long. A key may be whatever a caller has sent."""
-    return key if len(key) <= KEY_LENGTH_MAX else blake2b(key.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
+    if isinstance(key, str) and len(key) > KEY_LENGTH_MAX:  # the mode local also accepts other keys, such as user ids
+        return blake2b(key.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
+    return key
 
 
 def negative(cost: int) -> BadRequest:

@@ -206,7 +206,7 @@ async def test_the_kind_and_the_signature_survive_and_the_rest_is_refused(name):
             for look in (inspect.signature, inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction):
                 assert look(function) == look(decorated)
             assert function.__name__ == decorated.__name__
-    for wrong, why in ((dict, "is a class"), (partialmethod(print), "not callable"), (7, "not callable")):
+    for wrong, why in ((KeyError, "on=KeyError"), (partialmethod(print), "not callable"), (7, "not callable")):
         with pytest.raises(BadRequest, match=why):
             subject.decorator(wrong)
 
@@ -323,3 +323,45 @@ async def test_what_cannot_be_protected_is_refused():
         if kind not in ("plain", "async coroutine"):
             with pytest.raises(BadRequest, match="no result that a fallback could replace"):
                 Guard("x", fallback=print)(function)
+
+
+def test_a_class_is_a_callable_whose_constructor_is_protected():
+    failures = [ConnectionError()]
+
+    class Connection:
+        def __init__(self, address):
+            if failures:
+                raise failures.pop()
+
+        async def __call__(self):
+            pass
+
+    breaker = Breaker("x")
+    assert isinstance(retry(clock=ManualClock())(breaker(Connection))("here"), Connection)
+    assert "1 of 2 calls failed" in repr(breaker)
+    with pytest.raises(BadRequest, match="is not an `async def`"):
+        Lock("x", on=Here())(Connection)
+
+
+def test_a_fallback_covers_the_call_of_a_function_that_returns_a_generator():
+    guard = Guard("x", concurrency=1, fallback=lambda _: ["cached"])
+
+    @guard
+    def rows(page):
+        return (f"{row} {'1 of 1' in repr(guard)}" for row in {1: "ab"}[page])
+
+    assert [["a True", "b True"], ["cached"]] == [list(rows(1)), list(rows(2))]
+    with pytest.raises(BadRequest, match="no result that a fallback could replace"):
+        guard(traced(functions_around(None)["generator"]))()
+
+
+def test_a_generator_that_the_function_has_started_is_returned_as_it_is():
+    def echo():
+        yield (yield)
+
+    @retry
+    def primed():
+        next(generator := echo())
+        return generator
+
+    assert "sent" == primed().send("sent")

@@ -172,3 +172,9 @@ def test_a_full_leader_refuses_new_keys_until_others_expire(bound: str, cluster:
 
     finish(cluster, process, use())
     assert not third._is_alone
+
+
+async def test_the_mode_local_accepts_a_number_as_a_key() -> None:
+    limiter = SharedLimiter("login", rate="1/h", on=Here(clock=ManualClock()), mode="local")
+
+    assert [True, False, True] == await allowed(limiter, 7, 7, 8)

@@ -3,6 +3,8 @@
 import asyncio
 import gc
 import itertools
+import pickle
+from copy import deepcopy
 from random import Random
 
 import pytest
@@ -378,3 +380,14 @@ def test_plain_functions_are_guarded_by_what_works_for_them(clock):
             Guard("x", **settings)(ask)
     with pytest.raises(BadRequest, match="nothing is guarded yet"):
         Guard("x")
+
+
+@pytest.mark.parametrize("clone", [deepcopy, lambda original: pickle.loads(pickle.dumps(original))], ids=["deepcopy", "pickle"])
+def test_a_copy_of_a_guard_continues_with_its_own_state(clone):
+    guard = Guard("x", attempts=1, rate="2/h", breaker=Breaker(), concurrency=1)
+    guard(int)()
+
+    for each in (clone(guard), guard):
+        assert 0 == each(int)()
+        with pytest.raises(RateLimited):
+            each(int)()

@@ -161,3 +161,16 @@ def test_a_trial_whose_consumer_stops_reading_closes_the_breaker():
     stream.close()
 
     assert "closed" == breaker.state
+
+
+@pytest.mark.parametrize("message", [(), ({"why": "shutdown"},)])
+async def test_the_cancellation_of_a_queued_call_keeps_its_message(message):
+    bulkhead = Bulkhead("x", concurrency=1)
+    async with bulkhead:
+        task = asyncio.create_task(bulkhead(hang)())
+        await asyncio.sleep(0)
+        task.cancel(*message)
+        with pytest.raises(asyncio.CancelledError) as caught:
+            await task
+
+    assert message == caught.value.args
