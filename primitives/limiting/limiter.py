@@ -212,8 +212,17 @@ class Limiter(Protection):
                     pass
         if cost < 0:
             raise negative(cost)
-        with self._lock:
-            allowed = self._decide(key, cost, self._now())
+        try:
+            self._lock.acquire()
+            now, state = self._now(), self._recent.get(key)
+            # The common outcome of _decide for any algorithm and cost. A refusal changes no usage, so _decide can repeat it.
+            is_routine = state is not None and now < self._drop_at and key not in self._lines and key not in self._refused
+            if is_routine and (state := self._algorithm.take(state, now, cost)) is not None:
+                self._recent[key] = state
+                return True
+            allowed = self._decide(key, cost, now)
+        finally:
+            self._lock.release()
         if self._unlogged:
             self._log()
         return allowed

@@ -154,20 +154,20 @@ class SharedLimiter(Protection):
 
     async def take(self, key: str = "", *, cost: int = 1) -> Decision:
         """Uses `cost` units of the limit for `key` if they are free, and returns the Decision. In the modes quota and strict,
-        `retry_after` is when to ask again.
+        `retry_after` is when to ask again. While the cluster answers earlier requests, it waits for up to 30 s longer than `timeout`.
 
         Raises BadRequest for an invalid cost, and Forbidden if the user lacks the rights. Without `fallback`, it also raises Unavailable
         during an outage, and Overloaded or LimitReached if the cluster has no capacity."""
         if cost < 0:
             raise negative(cost)
-        if self._use_chunk(key, cost):
-            return self._let_through(self._left_of(key))
+        if self._chunks and (left := self._use_chunk(key, cost)) is not None:
+            return self._let_through(left)
         if self.mode == "local" and self._members.are_known and not self._outages:
             return self._share.take(short_key(key), cost=cost)
         group = ""
         if self.mode == "owner":
             key = key.encode("utf-8", "backslashreplace").decode()  # a lone surrogate cannot be sent
-            group = self._hashing.node(key)
+            group = self._hashing.node(key) if len(self._owners) > 1 else next(iter(self._owners))
         contact = self._group_contacts.get(group, self._contact)
         if contact in self._outages and self._timing.now_ms() < self._outages[contact]:
             return self._share.take(short_key(key), cost=cost)
@@ -286,7 +286,7 @@ class SharedLimiter(Protection):
 
     async def _take_chunks(self, key: str, cost: int) -> Decision:
         """One for all that ask for the key. Meanwhile others may use what is left of the last one."""
-        while not self._use_chunk(key, cost):
+        while (left := self._use_chunk(key, cost)) is None:
             number, chunks = ceil((cost - self._left_of(key)) / self._chunk_size), ceil(self.rate.count / self._chunk_size)
             free = await self._uses.add(key, number, chunks)
             if free is None:
@@ -295,7 +295,7 @@ class SharedLimiter(Protection):
             if not free:
                 taken -= chunks * self._chunk_size - self.rate.count  # the last chunk is what the others leave
             self._keep_chunk(key, taken)
-        return self._let_through(self._left_of(key))
+        return self._let_through(left)
 
     def _keep_chunk(self, key: str, taken: int) -> None:
         chunks, now_ms = self._chunks, self._timing.now_ms()
@@ -311,14 +311,15 @@ class SharedLimiter(Protection):
         chunk = self._chunks.get(short_key(key))
         return 0 if chunk is None or chunk.until_ms <= self._timing.now_ms() else chunk.left
 
-    def _use_chunk(self, key: str, cost: int) -> bool:
+    def _use_chunk(self, key: str, cost: int) -> int | None:
+        """Returns the quota that is left after this use, or None if there is too little."""
         if not cost or self._left_of(key) < cost:
-            return False
+            return None
         chunk = self._chunks[short_key(key)]
         chunk.left -= cost
         if not chunk.left:
             del self._chunks[short_key(key)]
-        return True
+        return chunk.left
 
     def _let_through(self, left: int) -> Decision:
         return Decision(True, left, 0.0, self.rate.period_s)

@@ -178,3 +178,19 @@ async def test_the_mode_local_accepts_a_number_as_a_key() -> None:
     limiter = SharedLimiter("login", rate="1/h", on=Here(clock=ManualClock()), mode="local")
 
     assert [True, False, True] == await allowed(limiter, 7, 7, 8)
+
+
+async def test_a_backlog_is_refused_after_30_s_although_the_cluster_keeps_answering(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(contact, "IN_FLIGHT_MAX", 2)
+    clock = ManualClock()
+    busy = contact.Contact(clock, 1, [])
+    attempts = asyncio.gather(*(busy.attempt(asyncio.Event().wait) for _ in range(6)), return_exceptions=True)
+    for _ in range(60):
+        await spin()
+        assert not attempts.done()
+        clock.advance(0.25)
+        await busy.answer(asyncio.sleep(0))
+        clock.advance(0.25)
+    await spin()
+
+    assert [Overloaded] * 6 == [type(error) for error in attempts.result()]
