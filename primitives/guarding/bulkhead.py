@@ -20,7 +20,7 @@ from quorate.primitives.guarding.timeouts import mark_never_sent
 from quorate.primitives.threads import STATE_LOCK
 
 COLLECTION_SHARE_MAX = 0.02
-"""The share of the time that all bulkheads together may spend in garbage collections."""
+"""The share of the time that all bulkheads and concurrency limiters together may spend in garbage collections."""
 CLOSING_TURN_COUNT = 3
 """The turns of the event loop that asyncio needs to close a collected async generator: to schedule a task, to start it and to run it."""
 

@@ -14,8 +14,10 @@ from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.runtime.clock import boot_ns
 from quorate.cluster.runtime.timing import Timing
 from quorate.cluster.wire.errors import BadRequest, Refused
+from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockProtection, Function
 from quorate.primitives.errors import BulkheadFull
+from quorate.primitives.guarding.bulkhead import collect_abandoned_streams
 from quorate.primitives.guarding.timeouts import is_timeout
 from quorate.primitives.threads import STATE_LOCK
 
@@ -108,6 +110,11 @@ class RequestBlock(BlockProtection):
         self._counted = limiter._counted()
 
     def __enter__(self) -> LimitedRequest:
+        limiter = self._limiter
+        if not limiter._has_streams:
+            limiter._has_streams |= is_entered_by_generator()
+        elif len(limiter._under_way) >= limiter.limit:
+            collect_abandoned_streams()
         return self._counted.__enter__()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -149,6 +156,8 @@ class ConcurrencyLimiter(BlockProtection):
         self._least, self._most = least, most
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
         self._under_way: set[LimitedRequest] = set()
+        self._has_streams = False
+        """True once a generator has entered."""
         call_in_forked_child(self)
 
     def __repr__(self) -> str:

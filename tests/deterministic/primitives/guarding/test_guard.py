@@ -15,6 +15,7 @@ from quorate import (
     BreakerOpen,
     Bulkhead,
     BulkheadFull,
+    ConcurrencyLimiter,
     Guard,
     ManualClock,
     RateLimited,
@@ -391,3 +392,19 @@ def test_a_copy_of_a_guard_continues_with_its_own_state(clone):
         assert 0 == each(int)()
         with pytest.raises(RateLimited):
             each(int)()
+
+
+def test_a_full_concurrency_limiter_reclaims_the_slot_of_an_abandoned_stream(monkeypatch):
+    monkeypatch.setattr("quorate.primitives.guarding.bulkhead._collect_at_ns", 0)
+    limiter = ConcurrencyLimiter("x", initial=1, least=1, most=1)
+
+    @limiter
+    def stream():
+        yield 1
+
+    cycle = [stream()]
+    cycle.append(cycle)
+    next(cycle[0])
+    del cycle
+
+    assert [1] == list(stream())

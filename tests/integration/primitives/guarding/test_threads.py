@@ -6,6 +6,7 @@ import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import count
 from random import Random
 from threading import Barrier, Event
 
@@ -32,6 +33,77 @@ def in_threads(work):
             return list(pool.map(run, range(THREAD_COUNT)))
     finally:
         sys.setswitchinterval(before)
+
+
+def interleavings(make, operation, *, event="opcode"):
+    """Yields `(subject, results)` for each point at which a second thread can run `operation(subject)` in the middle of the first's.
+
+    A trace function forces the switch, wherever the first thread does not hold the state lock."""
+    with ThreadPoolExecutor(1) as other:
+        for point in count():
+            subject, results, points = make(), [], count()
+
+            def trace(frame, traced, _, subject=subject, results=results, point=point, points=points):
+                if not frame.f_globals["__name__"].startswith("quorate.primitives.guarding."):
+                    return None
+                frame.f_trace_opcodes = True
+                if traced in (event, "line") and not STATE_LOCK._is_owned() and next(points) == point:
+                    results.append(other.submit(operation, subject).result(PATIENCE_S))
+                return trace
+
+            before = sys.gettrace()
+            sys.settrace(trace)
+            try:
+                results.append(operation(subject))
+            finally:
+                sys.settrace(before)
+            if len(results) == 1:
+                assert point > 0, "the operation was never interrupted"
+                return
+            yield subject, results
+
+
+def test_two_threads_never_both_get_the_only_trial_of_a_breaker():
+    def due_for_a_trial():
+        breaker = Breaker("x", open_for=1, clock=(clock := ManualClock()))
+        breaker.switch("open")
+        clock.advance(1)
+        return breaker
+
+    def begin_call(breaker):
+        with suppress(BreakerOpen):
+            return breaker.call().__enter__()
+
+    for _, calls in interleavings(due_for_a_trial, begin_call):
+        assert 1 == calls.count(None)
+
+
+def test_two_threads_that_fail_together_open_a_breaker_once():
+    def fail(breaker):
+        with suppress(ValueError, BreakerOpen), breaker:
+            raise ValueError
+
+    for breaker, _ in interleavings(lambda: Breaker("x", minimum=1, open_for=lambda time: time, clock=ManualClock()), fail):
+        assert 1 == breaker.retry_after
+
+
+def test_two_threads_never_both_get_the_last_retry_of_a_budget():
+    for _, spent in interleavings(lambda: RetryBudget(free=1), RetryBudget.spend):
+        assert [False, True] == sorted(spent)
+
+
+def test_a_retry_budget_counts_the_calls_of_both_threads():
+    for budget, _ in interleavings(lambda: RetryBudget(share=0.5, free=0), RetryBudget.count_call):
+        assert budget.spend()
+
+
+def test_two_threads_that_begin_a_slice_of_a_throttle_are_each_counted_once():
+    def fail(throttle):
+        with suppress(ValueError, Throttled), throttle:
+            raise ValueError
+
+    for throttle, _ in interleavings(lambda: Throttle("x", clock=ManualClock(), rng=Random(1)), fail, event="line"):
+        assert 2 / 3 == throttle.refused_share
 
 
 def test_event_loops_and_plain_threads_share_a_bulkhead():
