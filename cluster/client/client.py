@@ -99,7 +99,7 @@ class Client(Connecting):
     """A client of a cluster, created by `connect`. Creating one needs no event loop.
 
     It connects on first use, or when it is awaited or entered, and then belongs to that event loop and process. After `close`, and in a
-    forked child, it refuses requests until it is awaited or entered again."""
+    forked child, it refuses requests until it is awaited or entered again. If its event loop is closed first, it reconnects by itself."""
 
     def __init__(
         self,
@@ -166,7 +166,11 @@ class Client(Connecting):
         self._propose = self._writes.propose
         self._now_ms = network.timing.now_ms
         self._watches = Watches(requests)
-        self._administration = Administration(requests)
+
+    @property
+    def _administration(self) -> Administration:
+        self._reopen_if_loop_closed()
+        return Administration(self._requests)
 
     def __repr__(self) -> str:
         return f"<Client {self._network.describe()}>"
@@ -174,6 +178,7 @@ class Client(Connecting):
     async def start(self, *, timeout: float | None = None) -> "Client":
         """Reach the leader, or where only given nodes may be asked any of these. Unavailable, with the state of each endpoint, if
         no node answers in time. A closed client is reopened."""
+        self._reopen_if_loop_closed()
         self._reopen_if_closed()
         try:
             await (self._leader.wait if self._network.discovers else self._leader.any_node)(self._deadline_ms(timeout))
@@ -186,7 +191,15 @@ class Client(Connecting):
         return self
 
     async def __aenter__(self) -> "Client":
+        self._reopen_if_loop_closed()
         return await self.start() if self._starts_on_enter or self._network.is_closed else self
+
+    def _reopen_if_loop_closed(self) -> None:
+        """Replace the connections of an event loop that ended without closing the client, as each `asyncio.run` of a script may."""
+        network = self._network
+        if network.loop is not None and network.loop.is_closed() and not network.is_closed:
+            network.leave_to_parent()  # releases the sockets without using their loop
+            self._reopen_if_closed()
 
     def _reopen_if_closed(self) -> None:
         if self._network.is_closed:
@@ -197,6 +210,7 @@ class Client(Connecting):
 
     async def close(self) -> None:
         """End the sessions, the background work and the connections. Requests under way fail."""
+        self._reopen_if_loop_closed()
         await asyncio.gather(*(client._end_session() for client in self._groups.values()))
         self.abort()
         await self._network.tasks.close()
@@ -268,6 +282,7 @@ class Client(Connecting):
             if type(key) is not bytes or type(value) is not bytes:
                 key, value = to_bytes(key), to_bytes(value)
             operation = (PUT, key, value)
+        self._reopen_if_loop_closed()
         deadline_ms = self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout))
         command = commands.encode(operation)
         result = await self._propose(command, deadline_ms)
@@ -375,10 +390,12 @@ class Client(Connecting):
     def lease(self, *, ttl: float, id: int = 0, timeout: float | None = None) -> LeaseRequest:
         """Grant a lease of `ttl` seconds and keep it alive: `async with client.lease(ttl=10) as lease`, or await it."""
         timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout)
+        self._reopen_if_loop_closed()
         return LeaseRequest(round(ttl * 1000), id=id, requests=self._requests, writes=self._writes, timeout_ms=timeout_ms)
 
     async def keep_alive(self, id: int, *, timeout: float | None = None) -> int:
         """Renew a lease that this client does not keep by itself; the time in ms that it lives from now. LeaseNotFound."""
+        self._reopen_if_loop_closed()
         return await renew(self._requests, id, self._deadline_ms(timeout))
 
     async def revoke_lease(self, id: int, *, timeout: float | None = None) -> LeaseRevoked:
@@ -420,6 +437,7 @@ class Client(Connecting):
             raise BadRequest("watch a key, a prefix or a range, not several of them")
         low, high = bounds(start, end, prefix) if key is None else commands.single(to_bytes(key))
         timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout)
+        self._reopen_if_loop_closed()
         return Watch(
             self._watches, low, high, from_revision=from_revision, previous=previous, from_leader=from_leader, timeout_ms=timeout_ms
         )
@@ -483,6 +501,7 @@ class Client(Connecting):
     async def call(self, method: str, *params: object, timeout: float | None = None, repeatable: bool = False) -> object:
         """Call a method of a service at this group's leader, once; one that is `repeatable` as often as it takes until the deadline.
         After an Uncertain it may have been carried out."""
+        self._reopen_if_loop_closed()
         if repeatable:
             return await self._requests.to_leader(method, params, self._deadline_ms(timeout))
         return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), first="find out whether it was")
@@ -501,16 +520,19 @@ class Client(Connecting):
         """The notifications that a method of a service asks for: `async with client.subscribe(...) as updates`, then
         `async for update in updates`. The method gets a number before `params`, which comes first in each notification;
         the method `end` gets that number when the block ends."""
+        self._reopen_if_loop_closed()
         return Subscription(self._requests, method, params, end, self._timeout_ms if timeout is None else to_ms(timeout))
 
     # The replicated log
 
     async def propose(self, command: bytes, *, timeout: float) -> bytes:
         """Apply a command of the group's state machine, once; its result."""
+        self._reopen_if_loop_closed()
         return await self._propose(command, self._deadline_ms(timeout))
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = LINEARIZABLE) -> bytes:
         """Ask the group's state machine."""
+        self._reopen_if_loop_closed()
         return await self._requests.query(consistency, query, self._deadline_ms(timeout), spread=self._shared.spread_reads)
 
     async def reconfigure(self, change: Change, *, timeout: float) -> None:
@@ -519,6 +541,7 @@ class Client(Connecting):
 
     async def leadership(self) -> AsyncIterator[Leadership]:
         """Each new term that the cluster is seen in. A client is not a member, so it never leads itself."""
+        self._reopen_if_loop_closed()
         async for term in self._leader.terms():
             yield Leadership(term, False)
 
@@ -528,11 +551,13 @@ class Client(Connecting):
         return self.timing.now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout))
 
     async def _do(self, command: Operation, timeout: float | None) -> bytes:
+        self._reopen_if_loop_closed()
         deadline_ms, encoded = self._deadline_ms(timeout), commands.encode(command)
         result = await self._propose(encoded, deadline_ms)
         return await repeat_while_locked(self._requests, self._writes, encoded, result, deadline_ms) if result[1] == LOCKED else result
 
     async def _ask(self, query: Operation, consistency: Consistency, timeout: float | None) -> bytes:
+        self._reopen_if_loop_closed()
         return await self._requests.query(consistency, commands.encode(query), self._deadline_ms(timeout), spread=self._shared.spread_reads)
 
 

@@ -19,10 +19,12 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from operator import attrgetter
+from secrets import token_hex
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import sleep, to_ms
 from quorate.cluster.client.transaction import create_revision
+from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.service import commands
@@ -73,6 +75,11 @@ class KeyPlace(Place):
         self.sessions = Sessions(store)
         self.kept: dict[object, object] = {}
         """What others keep for as long as there is this place, each by a key of its own."""
+        call_in_forked_child(self)
+
+    def _on_forked(self) -> None:
+        """Forked workers have tasks with equal names, which the search for deadlocks must tell apart."""
+        self.id = token_hex(4)
 
     def __repr__(self) -> str:
         return repr(self.store)

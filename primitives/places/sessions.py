@@ -69,7 +69,7 @@ class Session:
     @property
     def is_usable(self) -> bool:
         """False once the lease is lost, or its client or event loop has ended."""
-        return self.lease.left_ms > 0 and not self._watching.done()
+        return self.lease.left_ms > 0 and not self._watching.done() and not self._loop.is_closed()
 
     def retire(self) -> None:
         if self.is_usable:
@@ -84,7 +84,8 @@ class Session:
 
     def forget(self) -> None:
         """Treat the lease as lost, which stops its renewal and notifies its dependents."""
-        self.lease.lost.set()
+        with suppress(RuntimeError):  # a task of a closed event loop still waits for the event
+            self.lease.lost.set()
 
     def join(self, name: bytes, writes: Sequence[Operation], reads: Sequence[Operation] = ()) -> tuple["asyncio.Future[TxnResult]", Joined]:
         """A transaction that shares its entry of the log with others of this moment, but with none of the same `name`: so the entry's

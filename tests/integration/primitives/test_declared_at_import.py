@@ -1,6 +1,7 @@
 """A client and its locks can be declared with no event loop, and then be used by one event loop after another."""
 
 import asyncio
+import gc
 
 import pytest
 
@@ -40,6 +41,34 @@ def test_a_declared_client_connects_on_first_use_and_reopens_in_another_loop(tmp
 
     tokens = asyncio.run(without_starting()) + asyncio.run(as_a_lifespan())
     assert tokens == sorted(set(tokens))
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_a_client_that_is_never_closed_serves_one_loop_after_another(tmp_path):
+    client = connect((config := alone(tmp_path)).client_address)
+    lock = Lock("job", on=client)
+
+    async def use() -> None:
+        await client.put("x", "1")
+        await take_turns(lock)
+
+    async def last() -> None:
+        async with client:
+            await take_turns(lock)
+
+    async def serve() -> None:
+        async with running(config):
+            for work in (use(), take_turns(lock), client.members(), client.get("x"), use(), last()):
+                await asyncio.to_thread(asyncio.run, work)
+
+    asyncio.run(serve())
+    gc.collect()
+
+
+def test_the_tasks_of_forked_workers_are_told_apart():
+    here = Here()
+
+    assert in_child(lambda: here.id) != in_child(lambda: here.id)
 
 
 def test_a_declared_embedded_node_starts_once_for_each_lifespan(tmp_path):
