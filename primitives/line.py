@@ -46,7 +46,7 @@ async def in_moving_line(place: KeyPlace, kind: str, name: str, ttl: float, work
     interruption = Interruption()
 
     async def interrupt_on_stall() -> None:
-        interval_ms, first_token = STALL_MS, None
+        interval_ms, first_token = STALL_MS, -1
         with suppress(QuorateError):
             while True:
                 await sleep(place.store.timing, interval_ms)
