@@ -15,7 +15,9 @@ from quorate.primitives.places.keys import KeyHold, KeyPlace
 from quorate.primitives.places.place import Wanted, prefix_of
 
 STALL_MS = 100
-"""When a waiter first checks that its line is moving. The interval then doubles, so that a long line costs few reads."""
+"""When a waiter first checks that its line is moving. The interval then at least doubles."""
+STALL_PER_WAITER_MS = 20
+"""The least interval for each waiter in the line, so that the reads of one waiter do not grow with the length of a moving line."""
 
 T = TypeVar("T")
 
@@ -50,10 +52,10 @@ async def in_moving_line(place: KeyPlace, kind: str, name: str, ttl: float, work
         with suppress(QuorateError):
             while True:
                 await sleep(place.store.timing, interval_ms)
-                previous, first_token = first_token, (await place.describe(prefix_of(kind, name))).first_token
-                if first_token == previous:
+                state = await place.describe(prefix_of(kind, name))
+                if state.first_token == first_token:
                     break
-                interval_ms *= 2
+                interval_ms, first_token = max(2 * interval_ms, STALL_PER_WAITER_MS * state.contender_count), state.first_token
         interruption.interrupt()
 
     async def work_at_head(line: KeyHold) -> T:

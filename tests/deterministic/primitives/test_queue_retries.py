@@ -246,6 +246,28 @@ def test_a_paused_worker_raises_job_lost_after_another_has_done_the_job() -> Non
         cluster.run(working)
 
 
+async def test_a_due_job_is_given_to_one_of_two_racing_workers(here: Here, clock: ManualClock) -> None:
+    queue = Queue("mail", on=here)
+    await queue.put("1", delay=1)
+    clock.advance(1)
+    racing = await asyncio.gather(queue.get(timeout=0), queue.get(timeout=0), return_exceptions=True)
+
+    assert [Job, Busy] == [type(each) for each in racing]
+
+
+def test_a_dead_letter_that_two_operators_revive_becomes_one_job() -> None:
+    async def revive_twice() -> tuple[int, int]:
+        queue = Queue("mail", on=client, max_attempts=1)
+        await queue.put("1")
+        await fail(await queue.get())
+        return sum(await asyncio.gather(queue.revive(), queue.revive())), await queue.size()
+
+    with quiet_cluster(1) as cluster:
+        client, process = cluster.client("operator")
+
+        assert (1, 1) == cluster.run(process.spawn(revive_twice()))
+
+
 async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: Here) -> None:
     queue = Queue("mail", on=here, max_attempts=1)
     await queue.put("1")
