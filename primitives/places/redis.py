@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from random import SystemRandom
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from weakref import WeakSet
 
 from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, LoopTiming, sleep, to_ms
 from quorate.cluster.runtime.clock import unix_ms
@@ -37,22 +38,56 @@ LEAVE_S = 0.2
 """A waiter that gives up waits this long for its removal, which then continues in the background."""
 POLL_MS = 25
 """If the server allows no notifications, a waiter polls this often, times its distance from the head of the queue."""
+REMOVED = "is no longer held by this process: its entry in Redis expired or was removed"
 
 
 class Link(NamedTuple):
-    """The connections of one backend in one event loop."""
+    """The connections of one client's backends in one event loop."""
 
     requests: Pipeline | ClusterRouter
     notifications: Notifications
     background: BackgroundTasks
+    users: "WeakSet[RedisPlace]"
+
+
+class Shared:
+    """What all backends on one connection pool share, so that a program may create a RedisPlace for each request."""
+
+    def __init__(self, source: Any, server: str, *, is_cluster: bool) -> None:
+        """`source` is the connection pool, or the client of a Redis Cluster."""
+        self.links = PerLoop(self._new_link)
+        self._source = source
+        self._server = server
+        self._is_cluster = is_cluster
+        self._has_warned = False
+
+    def _new_link(self) -> Link:
+        timing, background = LoopTiming(), BackgroundTasks()
+        requests = (
+            ClusterRouter(self._source, timing, background)
+            if self._is_cluster
+            else Pipeline(self._source.make_connection, timing, background)
+        )
+        news = Notifications(requests.new_connection, timing, background, self.warn_of_channels, has_list=not self._is_cluster)
+        return Link(requests, news, background, WeakSet())
+
+    def warn_of_channels(self, reason: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            program_logger().warning(
+                f"the Redis user cannot use the channels {PREFIX}:*, which can delay lock hand-overs",
+                server=self._server,
+                fix=f"ACL SETUSER <user> &{PREFIX}:* +publish +subscribe",
+                reason=reason,
+            )
 
 
 class RedisPlace(Place):
     """The backend for locks, semaphores and elections in Redis.
 
     `redis` is a `redis.asyncio.Redis`, the `master_for` of a Sentinel, or a `redis.asyncio.RedisCluster`; anything else raises BadRequest.
-    The backend opens its own connections with that client's settings: one to each primary, and one for notifications. It can be created
-    without a running event loop, and used in any number of them."""
+    The backend opens its own connections with that client's settings: one to each primary, and one for notifications. Backends on the
+    same connection pool share them. A backend can be created without a running event loop, and used in any number of them."""
 
     promise = "where after a failover two may hold it, and tokens may repeat"
 
@@ -67,8 +102,9 @@ class RedisPlace(Place):
         self.timing = LoopTiming()
         self.background = BackgroundTasks()
         self._is_cluster = isinstance(redis, RedisCluster)
-        self._links = PerLoop(self._new_link)
-        self._has_warned = False
+        source = redis if isinstance(redis, RedisCluster) else redis.connection_pool
+        # This refers to the pool, so as the value of a WeakKeyDictionary it would keep the pool alive for ever.
+        self._shared: Shared = vars(source).setdefault("_quorate_shared", Shared(source, repr(self), is_cluster=self._is_cluster))
 
     def __repr__(self) -> str:
         redis: Any = self.redis
@@ -87,7 +123,7 @@ class RedisPlace(Place):
     @property
     def news(self) -> Notifications:
         """The notifications for the waiters of the running event loop."""
-        return self._links.get().notifications
+        return self._link().notifications
 
     async def __aenter__(self) -> Self:
         return self
@@ -96,9 +132,13 @@ class RedisPlace(Place):
         await self.close()
 
     async def close(self) -> None:
-        """Closes the backend's connections now instead of when they are idle. Any further use, also a renewal, opens new ones."""
-        if (link := self._links.pop()) is not None:
+        """Closes the connections now instead of when they are idle, unless another backend shares them. Any further use opens new ones."""
+        link = self._shared.links.get()
+        link.users.discard(self)
+        if not link.users:
+            self._shared.links.pop()
             await link.background.close()
+            await link.requests.close()
 
     async def enter(self, wanted: Wanted) -> Hold:
         refuse_what_only_clusters_have(wanted, "Redis")
@@ -121,37 +161,21 @@ class RedisPlace(Place):
 
     async def _call(self, request: Request) -> list[Any]:
         try:
-            reply: list[Any] = await self._links.get().requests.call(request)
+            reply: list[Any] = await self._link().requests.call(request)
         except Exception as error:
             raise explain(repr(self), error) from error
         return reply
 
     def _answer_count(self) -> int:
-        return self._links.get().requests.answer_count
+        return self._link().requests.answer_count
 
     def _keys_of(self, kind: str, name: str) -> list[str]:
         return keys_of(kind, name, is_tagged=self._is_cluster)
 
-    def _new_link(self) -> Link:
-        redis: Any = self.redis
-        background = BackgroundTasks()
-        requests = (
-            ClusterRouter(redis, self.timing, background)
-            if self._is_cluster
-            else Pipeline(redis.connection_pool.make_connection, self.timing, background)
-        )
-        news = Notifications(requests.new_connection, self.timing, background, self._warn_of_channels, has_list=not self._is_cluster)
-        return Link(requests, news, background)
-
-    def _warn_of_channels(self, reason: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            program_logger().warning(
-                f"the Redis user cannot use the channels {PREFIX}:*, which can delay lock hand-overs",
-                server=repr(self),
-                fix=f"ACL SETUSER <user> &{PREFIX}:* +publish +subscribe",
-                reason=reason,
-            )
+    def _link(self) -> Link:
+        link = self._shared.links.get()
+        link.users.add(self)
+        return link
 
 
 class Answer(NamedTuple):
@@ -226,13 +250,15 @@ class Entry:
         if self._expiry is not None:
             self._expiry.cancel()
 
-    async def leave(self) -> None:
-        """Runs the LEAVE script."""
+    async def leave(self) -> bool:
+        """Runs the LEAVE script. Returns True if somebody else had removed the entry before it expired."""
         arguments = self.id, self._wanted.permits, self.ttl_ms, "sure" if self._joining is None else "unsure"
-        priority = min(self._priority, Priority.WAITER)
-        [cannot_publish] = await self.place._call(Request.of_script(LEAVE, self._keys, *arguments, priority=priority))
+        request = Request.of_script(LEAVE, self._keys, *arguments, priority=min(self._priority, Priority.WAITER))
+        was_there, cannot_publish = await self.place._call(request)
         if cannot_publish:
-            self.place._warn_of_channels("PUBLISH was refused")
+            self.place._shared.warn_of_channels("PUBLISH was refused")
+        # A repeated request also finds no entry if the first one has removed it.
+        return not was_there and request.run_count == 1 and self.left_ms > 0
 
     async def leave_in_the_end(self) -> None:
         """Repeats `leave` until it succeeds, or until the entry has expired by itself."""
@@ -240,7 +266,8 @@ class Entry:
             async with asyncio.timeout(self._wanted.ttl):
                 while True:
                     try:
-                        return await self.leave()
+                        await self.leave()
+                        return
                     except Forbidden:
                         raise
                     except QuorateError:
@@ -361,7 +388,7 @@ class RedisHold(Hold):
             pause_ms = self._entry.ttl_ms // RENEWALS_PER_TTL
             if answer.state != "in":
                 self._entry.stop()
-                self.lose("is no longer held by this process: its entry in Redis expired or was removed")
+                self.lose(REMOVED)
                 return
 
     async def release(self) -> None:
@@ -375,7 +402,8 @@ class RedisHold(Hold):
         place = self._waiter.place
         try:
             async with unless_silent(place._answer_count):
-                await self._entry.leave()
+                if await self._entry.leave():
+                    self.lose(REMOVED)
         except GeneratorExit:
             raise  # The event loop has gone.
         except BaseException as error:

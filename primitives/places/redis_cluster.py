@@ -81,6 +81,10 @@ class ClusterRouter:
                 self.answer_count += 1
                 return reply
 
+    async def close(self) -> None:
+        """Closes the connections that are not in use."""
+        await asyncio.gather(*(pipeline.close() for pipeline in self._pipelines.values()))
+
     async def _refresh(self) -> None:
         """Reads the slot map, once for all concurrent callers. Raises if no node returns it."""
         if self._refreshing is None or self._refreshing.done():

@@ -5,16 +5,16 @@ each other. Every request may be sent more than once.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cache
 from hashlib import sha1
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from quorate.cluster.client.scheduling import BackgroundTasks, Timing
+from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing
 from quorate.cluster.wire.errors import Forbidden, QuorateError, Refused, Unavailable
 
 if TYPE_CHECKING:
@@ -28,8 +28,10 @@ BATCH_COUNT_MAX = 128
 """Redis runs this many scripts in a few milliseconds, which is all that a renewal waits for in a burst."""
 ANSWER_S = 5.0
 """The socket timeout if the application's client has none. Without one, a dead connection would never be replaced."""
-IDLE_S = 10.0
-"""An unused connection is closed after this time."""
+IDLE_MS_MIN = 50
+IDLE_MS_MAX = 10_000
+"""An unused connection stays open for as long as its pipeline has existed, within these bounds. A program that creates a client for each
+request therefore does not pile up connections."""
 
 
 class Priority(IntEnum):
@@ -52,14 +54,22 @@ class Request:
     """Whether the command follows an ASK redirection of Redis Cluster."""
     sent_ms: int | None = None
     """When the request was first sent; None if it never was."""
+    run_count: int = 0
+    """The server has run the command at most this many times."""
 
     @classmethod
     def of_script(cls, script: str, keys: list[str], *arguments: str | int, priority: Priority = Priority.NEWCOMER) -> "Request":
         return cls(("EVALSHA", _digest(script), len(keys), *keys, *arguments), priority, script, keys[0])
 
 
+class OpenConnection(NamedTuple):
+    connection: "AbstractConnection"
+    policy: "Retry"
+    closer: AsyncGenerator[None, None]
+
+
 class Pipeline:
-    """Connects on demand, and belongs to one event loop."""
+    """Connects on demand, and belongs to one event loop. It has a task only while there are requests."""
 
     def __init__(self, new_connection: "Callable[[], AbstractConnection]", timing: Timing, background: BackgroundTasks) -> None:
         self.new_connection = new_connection
@@ -67,59 +77,68 @@ class Pipeline:
         self._timing = timing
         self._background = background
         self._backlog: list[dict[Request, asyncio.Future[Any]]] = [{} for _ in Priority]
-        self._has_work = asyncio.Event()
+        self._created_ms = timing.now_ms()
         self._sending: asyncio.Task[None] | None = None
-        self._stays_open = True
+        self._open: OpenConnection | None = None
+        self._idle: Cancellable | None = None
 
     async def call(self, request: Request) -> Any:
         """Returns the reply, or raises the error of redis-py. A request that is cancelled before its turn is not sent."""
         reply = self._backlog[request.priority][request] = asyncio.get_running_loop().create_future()
-        self._has_work.set()
         if self._sending is None:
-            self._start()
+            self._start(self._send())
         try:
             return await reply
         finally:
             self._backlog[request.priority].pop(request, None)
 
-    def _start(self) -> None:
-        self._sending = self._background.start(self._send())
-        self._sending.add_done_callback(self._on_ended)
+    async def close(self) -> None:
+        """Closes the connection unless it is in use."""
+        if self._sending is None:
+            await asyncio.wait([self._start(self._disconnect())])
 
-    def _on_ended(self, task: "asyncio.Task[None]") -> None:
-        # When the event loop shuts down, cancelled tasks still release their locks, and nobody would cancel a further idle task.
-        self._stays_open &= not (task.cancelled() or task.cancelling())
+    def _start(self, work: Coroutine[object, object, None]) -> "asyncio.Task[None]":
+        if self._idle is not None:
+            self._idle.cancel()
+        self._sending = self._background.start(work)
+        self._sending.add_done_callback(self._on_ended)
+        return self._sending
+
+    def _on_ended(self, _: "asyncio.Task[None]") -> None:
         self._sending = None
         if any(self._backlog):
-            self._start()
+            self._start(self._send())
+        elif self._open is not None:
+            idle_ms = min(max(IDLE_MS_MIN, self._timing.now_ms() - self._created_ms), IDLE_MS_MAX)
+            self._idle = self._timing.call_later(idle_ms, lambda: self._start(self._disconnect()))
 
     async def _send(self) -> None:
-        connection = None
         try:
-            connection = self.new_connection()
-            policy = take_over(connection)
-            while not is_cancelled() and (any(self._backlog) or await self._wait_for_work()):
+            if self._open is None:
+                new = self.new_connection()
+                self._open = OpenConnection(new, take_over(new), _closing(new))
+                await anext(self._open.closer)
+            connection, policy, _ = self._open
+            while not is_cancelled() and any(self._backlog):
                 await policy.call_with_retry(lambda: self._send_batch(connection), lambda *_: connection.disconnect(nowait=True))
         except Exception as error:
             self._fail_all(error)
-        finally:
-            if connection is not None:
-                await connection.disconnect(nowait=True)
+            await self._disconnect()
+        except asyncio.CancelledError:
+            await self._disconnect()  # Replies may still be on their way.
+            raise
 
-    async def _wait_for_work(self) -> bool:
-        self._has_work.clear()
-        if self._stays_open:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(IDLE_S):
-                    await self._has_work.wait()
-        return self._has_work.is_set()
+    async def _disconnect(self) -> None:
+        if (opened := self._open) is not None:
+            self._open = None
+            await opened.closer.aclose()
 
     async def _send_batch(self, connection: "AbstractConnection") -> None:
         if connection.is_connected:
-            try:
-                return await self._exchange(connection)
-            except (exceptions.ConnectionError, exceptions.TimeoutError):
-                await connection.disconnect(nowait=True)  # The connection may only have been stale.
+            with suppress(exceptions.ConnectionError, exceptions.TimeoutError):  # The connection may only have been stale.
+                if not await _has_input(connection):
+                    return await self._exchange(connection)
+            await connection.disconnect(nowait=True)
         try:
             await connection.connect()  # type: ignore[no-untyped-call]
             await self._exchange(connection)
@@ -134,6 +153,7 @@ class Pipeline:
         now_ms, commands = self._timing.now_ms(), list[tuple[str | int, ...]]()
         for request in batch:
             request.sent_ms = now_ms if request.sent_ms is None else request.sent_ms
+            request.run_count += 1
             commands += [("ASKING",), request.command] if request.is_asking else [request.command]
         await connection.send_packed_command(connection.pack_commands(commands))
         unknown: dict[str, list[Request]] = {}
@@ -143,6 +163,8 @@ class Pipeline:
                 await read_reply(connection)
             reply = await read_reply(connection)
             self.answer_count += 1
+            if isinstance(reply, exceptions.NoScriptError | exceptions.AskError | exceptions.TryAgainError | exceptions.ClusterDownError):
+                request.run_count -= 1
             is_replica |= isinstance(reply, exceptions.ReadOnlyError)
             if isinstance(reply, exceptions.NoScriptError):
                 unknown.setdefault(request.script, []).append(request)
@@ -168,6 +190,19 @@ class Pipeline:
     def _fail_all(self, error: Exception) -> None:
         for request in list(chain(*self._backlog)):
             self._settle(request, error)
+
+
+async def _closing(connection: "AbstractConnection") -> AsyncGenerator[None, None]:
+    """Disconnects when the generator is closed. `asyncio.run` closes it at the latest, so an idle connection needs no task."""
+    try:
+        yield
+    finally:
+        await connection.disconnect(nowait=True)
+
+
+async def _has_input(connection: "AbstractConnection") -> bool:
+    """Returns True or raises ConnectionError if the server has closed the connection. redis-py 8 has renamed the method."""
+    return bool(await getattr(connection, "can_read" if hasattr(connection, "can_read") else "can_read_destructive")())
 
 
 def take_over(connection: "AbstractConnection") -> "Retry":

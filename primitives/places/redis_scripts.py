@@ -49,6 +49,7 @@ local function remove(gone)
     if entered then notify(entered) end
   end
   has_removed = has_removed or (rank and rank <= permits)
+  return rank
 end
 
 -- The first waiter watches the deadlines of all holders. A new one is woken if one of these comes before its next renewal.
@@ -92,16 +93,16 @@ return {{'waits', rank, next - now, redis.call('HGET', descriptions, at(0))}}
 """Joins the queue (mode "join", or "try" to join only if the lock is free) or renews the entry ("stay"). Returns an Answer."""
 
 LEAVE = f"""{COMMON}
-remove(id)
+local was_there = remove(id) and 1 or 0
 brief_first_waiter()
 if ARGV[4] == 'unsure' then
   redis.call('ZADD', deadlines, now + ttl, id)
   expire_keys()
 end
-return {{cannot_publish}}
+return {{was_there, cannot_publish}}
 """
-"""Leaves the queue, and returns 1 if PUBLISH was refused. With "unsure", a request to join may still be on its way: the deadline that
-stays behind makes STAND refuse it."""
+"""Leaves the queue. Returns whether the entry existed and whether PUBLISH was refused, each as 1 or 0. With "unsure", a request to join
+may still be on its way: the deadline that stays behind makes STAND refuse it."""
 
 LIST = COMMON + "return {redis.call('ZRANGE', queue, 0, -1, 'WITHSCORES'), redis.call('HGETALL', descriptions)}"
 

@@ -33,6 +33,7 @@ with suppress(ModuleNotFoundError):  # `from quorate import *` works without kaz
 
 SETTLED_MS = 1_000
 """After this time a holder records when it acquired the lock, and watches for a force-release. Shorter holds cost nothing more."""
+TAKEN_AWAY = "was taken away by an operator"
 SESSION_COUNT_MAX = 3
 """A contender that has not joined the queue yet tries this many sessions, if each of them expires."""
 
@@ -124,6 +125,8 @@ class ZooKeeperWaiter(Waiter):
         self.path = ""
         """The path of the node, once it is known."""
         self.token = 0
+        self.was_missing = False
+        """True if `remove` has found that somebody else had deleted the node."""
         self._id = uuid4().hex
         self._session: Session | None = None
         self._creation: Creation | None = None
@@ -276,7 +279,11 @@ class ZooKeeperWaiter(Waiter):
                 await self._await_creation(session, self._creation)
             if path := self.path:
                 session.own_paths.discard(path)
-                await session.ask(lambda client: client.delete_async(path), is_urgent=True)
+                first_attempt = session.submit(lambda client: client.delete_async(path), is_urgent=True)
+                with suppress(exceptions.NoNodeError):
+                    await session.finish(first_attempt)
+                # A repeated request also finds no node if the first one has deleted it.
+                self.was_missing = isinstance(first_attempt.reply.result(), exceptions.NoNodeError)
 
 
 class ZooKeeperHold(Hold):
@@ -315,7 +322,7 @@ class ZooKeeperHold(Hold):
             return  # The session reports its own end.
         finally:
             self._session.forget(path, changed)
-        self.lose("was taken away by an operator")
+        self.lose(TAKEN_AWAY)
 
     async def release(self) -> None:
         if self._is_released:
@@ -332,6 +339,8 @@ class ZooKeeperHold(Hold):
             with suppress(TimeoutError):
                 async with unless_silent(lambda: session.answer_count):
                     await asyncio.wait([removing])
+        if self._waiter.was_missing:
+            self.lose(TAKEN_AWAY)
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note

@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pytest
 from kazoo.client import KazooClient
 
-from quorate import BadRequest, Busy, ReadWriteLock, ZooKeeperPlace
+from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, ZooKeeperPlace
 from quorate.cluster.local.ports import free_ports
 from quorate.primitives.places.place import Wanted
 from tests.contracts.places import LONG_S, lock, name
@@ -37,7 +37,20 @@ async def test_a_node_that_has_to_be_asked_for_twice_is_one(world: ZooKeeperWorl
     assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
     through.lose(lost, f"{quote(name, safe='')}/")
     await hold.release()
+    assert not hold.lost.is_set()
     await (await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)).release()
+
+
+async def test_a_short_block_whose_node_was_deleted_does_not_end_as_a_success(
+    world: ZooKeeperWorld, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.primitives.places.zookeeper.SETTLED_MS", round(LONG_S * 1000))
+    place = await world.place()
+    session = await place.sessions.get(LONG_S)
+    with pytest.raises(LockLost, match="operator"):
+        async with Lock(name, on=place, ttl=LONG_S):
+            [path] = session.own_paths
+            await session.ask(lambda client: client.delete_async(path))
 
 
 async def test_after_a_sleep_of_the_machine_a_holder_is_not_certain_though_no_timer_has_run(world: ZooKeeperWorld, name: str) -> None:

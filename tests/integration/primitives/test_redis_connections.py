@@ -1,6 +1,7 @@
 """Locks in Redis use few connections of their own, work with restricted users, and explain refusals."""
 
 import asyncio
+import gc
 import logging
 from contextlib import AsyncExitStack, suppress
 
@@ -17,7 +18,7 @@ from tests.support.lock_servers import own_redis, redis_server
 from tests.support.ports import reserved_port
 from tests.support.primitives.backends import RedisWorld, entered
 from tests.support.redis_topologies import command
-from tests.support.waiting import PATIENCE_S, doubling, until
+from tests.support.waiting import PATIENCE_S, doubling, until, wait_until
 
 __all__ = ["entered", "name", "own_redis", "redis_server"]
 
@@ -30,6 +31,12 @@ DOCUMENTED_RULES = (
 @pytest.fixture
 def world(entered: AsyncExitStack, redis_server: Server) -> RedisWorld:
     return RedisWorld(entered, redis_server)
+
+
+@pytest.fixture
+def never_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+    for bound in ("MIN", "MAX"):
+        monkeypatch.setattr(f"quorate.primitives.places.redis_pipeline.IDLE_MS_{bound}", round(LONG_S * 1000))
 
 
 async def place_of_user(world: RedisWorld, user: str, rules: str) -> Place:
@@ -54,6 +61,7 @@ class TestScaling(ScalingContract):
         return RedisWorld(entered, own_redis)
 
 
+@pytest.mark.usefixtures("never_idle")
 async def test_a_crowd_takes_its_turns_in_order_over_two_connections(world: RedisWorld, name: str) -> None:
     place = await world.place()
 
@@ -104,12 +112,48 @@ async def test_neither_a_try_nor_a_release_waits_for_a_silent_server(world: Redi
 
 
 async def test_an_idle_backend_closes_its_connections(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.primitives.places.redis_pipeline.IDLE_S", 0.01)
+    monkeypatch.setattr("quorate.primitives.places.redis_pipeline.IDLE_MS_MAX", 10)
     monkeypatch.setattr("quorate.primitives.places.redis_notifications.IDLE_MS", 10)
     place = await world.place()
     for _ in range(2):
         await take_turns(place, name, 3)
         await until(lambda: all(connection.done() for connection in world.relays[place][0].connections))
+
+
+@pytest.mark.usefixtures("never_idle")
+async def test_backends_of_one_client_share_a_connection_until_the_last_is_closed(world: RedisWorld, name: str) -> None:
+    place = await world.place()
+    await take_turns(place, name, 1)
+    for _ in range(3):
+        await take_turns(RedisPlace(place.redis), name, 1)
+        async with RedisPlace(place.redis) as other:
+            await take_turns(other, name, 1)
+    [connection] = world.relays[place][0].connections
+
+    gc.collect()
+    await place.close()
+    await until(connection.done)
+
+
+async def test_the_connection_of_a_client_that_was_used_once_closes_early(
+    world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.primitives.places.redis_pipeline.IDLE_MS_MAX", round(LONG_S * 1000))
+    place = await world.place()
+    await take_turns(place, name, 1)
+    await until(lambda: all(connection.done() for connection in world.relays[place][0].connections))
+
+
+@pytest.mark.usefixtures("never_idle")
+def test_an_idle_connection_has_no_task_and_closes_with_its_event_loop(redis_server: Server, name: str) -> None:
+    async def use() -> None:
+        await take_turns(RedisPlace(Redis(port=redis_server.port, client_name="never-closed")), name, 1)
+        await until(lambda: {asyncio.current_task()} == asyncio.all_tasks())
+
+    with asyncio.Runner() as runner:
+        runner.run(use())
+        assert "never-closed" in command(redis_server, "CLIENT", "LIST")
+    wait_until(lambda: "never-closed" not in command(redis_server, "CLIENT", "LIST"), "the connection is closed")
 
 
 def test_a_declared_backend_serves_one_event_loop_after_another(redis_server: Server, name: str) -> None:

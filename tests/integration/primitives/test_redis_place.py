@@ -37,7 +37,20 @@ async def test_an_entry_that_has_to_be_asked_for_twice_is_one(world: RedisWorld,
     assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
     through.lose(lost, name)
     await hold.release()
+    assert not hold.lost.is_set()
     await (await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)).release()
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+async def test_a_block_whose_entry_was_flushed_does_not_end_as_a_success(own_redis: Server, name: str, is_restart: bool) -> None:
+    async with Redis(port=own_redis.port) as operator:
+        with pytest.raises(LockLost, match="removed"):
+            async with Lock(name, on=RedisPlace(operator), ttl=LONG_S):
+                if is_restart:
+                    await operator.script_flush()
+                    await operator.client_kill_filter(_type="normal", skipme=True)
+                    await operator.ping()
+                await operator.flushall()
 
 
 async def test_a_request_to_join_that_arrives_after_the_one_to_leave_is_refused(world: RedisWorld, name: str) -> None:
