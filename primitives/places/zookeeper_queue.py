@@ -37,7 +37,7 @@ REGULAR_NUMBER_MAX = 2**31 - 2**20
 SHORT_COUNT = 16
 """A queue with up to this many waiters is listed, which takes one small request."""
 MISS_COUNT_MIN = 4
-"""A search probes at least this many missing numbers before it lists the queue."""
+"""A search probes at least this many missing numbers for each permit before it lists the queue."""
 NAMES_PER_PROBE = 16
 """A probe costs about as much as this many names in a listing. A search lists once its probes have cost as much as that."""
 SPARE_GAP_COUNT = 8
@@ -203,7 +203,7 @@ class Position(QueueView):
             await self._confirm()
         self._blocking, below, miss_count = [], self._number, 0
         while numbers := list(islice(self._gaps.descending(below), self._permits - len(self._blocking))):
-            if miss_count >= max(MISS_COUNT_MIN, self.count // NAMES_PER_PROBE):
+            if miss_count >= max(MISS_COUNT_MIN * self._permits, self.count // NAMES_PER_PROBE):
                 return await self._list_for_turn()
             below, is_confirmed = numbers[-1], False
             for number, exists in zip(numbers, await self._watch([self._path_of(number) for number in numbers])):

@@ -113,12 +113,16 @@ class ScalingContract:
         ("want", "is_spread"),
         [
             (semaphore, False),
-            *(full(want, False) for want in (lock, wide_semaphore, election)),
-            *(full(want, True) for want in (lock, semaphore, wide_semaphore, election)),
+            *(full(want, False) for want in (lock, election)),
+            *(full(want, True) for want in (lock, semaphore, election)),
         ],
     )
     async def test_a_turn_costs_the_same_in_any_crowd(self, world: MeteredWorld, name: str, want: Want, is_spread: bool) -> None:
         await check_turns(world, name, want, is_spread)
+
+    @pytest.mark.parametrize("is_spread", [full(False), full(True)])
+    async def test_a_turn_of_a_wide_semaphore_costs_the_same_in_any_crowd(self, world: MeteredWorld, name: str, is_spread: bool) -> None:
+        await check_turns(world, name, wide_semaphore, is_spread)
 
     @pytest.mark.parametrize(("want", "is_spread"), [full(lock, False), full(semaphore, True)])
     async def test_giving_up_costs_the_same_in_any_crowd(self, world: MeteredWorld, name: str, want: Want, is_spread: bool) -> None:

@@ -11,7 +11,7 @@ from quorate import Busy, LockLost
 from quorate.primitives.places.place import Hold, Place, Wanted
 from quorate.primitives.places.zookeeper_queue import SHORT_COUNT, folder_of
 from tests.contracts.places import LONG_S, PlaceContract, line_up, lock, name
-from tests.contracts.scaling import Crowd, ScalingContract, semaphore, wide_semaphore
+from tests.contracts.scaling import WAITERS_PER_PROCESS, Crowd, ScalingContract, semaphore
 from tests.contracts.scaling import lock as crowded_lock
 from tests.support.databases import Server
 from tests.support.lock_servers import own_zookeeper
@@ -48,11 +48,30 @@ async def pass_through(waiting: "list[asyncio.Task[Hold]]") -> None:
 
 
 class TestScaling(ScalingContract):
-    @pytest.fixture(autouse=True)
-    def known_limit(self, request: pytest.FixtureRequest) -> None:
-        arguments = request.node.callspec.params if hasattr(request.node, "callspec") else {}
-        if arguments.get("want") is wide_semaphore:
-            pytest.xfail("a waiter watches one node for each permit, so the cost grows with the permits")
+    @pytest.mark.parametrize("is_spread", [False, True])
+    async def test_a_turn_of_a_wide_semaphore_costs_the_same_in_any_crowd(self, world: ZooKeeperWorld, name: str, is_spread: bool) -> None:
+        """A waiter watches one node for each permit, so here the permits do not grow with the crowd. Neighbours in one process share
+        their watches, so the processes line up one after another, which gives both crowds the same share of such neighbours."""
+
+        async def take_turn(place: Place, wanted: Wanted) -> None:
+            await (await place.enter(wanted)).release()
+
+        async def measure(count: int) -> Cost:
+            wanted = Wanted("semaphore", f"{name}/{count}", LONG_S, None, permits=50)
+            share = WAITERS_PER_PROCESS if is_spread else count
+            holder, *places = [await world.place() for _ in range(1 + count // share)]
+            sessions = [await place.sessions.get(LONG_S) for place in places]
+            holds = [await holder.enter(wanted) for _ in range(wanted.permits)]
+            began, turns = await world.cost(), []
+            for place, session in zip(places, sessions):
+                turns += [asyncio.create_task(take_turn(place, wanted)) for _ in range(share)]
+                await until(lambda session=session: len(session.own_paths) == share)
+            for hold in holds:
+                await hold.release()
+            await asyncio.gather(*turns)
+            return (await world.cost() - began).per(count)
+
+        await assert_constant_cost(measure)
 
 
 @pytest.mark.usefixtures("never_short")
