@@ -12,6 +12,7 @@ lie outside the round's keys, so a round can include clients of the previous rel
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from types import TracebackType
 from typing import TypeVar
 
@@ -249,14 +250,15 @@ class Party:
         return bool((await self._store.range(*single(self._chain(phase) + self._id))).items)
 
     async def _watch_link(self, link: bytes, revision: int, phase: int) -> None:
-        try:
+        with suppress(Compacted):
             async with self._store.watch(start=link, end=link + b"\0", from_revision=revision + 1) as changes:
-                revision = (await anext(changes)).revision
-            # The round may be gone by now, so its history tells whether the phase was completed or broken.
-            if self._is_complete(await self._read(revision - 1), phase) or self._is_complete(await self._read(revision), phase):
-                return
-        except Compacted:
-            pass
+                unlinked = (await anext(changes)).revision
+            # The round may be gone by now, so its history tells whether the phase was completed or broken. If an older client has
+            # removed the round before the links, only a replay of its changes tells.
+            if (before := await self._read(unlinked - 1)).id == self.round:
+                if self._is_complete(before, phase) or self._is_complete(await self._read(unlinked), phase):
+                    return
+                revision = unlinked
         await self._watch_round(revision, phase)
 
     async def _watch_round(self, revision: int, phase: int) -> None:

@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from quorate import Barrier, BarrierBroken, Busy, Here, ManualClock
+from quorate.cluster.service import commands
 from quorate.primitives.barrier import SMALL_PARTIES_MAX
 from quorate.primitives.places.keys import KeyPlace
+from quorate.primitives.places.place import prefix_of
 from tests.deterministic.primitives.log_entries import CountingPlace
 from tests.support.cluster.client.fake import spin
 
@@ -152,3 +154,23 @@ async def test_a_large_round_leaves_nothing_behind(here: Here) -> None:
 async def enter(barrier: Barrier) -> None:
     async with barrier:
         await asyncio.sleep(0)
+
+
+async def test_a_large_round_that_an_older_client_removes_ends_well_for_every_party() -> None:
+    """A client of the previous release deletes the round's keys and leaves the links of the waiters."""
+    here, start = Here(), prefix_of("barrier", "x")
+    barrier, key = Barrier("x", parties=20, on=here), start + b"older"
+    lease = await here.store.lease(ttl=60)
+
+    async def party() -> None:
+        async with barrier:
+            pass
+
+    parties = asyncio.gather(*(party() for _ in range(19)))
+    for count in (19, 39):
+        while not any(item.key == start and item.version == count for item in (await here.store.range(prefix=start)).items):
+            await asyncio.sleep(0)
+        await here.store.transaction([], [commands.put(start, b""), commands.put(key, "older", lease=lease.id)])
+    await here.store.transaction([], [commands.delete_range(prefix=start)])
+
+    await parties
