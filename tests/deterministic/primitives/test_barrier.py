@@ -134,7 +134,7 @@ async def test_the_death_of_any_waiters_breaks_a_large_round_for_the_others(here
     places = [KeyPlace(here.store) for _ in range(SMALL_PARTIES_MAX + 1)]
     tasks = []
     for place in places:
-        tasks.append(asyncio.create_task(enter(Barrier("epoch", parties=100, on=place))))
+        tasks.append(asyncio.create_task(Barrier("epoch", parties=100, on=place).__aenter__()))
         await spin()
     for number in dead:
         await places[number].sessions.close()

@@ -10,6 +10,7 @@ from quorate.cluster.service import drafts
 from quorate.cluster.simulation.cluster import quiet_cluster
 from quorate.primitives.places import sessions
 from quorate.primitives.places.here import MemoryLease
+from quorate.primitives.places.keys import KeyPlace
 from quorate.primitives.places.place import Wanted
 from quorate.primitives.queue import JOB_BYTES_MAX
 from quorate.primitives.queue.worker import POLLING_LINE
@@ -316,6 +317,28 @@ def test_puts_do_not_wait_out_an_outage_one_batch_after_another() -> None:
 
         assert cluster.run_until(putting.done, 2 * cluster.settings.timeout_ms * SECOND // 1000)
         assert all(isinstance(each, Unavailable | Uncertain) for each in putting.result())
+
+
+async def test_a_put_does_not_take_its_position_from_an_earlier_read(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue, other = Queue("mail", on=here), Queue("mail", on=KeyPlace(here.store))
+    read, replied = here.store.range, asyncio.Event()
+
+    async def slow_read(*args, **kwargs):
+        monkeypatch.undo()
+        found = await read(*args, **kwargs)
+        await replied.wait()
+        return found
+
+    monkeypatch.setattr(here.store, "range", slow_read)
+    first = asyncio.create_task(queue.put("first"))
+    await spin()
+    await asyncio.gather(*(other.put("other") for _ in range(3)))
+    last = asyncio.create_task(queue.put("last"))
+    await spin()
+    replied.set()
+    await asyncio.gather(first, last)
+
+    assert (b"last", 1) == (await take_all(queue))[-1]
 
 
 async def test_a_cancelled_put_leaves_the_line_and_the_next_one_works(here: Here) -> None:
