@@ -101,8 +101,10 @@ async def test_a_session_with_a_silent_server_leaves_no_thread(world: ZooKeeperW
 async def test_computed_ttls_leave_one_session(world: ZooKeeperWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.places.session_pool.SWEEP_MS", 200)
     place, before = await world.place(), set(threading.enumerate())
-    for number in range(100):
-        await (await place.enter(lock(name, ttl=40 + number / 10))).release()
+    # All are held until the end, so that on a slow machine no sweep makes room for further exact ttls.
+    holds = [await place.enter(lock(f"{name}/{number}", ttl=40 + number / 10)) for number in range(100)]
+    for hold in holds:
+        await hold.release()
     [through] = world.relays[place]
 
     await until(lambda: len(set(threading.enumerate()) - before) <= THREADS_PER_SESSION, "the threads have ended")
