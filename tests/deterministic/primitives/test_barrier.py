@@ -168,7 +168,7 @@ async def test_a_large_round_that_an_older_client_removes_ends_well_for_every_pa
 
     parties = asyncio.gather(*(party() for _ in range(19)))
     for count in (19, 39):
-        while not any(item.key == start and item.version == count for item in (await here.store.range(prefix=start)).items):
+        while not any(item.key == start and item.version == count for item in (await here.store.range(prefix=start)).items):  # noqa: ASYNC110
             await asyncio.sleep(0)
         await here.store.transaction([], [commands.put(start, b""), commands.put(key, "older", lease=lease.id)])
     await here.store.transaction([], [commands.delete_range(prefix=start)])
