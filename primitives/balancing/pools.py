@@ -162,7 +162,7 @@ class Rotation:
 
     weight: float
     credit: float
-    """That of the members whose turn in this round is still to come."""
+    """The credit of the members that have not had their turn in this round yet."""
     served_count: int = 0
     members: OrderedDict[Member, None] = field(default_factory=OrderedDict)
 

@@ -53,7 +53,7 @@ class Listener(Protocol):
     def on_changed(self, path: str, is_deleted: bool) -> None: ...
 
     def end(self, error: Exception) -> None:
-        """The session is over, or the client cannot be started."""
+        """The session has ended, or the client cannot be started."""
 
 
 class ThreadedClient:

@@ -96,7 +96,7 @@ class DeadLetters:
                 yield items
             return
         page = await self._store.range(self._layout.letters, self._end, limit=PAGE, keys_only=keys_only)
-        end = self._key(page.revision + 1)  # A revived job that dies again gets a larger number, and must not be revived for ever.
+        end = self._key(page.revision + 1)  # A revived job that dies again gets a larger number, and must not be revived forever.
         while page.items:
             yield list(page.items)
             page = await self._store.range(page.items[-1].key + b"\0", end, limit=PAGE, keys_only=keys_only)

@@ -42,7 +42,7 @@ class Queue:
     `maxsize` bounds the jobs that are waiting, running or delayed; all producers should use the same value. The other arguments apply to
     the jobs that this object takes. `ttl` is the time in seconds after which the job of a crashed worker is free again. A job whose block
     raises is retried after up to `backoff` seconds, which double with each failure up to `backoff_max`. With `backoff=0` it returns to its
-    old place at once. After `max_attempts` failed attempts it becomes a dead letter; with None it is retried for ever.
+    old place at once. After `max_attempts` failed attempts it becomes a dead letter; with None it is retried forever.
 
     Raises BadRequest if an argument is out of range."""
 
@@ -80,7 +80,7 @@ class Queue:
     async def put(self, job: Text, *, id: str = "", delay: float = 0, timeout: float | None = None) -> None:
         """Add a job, given as bytes or text. No worker takes it until `delay` seconds after this call.
 
-        While the queue is full, wait for up to `timeout` seconds and then raise Busy; 0 does not wait and None waits for ever. Raises
+        While the queue is full, wait for up to `timeout` seconds and then raise Busy; 0 does not wait and None waits forever. Raises
         TooLarge for a job over 1,032,192 bytes, and Uncertain if the cluster did not reply in time. A put with an `id` can be repeated
         safely: it adds nothing if one of the last 8,192 jobs had that ID."""
         value = to_bytes(job)
@@ -101,7 +101,7 @@ class Queue:
     async def get(self, *, timeout: float | None = None) -> Job:
         """Take the next job. It belongs to this process until its `async with` block ends or it is given back.
 
-        Wait for up to `timeout` seconds and then raise Busy; 0 does not wait for a job to arrive and None waits for ever."""
+        Wait for up to `timeout` seconds and then raise Busy; 0 does not wait for a job to arrive and None waits forever."""
 
         def empty() -> Busy:
             return Busy(f"queue {self.name} has no job that nobody works on")

@@ -20,6 +20,8 @@ from quorate.transactions.automatic.syntax.statement import (
 )
 from quorate.transactions.automatic.syntax.tokens import ParameterKey, Token, Tokens, Unsupported, tokenize
 
+ON_DUPLICATE_WORD_COUNT = 4
+"""The words in ON DUPLICATE KEY UPDATE."""
 CACHED_MAX = 2_000
 """The number of statements whose analysis is cached."""
 TEXT_LENGTH_MAX = 100_000
@@ -182,7 +184,7 @@ class Analyser:
         assignments: list[Assignment] = []
         cut, tail_index = end, end
         if conflict.word(1) == "DUPLICATE":
-            cut = tail_index = conflict_index + len("ON DUPLICATE KEY UPDATE".split())  # noqa: SIM905
+            cut = tail_index = conflict_index + ON_DUPLICATE_WORD_COUNT
             assignments += self._assignments(tokens.part(cut, end))
         for clause in conflict.split("DO")[1:]:  # SQLite allows several.
             if clause.word(0) == "UPDATE":
