@@ -11,7 +11,7 @@ from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.wire.errors import QuorateError
 from quorate.primitives.errors import LockLost
 from quorate.primitives.interruption import Interruption
-from quorate.primitives.places.keys import KeyHold, KeyPlace
+from quorate.primitives.places.keys import KeyHold, KeyPlace, describe
 from quorate.primitives.places.place import Wanted, prefix_of
 
 STALL_MS = 100
@@ -52,7 +52,7 @@ async def in_moving_line(place: KeyPlace, kind: str, name: str, ttl: float, work
         with suppress(QuorateError):
             while True:
                 await sleep(place.store.timing, interval_ms)
-                state = await place.describe(prefix_of(kind, name))
+                state = await describe(place.store, prefix_of(kind, name))
                 if state.first_token == first_token:
                     break
                 interval_ms, first_token = max(2 * interval_ms, STALL_PER_WAITER_MS * state.contender_count), state.first_token

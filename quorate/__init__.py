@@ -86,7 +86,7 @@ if TYPE_CHECKING:
     from quorate.primitives.hashing.rendezvous import Rendezvous, jump
     from quorate.primitives.hashing.ring import Ketama, Ring
     from quorate.primitives.limiting.asgi import RateLimit, client_host
-    from quorate.primitives.limiting.concurrency import ConcurrencyLimiter, LimitedRequest
+    from quorate.primitives.limiting.concurrency import ConcurrencyLimiter, LimitedRequest, RequestBlock
     from quorate.primitives.limiting.limiter import Decision, Limiter, LimitingEnded, LimitingStarted
     from quorate.primitives.limiting.rate import Rate
     from quorate.primitives.limiting.shared import LimiterCutOff, LimiterReconnected, SharedLimiter
@@ -211,6 +211,7 @@ __all__ = [
     "Remove",
     "Rendezvous",
     "ReplicatedLog",
+    "RequestBlock",
     "Retry",
     "RetryBudget",
     "Ring",
@@ -292,7 +293,7 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
         "quorate.primitives.hashing.rendezvous": ("Rendezvous", "jump"),
         "quorate.primitives.hashing.ring": ("Ketama", "Ring"),
         "quorate.primitives.limiting.asgi": ("RateLimit", "client_host"),
-        "quorate.primitives.limiting.concurrency": ("ConcurrencyLimiter", "LimitedRequest"),
+        "quorate.primitives.limiting.concurrency": ("ConcurrencyLimiter", "LimitedRequest", "RequestBlock"),
         "quorate.primitives.limiting.limiter": ("Decision", "Limiter", "LimitingEnded", "LimitingStarted"),
         "quorate.primitives.limiting.rate": ("Rate",),
         "quorate.primitives.limiting.shared": ("LimiterCutOff", "LimiterReconnected", "SharedLimiter"),

@@ -88,13 +88,13 @@ class KeyPlace(Place):
         return await KeyWaiter(self, wanted).enter()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
-        return [contender for _, contender in queue_of(await self.read_queue(prefix_of(kind, name)))]
+        return [contender for _, contender in queue_of(await read_queue(self.store, prefix_of(kind, name)))]
 
     async def observe(self, kind: str, name: str) -> AsyncIterator[Sequence[Contender]]:
         prefix = prefix_of(kind, name)
         start, end = commands.prefix(prefix)
         while True:
-            found = await self.read_queue(prefix)
+            found = await read_queue(self.store, prefix)
             yield [contender for _, contender in queue_of(found)]
             items = {item.key: item for item in found.items}
             try:
@@ -110,33 +110,12 @@ class KeyPlace(Place):
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
         prefix = prefix_of(kind, name)
         while True:
-            state = await self.describe(prefix)
+            state = await describe(self.store, prefix)
             yield _first_of(state)
             start, end = commands.single(state.first_key) if state.first_key else commands.prefix(prefix)
             with suppress(Compacted):
                 async with self.store.watch(start=start, end=end, from_revision=state.revision + 1) as changes:
                     await anext(changes)
-
-    async def describe(self, prefix: bytes, key: bytes = b"") -> QueueState:
-        """Return the current state of a queue, as the contender with this key sees it."""
-        found = await self.store.range(prefix=prefix, limit=SAMPLE_COUNT)
-        if found.more:
-            with suppress(BadRequest):  # a node of an older release
-                reply = await self.store.call(DESCRIBE, self.store.group_name, prefix, key, repeatable=True)
-                assert isinstance(reply, list | tuple), reply
-                if (state := QueueState(*reply)).revision >= found.revision:
-                    return state
-            found = await self.read_queue(prefix)
-        return state_of(in_order(found), found.revision, key)
-
-    async def read_queue(self, prefix: bytes, consistency: Consistency = Consistency.LINEARIZABLE) -> RangeResult:
-        """Read all keys of a queue. The result has the revision of the first page; later pages may reflect later changes."""
-        start, end = commands.prefix(prefix)
-        found = page = await self.store.range(start, end, consistency=consistency)
-        while page.more:
-            page = await self.store.range(page.items[-1].key + b"\0", end)
-            found = found._replace(items=found.items + page.items, more=False)
-        return found
 
 
 class KeyWaiter(Waiter):
@@ -206,7 +185,7 @@ class KeyWaiter(Waiter):
 
         async def find_holder() -> None:
             with suppress(QuorateError):
-                state = await self.place.describe(self.prefix)
+                state = await describe(self.place.store, self.prefix)
                 self.saw(_first_of(state), min(self._ahead_count, state.contender_count - 1))
 
         patience_ms = min(LONG_WAIT_MS, to_ms(self.wanted.timeout)) if self.wanted.timeout else LONG_WAIT_MS
@@ -218,7 +197,7 @@ class KeyWaiter(Waiter):
                 timer.cancel()
 
     async def _describe(self) -> QueueState:
-        state = await self.place.describe(self.prefix, self.key)
+        state = await describe(self.place.store, self.prefix, self.key)
         self.saw(_first_of(state), state.contender_count - (self._writing is not None))
         return state
 
@@ -285,12 +264,12 @@ class KeyWaiter(Waiter):
                         revision = event.revision
                         break
         except Compacted:
-            return await self.place.read_queue(self.prefix)
+            return await read_queue(self.place.store, self.prefix)
         return await self._queue_since(revision)
 
     async def _queue_since(self, revision: int) -> RangeResult:
-        found = await self.place.read_queue(self.prefix, Consistency.LEADER)
-        return found if found.revision >= revision else await self.place.read_queue(self.prefix)
+        found = await read_queue(self.place.store, self.prefix, Consistency.LEADER)
+        return found if found.revision >= revision else await read_queue(self.place.store, self.prefix)
 
     async def _wait_after_death(self, token: int, *, may_have_mark: bool) -> None:
         mark = self.prefix + MARK
@@ -410,7 +389,7 @@ class KeyHold(Hold):
     async def _delete_older(self) -> None:
         """Delete keys whose release was announced but never committed. They would be shown as the holder until their leases expire."""
         with suppress(QuorateError):
-            while 0 < (state := await self._place.describe(self._waiter.prefix)).first_token < self.token:
+            while 0 < (state := await describe(self._place.store, self._waiter.prefix)).first_token < self.token:
                 await self._place.store.delete(state.first_key)
 
     async def _look(self) -> None:
@@ -428,6 +407,29 @@ class KeyHold(Hold):
         except QuorateError:
             return  # the lease tells
         self.lose(TAKEN_AWAY)
+
+
+async def describe(store: Store, prefix: bytes, key: bytes = b"") -> QueueState:
+    """Return the current state of a queue, as the contender with this key sees it."""
+    found = await store.range(prefix=prefix, limit=SAMPLE_COUNT)
+    if found.more:
+        with suppress(BadRequest):  # a node of an older release
+            reply = await store.call(DESCRIBE, store.group_name, prefix, key, repeatable=True)
+            assert isinstance(reply, list | tuple), reply
+            if (state := QueueState(*reply)).revision >= found.revision:
+                return state
+        found = await read_queue(store, prefix)
+    return state_of(in_order(found), found.revision, key)
+
+
+async def read_queue(store: Store, prefix: bytes, consistency: Consistency = Consistency.LINEARIZABLE) -> RangeResult:
+    """Read all keys of a queue. The result has the revision of the first page; later pages may reflect later changes."""
+    start, end = commands.prefix(prefix)
+    found = page = await store.range(start, end, consistency=consistency)
+    while page.more:
+        page = await store.range(page.items[-1].key + b"\0", end)
+        found = found._replace(items=found.items + page.items, more=False)
+    return found
 
 
 def queue_of(found: RangeResult) -> list[tuple[bytes, Contender]]:

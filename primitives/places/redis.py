@@ -118,10 +118,15 @@ class RedisPlace(Place):
     @property
     def id(self) -> str:
         """Distinguishes the tasks of this process and event loop from all others."""
-        return self.news.id
+        return self._notifications.id
 
     @property
-    def news(self) -> Notifications:
+    def news(self) -> object:
+        """Internal state, which keeps this name for compatibility."""
+        return self._notifications
+
+    @property
+    def _notifications(self) -> Notifications:
         """The notifications for the waiters of the running event loop."""
         return self._link().notifications
 
@@ -309,7 +314,7 @@ class RedisWaiter(Waiter):
         return answer
 
     async def _join(self) -> Answer:
-        news = self.place.news
+        news = self.place._notifications
         woken = news.register(self.entry.id, self.wanted)
         try:
             answer = await self._stand("join")

@@ -58,10 +58,15 @@ class ZooKeeperPlace(Place):
     @property
     def id(self) -> str:
         """Distinguishes the tasks of this process and event loop from all others."""
-        return self.sessions.id
+        return self._pool.id
 
     @property
-    def sessions(self) -> Sessions:
+    def sessions(self) -> object:
+        """Internal state, which keeps this name for compatibility."""
+        return self._pool
+
+    @property
+    def _pool(self) -> Sessions:
         """The sessions of the running event loop."""
         return self._sessions.get()
 
@@ -73,7 +78,7 @@ class ZooKeeperPlace(Place):
 
     async def close(self) -> None:
         """Ends the sessions of the running event loop. Locks that are still held are lost, and are free at once."""
-        await self.sessions.close()
+        await self._pool.close()
 
     async def enter(self, wanted: Wanted) -> Hold:
         refuse_what_only_clusters_have(wanted, "ZooKeeper")
@@ -82,14 +87,14 @@ class ZooKeeperPlace(Place):
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         folder = folder_of(kind, name)
-        with self._explaining(), (await self.sessions.any()).reading() as session:
+        with self._explaining(), (await self._pool.any()).reading() as session:
             found = await asyncio.gather(*(look(session, f"{folder}/{node}") for node in await nodes(session, folder)))
         return sorted((contender for contender in found if contender is not None), key=lambda contender: contender.token)
 
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
         path = folder_of(kind, name)
         while True:
-            with self._explaining(), (await self.sessions.any()).reading() as session:
+            with self._explaining(), (await self._pool.any()).reading() as session:
                 folder = await session.read(path)
                 first = None if folder is None else await QueueView(session, path, folder).first()
             yield first
@@ -152,7 +157,7 @@ class ZooKeeperWaiter(Waiter):
     async def _acquire(self) -> Hold:
         with self.place._explaining():
             for _ in range(SESSION_COUNT_MAX):
-                session = self._session = await self.place.sessions.get(self.wanted.ttl)
+                session = self._session = await self.place._pool.get(self.wanted.ttl)
                 session.dependents[self] = None
                 with suppress(exceptions.SessionExpiredError):
                     await self._wait_for_turn(session, await self._join(session))

@@ -258,7 +258,7 @@ def test_a_waiter_outlasts_an_outage_that_is_longer_than_the_timeout_of_requests
         assert holder.grant.result().hold.token < cluster.run(second.grant).token
 
 
-def test_a_crowd_outlasts_a_failover_without_reading_the_queue():
+def test_a_crowd_outlasts_a_failover_without_reading_the_queue(monkeypatch):
     async def take_turn(client):
         async with semaphore(client):
             pass
@@ -266,7 +266,7 @@ def test_a_crowd_outlasts_a_failover_without_reading_the_queue():
     with queue_of_three(semaphore) as (cluster, *contenders):
         cluster.restore(cluster.links())
         client, process = cluster.client("crowd")
-        place_of(client).read_queue = None
+        monkeypatch.setattr("quorate.primitives.places.keys.read_queue", None)
         turns = [process.spawn(take_turn(client)) for _ in range(100)]
         cluster.run_for(SECOND)
         cluster.hosts[cluster.leader()].crash(power_loss=False)

@@ -46,7 +46,7 @@ async def test_a_short_block_whose_node_was_deleted_does_not_end_as_a_success(
 ) -> None:
     monkeypatch.setattr("quorate.primitives.places.zookeeper.SETTLED_MS", round(LONG_S * 1000))
     place = await world.place()
-    session = await place.sessions.get(LONG_S)
+    session = await place._pool.get(LONG_S)
     with pytest.raises(LockLost, match="operator"):
         async with Lock(name, on=place, ttl=LONG_S):
             [path] = session.own_paths
@@ -56,7 +56,7 @@ async def test_a_short_block_whose_node_was_deleted_does_not_end_as_a_success(
 async def test_after_a_sleep_of_the_machine_a_holder_is_not_certain_though_no_timer_has_run(world: ZooKeeperWorld, name: str) -> None:
     place = await world.place()
     hold = await place.enter(lock(name))
-    timing = (await place.sessions.get(LONG_S)).timing
+    timing = (await place._pool.get(LONG_S)).timing
     awake_ms = timing.now_ms
     timing.now_ms = lambda: awake_ms() + round(LONG_S * 1000)
 

@@ -37,7 +37,7 @@ def never_short(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def operate(place: Place, operation):
     """Makes a request as an operator would."""
-    return await (await place.sessions.get(LONG_S)).ask(operation)
+    return await (await place._pool.get(LONG_S)).ask(operation)
 
 
 async def pass_through(waiting: "list[asyncio.Task[Hold]]") -> None:
@@ -60,7 +60,7 @@ class TestScaling(ScalingContract):
             wanted = Wanted("semaphore", f"{name}/{count}", LONG_S, None, permits=50)
             share = WAITERS_PER_PROCESS if is_spread else count
             holder, *places = [await world.place() for _ in range(1 + count // share)]
-            sessions = [await place.sessions.get(LONG_S) for place in places]
+            sessions = [await place._pool.get(LONG_S) for place in places]
             holds = [await holder.enter(wanted) for _ in range(wanted.permits)]
             began, turns = await world.cost(), []
             for place, session in zip(places, sessions):

@@ -61,7 +61,7 @@ async def test_a_holder_relies_only_on_the_session_timeout_that_the_server_grant
     place = await world.place(**options)
     hold = await place.enter(lock(name, ttl=LONG_S))
     assert hold.is_certain
-    timing = (await place.sessions.get(LONG_S)).timing
+    timing = (await place._pool.get(LONG_S)).timing
     awake_ms = timing.now_ms
     timing.now_ms = lambda: awake_ms() + SESSION_MS_MAX
 
@@ -73,7 +73,7 @@ async def test_attempts_end_during_an_outage_and_succeed_after_it(own_zookeeper:
     begin, end = (own_zookeeper.kill, own_zookeeper.start) if outage == "down" else (own_zookeeper.pause, own_zookeeper.resume)
     async with ZooKeeperPlace(own_zookeeper.url()) as place:
         hold = await place.enter(lock(name))
-        session, thread_count = await place.sessions.get(LONG_S), threading.active_count()
+        session, thread_count = await place._pool.get(LONG_S), threading.active_count()
         begin()
         try:
             attempts = [place.enter(lock(f"{name}/{number}", timeout=0.1 * (number % 2))) for number in range(1_000)]
