@@ -93,7 +93,7 @@ class Block:
         return self._cancellation.end(error)
 
 
-class Admission(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  # BlockProtection is the decorator
+class Admission(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  # the second base is kept for compatibility
     """What is entered and left: `async with` it, from as many tasks as need be, or decorate an async function with it."""
 
     grant: type[Grant] = Grant

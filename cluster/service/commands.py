@@ -322,7 +322,7 @@ COUNT_ONLY = 2
 DESCENDING = 4
 """Flag of range: the largest key first."""
 QUEUE_ENDS = 8
-"""Flag of a range in a transaction: see `queue_ends`."""
+"""The flag of a range in a transaction that the lock clients of older releases send: see `queue_ends`."""
 
 
 def range(

@@ -16,6 +16,7 @@ from quorate.cluster.client.scheduling import Cancellable, Timing, to_ms
 from quorate.cluster.service.commands import LimitReached
 from quorate.cluster.wire.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
 from quorate.primitives.interruption import Interruption
+from quorate.primitives.places.per_loop import PerLoop
 
 T = TypeVar("T")
 
@@ -51,8 +52,7 @@ class Contact:
         self._step_ms = ceil(to_ms(timeout) / CHECKS)
         self._backlog_ms = max(BACKLOG_MS, to_ms(timeout))
         self._clients = clients
-        self._in_flight = asyncio.Semaphore(IN_FLIGHT_MAX)
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._in_flight = PerLoop(lambda: asyncio.Semaphore(IN_FLIGHT_MAX))
         self._pending_count = 0
         self._verdict: QuorateError | None = None
         """The error of the last attempt that waited in vain, unless the cluster has answered since."""
@@ -70,9 +70,7 @@ class Contact:
         Raises Unavailable after silence, and Overloaded if there were only refusals or if the backlog has lasted too long."""
         if self._pending_count >= PENDING_MAX:
             raise Overloaded(f"{PENDING_MAX:,} decisions of this limiter already wait for the cluster")
-        if self._loop is not (loop := asyncio.get_running_loop()):  # a semaphore cannot move to another event loop
-            self._loop, self._in_flight = loop, asyncio.Semaphore(IN_FLIGHT_MAX)
-        in_flight, verdict, due_ms = self._in_flight, self._verdict, self._timing.now_ms() + self._backlog_ms
+        in_flight, verdict, due_ms = self._in_flight.get(), self._verdict, self._timing.now_ms() + self._backlog_ms
         self._pending_count += 1
         try:
             await in_flight.acquire()
@@ -82,7 +80,7 @@ class Contact:
                     raise copy(self._verdict)
                 if self._timing.now_ms() >= due_ms:
                     raise self._overdue()
-                watchdog = Watchdog(self, due_ms, asyncio.current_task(loop))
+                watchdog = Watchdog(self, due_ms)
                 try:
                     result = await work()
                 except BaseException as error:
@@ -118,8 +116,8 @@ class Contact:
 class Watchdog(Interruption):
     """Interrupts one attempt after a whole timeout of silence, or at `due_ms` if the cluster answers only other attempts."""
 
-    def __init__(self, contact: Contact, due_ms: int, task: "asyncio.Task[object] | None") -> None:
-        super().__init__(task)
+    def __init__(self, contact: Contact, due_ms: int) -> None:
+        super().__init__()
         self._contact = contact
         self._due_ms = due_ms
         self._answer_count = contact.answer_count

@@ -2,7 +2,7 @@
 
 Each contender has a node `/quorate/KIND/NAME/PREFIX-0000000042`, which vanishes with its session. The oldest `permits` nodes hold the lock
 (zookeeper_queue.py finds them). A token is the node's czxid: the position in ZooKeeper's log that created it, which grows even when the
-sequence numbers start anew. An ID in the node's data identifies a node whose creation was not acknowledged, so none is left behind.
+sequence numbers restart. An ID in the node's data identifies a node whose creation was not acknowledged, so none is left behind.
 """
 
 import asyncio
@@ -140,7 +140,7 @@ class ZooKeeperWaiter(Waiter):
         return f'{super().description()[:-1]}, "id": "{self._id}"}}'
 
     def cut_off(self) -> None:
-        if self.path:  # Until then, it goes on with a new session.
+        if self.path:  # A waiter that has no node yet continues with a new session.
             super().cut_off()
 
     async def _line_up(self) -> Hold:

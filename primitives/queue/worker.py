@@ -16,6 +16,7 @@ from quorate.cluster.wire.errors import LeaseNotFound, Uncertain
 from quorate.primitives.errors import Busy
 from quorate.primitives.line import in_line, in_moving_line
 from quorate.primitives.places.keys import KeyHold, KeyPlace
+from quorate.primitives.places.per_loop import PerLoop
 from quorate.primitives.queue.claim import Claim
 from quorate.primitives.queue.layout import CLAIM, NAME_BYTES, TRIES, Layout, Overview, now_ms
 from quorate.primitives.queue.repair import scan, sweep
@@ -50,7 +51,7 @@ class Worker:
         self._store = place.store
         self._layout = layout
         self._ttl = ttl
-        self._turn: tuple[asyncio.AbstractEventLoop, asyncio.Lock] | None = None
+        self._turn = PerLoop(asyncio.Lock)
         self._first_delayed: KeyValue | None = None
         self._delayed_revision = 0
         """No job is due before `_first_delayed` as long as the overview reports this revision."""
@@ -61,10 +62,7 @@ class Worker:
         """Claim the next job. Return None if there is none and `waits` is false."""
         if not waits:
             return await self._take(waits=False)
-        loop = asyncio.get_running_loop()
-        if self._turn is None or self._turn[0] is not loop:
-            self._turn = loop, asyncio.Lock()
-        async with self._turn[1]:  # The tasks of one process do not compete.
+        async with self._turn.get():  # The tasks of one process do not compete.
             return await self._take(waits=True)
 
     async def _take(self, *, waits: bool) -> Taken | None:
