@@ -1,0 +1,101 @@
+"""Paths as people type them, and text files as editors save them. Every read is bounded."""
+
+import codecs
+import io
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO
+
+from quorate.inputs.values import format_size
+
+TEXT_BYTES_MAX = 4 << 20
+"""Of a configuration file. One with 10,000 groups takes about 1 MiB."""
+SECRET_BYTES_MAX = 64 << 10
+"""Of a file with a token, a password or a database URL."""
+CHUNK_BYTES = 64 << 10
+
+# UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
+_MARKS = {
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+_ZERO_PATTERNS = {"x000": "utf-32-le", "000x": "utf-32-be", "x0x0": "utf-16-le", "0x0x": "utf-16-be"}
+"""Without a byte order mark, the zero bytes of the first ASCII characters identify the encoding (RFC 4627, section 3)."""
+_MARK = "\ufeff"
+
+
+class InputTooLarge(ValueError):
+    """A file, or one of its lines, exceeds its limit."""
+
+
+def expand_path(path: str | os.PathLike[str], *, marker: str = "") -> Path:
+    """Replaces a leading `~` or `~user` with the home directory. Raises ValueError if there is no such directory.
+
+    A path that exists below a directory literally named `~` is returned unchanged, so that its files are not abandoned. With `marker`,
+    it must be a directory that holds a file of that name."""
+    written = Path(path)
+    if "\0" in str(written):
+        raise ValueError(f"a path cannot contain a NUL character, got {str(written)!r:.80}")
+    if not os.fspath(path).startswith("~") or os.path.exists(written / marker):
+        return written
+    try:
+        return written.expanduser()
+    except RuntimeError:
+        raise ValueError(f"{written.parts[0]!r} names no home directory on this machine; write the full path") from None
+
+
+def read_bytes(stream: IO[bytes], *, bytes_max: int) -> bytes:
+    """Reads a stream to its end. Raises InputTooLarge as soon as it has more than `bytes_max` bytes."""
+    data = stream.read(bytes_max + 1)
+    if len(data) > bytes_max:
+        raise InputTooLarge(f"it is larger than the limit of {format_size(bytes_max)}")
+    return data
+
+
+def read_text(path: str | os.PathLike[str], *, bytes_max: int = TEXT_BYTES_MAX) -> str:
+    """Reads a text file as `decode_text` describes. Raises OSError, InputTooLarge or ValueError."""
+    with open(path, "rb") as file:
+        return decode_text(read_bytes(file, bytes_max=bytes_max))
+
+
+def decode_text(data: bytes) -> str:
+    """Decodes UTF-8, UTF-16 or UTF-32, removes byte order marks, and turns CRLF and CR into LF. Raises ValueError for anything else."""
+    return "".join(read_lines(io.BytesIO(data), line_length_max=len(data)))
+
+
+def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict") -> Iterator[str]:
+    """Yields the lines of a stream of any length, decoded as by `decode_text`. `errors` is as in `bytes.decode`."""
+    chunk = stream.read(CHUNK_BYTES)
+    encoding = _encoding_of(chunk)
+    decoder = codecs.getincrementaldecoder(encoding)(errors)
+    newlines = io.IncrementalNewlineDecoder(None, translate=True)
+    number, rest = 1, ""
+    while True:
+        try:
+            text = decoder.decode(chunk, final=not chunk)
+        except UnicodeDecodeError as error:
+            number += error.object[: error.start].count(b"\n")
+            raise ValueError(
+                f"line {number} is not valid {encoding.upper()} (byte 0x{error.object[error.start]:02x}); "
+                "the file may be in a legacy code page such as Windows-1252, so save it as UTF-8"
+            ) from None
+        *lines, rest = (rest + newlines.decode(text, final=not chunk)).split("\n")
+        for index, line in enumerate((*lines, rest)):
+            if len(line) > line_length_max:
+                raise InputTooLarge(f"line {number + index} is longer than the limit of {format_size(line_length_max)}")
+        # Files that were concatenated have a mark at the start of later lines too.
+        yield from (line.lstrip(_MARK) + "\n" for line in lines)
+        number += len(lines)
+        if not chunk:
+            break
+        chunk = stream.read(CHUNK_BYTES)
+    if rest := rest.lstrip(_MARK):
+        yield rest
+
+
+def _encoding_of(start: bytes) -> str:
+    marked = next((encoding for mark, encoding in _MARKS.items() if start.startswith(mark)), None)
+    return marked or _ZERO_PATTERNS.get("".join("x" if byte else "0" for byte in start[:4]), "utf-8")
