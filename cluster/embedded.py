@@ -20,7 +20,7 @@ from quorate.cluster.client.client import TIMEOUT_S, Client
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.runtime import engines, logs
-from quorate.cluster.runtime.config import DiskConfig, HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig
+from quorate.cluster.runtime.config import DiskConfig, HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig, StoreConfig
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.tls.credentials import Credentials
@@ -40,7 +40,7 @@ TIMER_TICKS = 10
 T = TypeVar("T")
 
 
-def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_once: bool = True) -> Client:
+def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_once: bool = True, quota_mib: int | None = None) -> Client:
     """A node in this process, with its data in the directory `data`, and a client of it.
 
         async with embedded("./.quorate") as client:
@@ -48,15 +48,16 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
 
     or `client = await embedded(...)` and `await client.close()`. The directory is made at the first start, and found as it was left at the
     next, also after a crash. One process can have it at a time: DirectoryInUse names the one that has it. `timeout` and `exactly_once`
-    are as with `connect`.
+    are as with `connect`. `quota_mib` is the storage quota in MiB: by default it is derived from the process's memory, and 0 turns it off.
     """
-    return EmbeddedClient(Path(data), timeout=timeout, exactly_once=exactly_once)
+    return EmbeddedClient(Path(data), timeout=timeout, exactly_once=exactly_once, quota_mib=quota_mib)
 
 
 class EmbeddedClient(Client):
     """Use `embedded` to make one. Its node runs from `start` to `close`."""
 
-    def __init__(self, data: Path, *, timeout: float, exactly_once: bool) -> None:
+    def __init__(self, data: Path, *, timeout: float, exactly_once: bool, quota_mib: int | None = None) -> None:
+        self._store_settings = StoreConfig(quota_mib=quota_mib)
         super().__init__(
             [PLACE], timeout=timeout, exactly_once=exactly_once, resolve=_resolve, connect=self._connect_pair, credentials=Credentials()
         )
@@ -84,7 +85,7 @@ class EmbeddedClient(Client):
         context = Context()
         context.run(logs.leave_to_program)
         around = Environment(make_core=_make_core, has_ports=False, timer_ticks=TIMER_TICKS, on_hosting=tell)
-        node = self._node = context.run(Node, _configuration(self._data), around)
+        node = self._node = context.run(Node, _configuration(self._data, self._store_settings), around)
         running = self._running = loop.create_task(self._run(node), context=context)
         running.add_done_callback(tell)
         try:
@@ -165,7 +166,7 @@ class _Configuration(NodeConfig):
         return (init_settings,)
 
 
-def _configuration(data: Path) -> NodeConfig:
+def _configuration(data: Path, store: StoreConfig) -> NodeConfig:
     return _Configuration(
         cluster=NAME,
         node=NAME,
@@ -175,6 +176,7 @@ def _configuration(data: Path) -> NodeConfig:
         http=HttpConfig(enabled=False),
         members={NAME: MemberConfig(number=1, peer=PLACE, client=PLACE)},
         log=LOG,
+        store=store,
         disk=DiskConfig(reserve_mib=0),
     )
 

@@ -83,6 +83,23 @@ groups:
           action: "Start the nodes, or mend the network between them and Prometheus."
           runbook: docs/runbooks.md#no-leader
 
+      - alert: QuorateStoreNearQuota
+        expr: quorate_store_bytes / (quorate_store_quota_bytes > 0) > 0.8
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }}: the store takes more than 80 % of the storage quota"
+          action: "Delete data or give the nodes more memory, before writes are refused."
+          runbook: docs/runbooks.md#the-storage-quota-is-exceeded
+
+      - alert: QuorateQuotaExceeded
+        expr: max by (job) (quorate_store_quota_exceeded) == 1
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.job }}: the storage quota is exceeded, so writes that add data are refused"
+          action: "Delete data or give the nodes more memory. Writes resume without further action."
+          runbook: docs/runbooks.md#the-storage-quota-is-exceeded
+
       - alert: QuorateLowOnDisk
         expr: quorate_disk_low == 1
         for: 1m

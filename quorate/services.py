@@ -7,7 +7,7 @@ from quorate.cluster.admin.samples import Distribution, Sample
 from quorate.cluster.runtime.services import HostingNode, Service
 from quorate.cluster.wire.needs import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Need, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
-from quorate.protocols.core import Clock, Entry, StateMachine
+from quorate.protocols.core import Clock, Entry, MemoryUse, StateMachine
 
 if TYPE_CHECKING:
     from typer import Context
@@ -24,6 +24,7 @@ __all__ = [
     "Distribution",
     "Entry",
     "HostingNode",
+    "MemoryUse",
     "Method",
     "Need",
     "Replica",

@@ -23,7 +23,7 @@ from typing import Any
 from msgpack import Unpacker, packb, unpackb
 from msgpack.exceptions import UnpackException
 
-from quorate.protocols.core import Entry, StateMachine
+from quorate.protocols.core import Entry, MemoryUse, StateMachine
 from quorate.transactions.outcomes import GID_LENGTH, Outcomes, is_gid
 from quorate.transactions.records import AS_DECIDED, Answer, Branch, BranchState, Command, Mode, Query, State, Transaction, pack
 from quorate.transactions.row_locks import HELD_MAX, KEY_LENGTH_MAX, KEYS_MAX, RowLocks
@@ -48,6 +48,9 @@ SNAPSHOT_VERSION = 2
 """1 has no locks, and is written where there are none: a node of an older release can read it."""
 KEYS_SHOWN = 3
 """Of one branch, for people."""
+
+TRANSACTION_BYTES, BRANCH_BYTES, ROW_LOCK_BYTES = 500, 450, 200
+"""The memory that an unfinished transaction takes, a branch beyond its arguments and details, and a row lock."""
 
 REGISTERED = (str, int, str, str, bytes, bytes, str, str)
 """Types of a branch's fields, up to what becomes of it."""
@@ -98,6 +101,7 @@ class CoordinatorMachine(StateMachine):
         """Names this coordinator in the databases it decides about; empty until it was first asked for."""
         self.unfinished: dict[str, Transaction] = {}
         """In the order in which they began."""
+        self._unfinished_bytes = 0
         self.outcomes = Outcomes()
         self.locks = RowLocks()
         self.on_decided: Callable[[str], None] | None = None
@@ -143,6 +147,10 @@ class CoordinatorMachine(StateMachine):
         except (*MALFORMED, LookupError):
             return True
 
+    def memory_use(self) -> MemoryUse:
+        """Outcomes are left out: their number is bounded, and nobody can delete them to get back under the quota."""
+        return MemoryUse(self._unfinished_bytes + ROW_LOCK_BYTES * len(self.locks))
+
     def _identify(self, now_ms: int, id: str) -> tuple[object, ...]:
         self.id = self.id or id
         return Answer.OK, self.id, now_ms
@@ -157,7 +165,7 @@ class CoordinatorMachine(StateMachine):
             raise Refusal(f"a timeout is {TIMEOUT_MS_MIN / 1000:g} s to {TIMEOUT_MS_MAX // 86_400_000} days")
         self._check_room()
         transaction = Transaction(gid, worker, now_ms, now_ms + timeout_ms, phases, _merged((), rows))
-        self.unfinished[gid] = transaction
+        self._store(transaction)
         return Answer.OK, transaction.deadline_ms, now_ms
 
     def _register(self, now_ms: int, gid: str, rows: list[object]) -> tuple[object, ...]:
@@ -169,7 +177,7 @@ class CoordinatorMachine(StateMachine):
             if len(branches) > len(transaction.branches):
                 return Answer.CLOSED, transaction.state, transaction.reason
             return Answer.OK, transaction.deadline_ms, transaction.began_ms  # a repetition
-        self.unfinished[gid] = transaction._replace(branches=branches)
+        self._store(transaction._replace(branches=branches))
         return Answer.OK, transaction.deadline_ms, transaction.began_ms
 
     def _lock(
@@ -192,7 +200,7 @@ class CoordinatorMachine(StateMachine):
         self.locks.take(gid, str(row[0]), checked)
         if taken is not None:
             return taken
-        self.unfinished[gid] = transaction._replace(branches=branches)
+        self._store(transaction._replace(branches=branches))
         return Answer.OK, next(place for place, branch in enumerate(branches) if branch.id == row[0])
 
     def _taken(self, gid: str, keys: list[bytes]) -> tuple[object, ...] | None:
@@ -297,12 +305,16 @@ class CoordinatorMachine(StateMachine):
                 f"{TRANSACTIONS_MAX} transactions are unfinished, the most there may be; `quorate transactions` shows what they wait for"
             )
 
+    def _store(self, transaction: Transaction) -> None:
+        self._unfinished_bytes += _memory_bytes(transaction) - _memory_bytes(self.unfinished.get(transaction.gid))
+        self.unfinished[transaction.gid] = transaction
+
     def _keep(self, now_ms: int, transaction: Transaction) -> None:
         """Until it has ended; then only the outcome is remembered."""
         if transaction.has_ended:
             self._end(now_ms, transaction)
             return
-        self.unfinished[transaction.gid] = transaction
+        self._store(transaction)
         for branch in transaction.branches if self.locks.branches else ():
             if self._rules.frees_rows() and not transaction.needs_locks(branch):
                 self.locks.release(transaction.gid, branch.id)
@@ -311,7 +323,7 @@ class CoordinatorMachine(StateMachine):
         if self.locks.branches and self._rules.frees_rows():
             for branch in transaction.branches:
                 self.locks.release(transaction.gid, branch.id)
-        self.unfinished.pop(transaction.gid, None)
+        self._unfinished_bytes -= _memory_bytes(self.unfinished.pop(transaction.gid, None))
         if self._rules.remembers():
             self.outcomes.add(transaction.gid, transaction.state, now_ms)
 
@@ -380,10 +392,12 @@ class CoordinatorMachine(StateMachine):
         if version not in (1, SNAPSHOT_VERSION):
             raise ValueError(f"a snapshot of the coordinator in format {version}; this release reads up to {SNAPSHOT_VERSION}")
         unfinished: dict[str, Transaction] = {}
+        unfinished_bytes = 0
         while len(unfinished) < count:
             for row in next(stream):
                 transaction = Transaction.from_row(row)
                 unfinished[transaction.gid] = transaction
+                unfinished_bytes += _memory_bytes(transaction)
             yield
         outcomes = Outcomes(forgotten_ms)
         while len(outcomes) < outcome_count:
@@ -395,6 +409,13 @@ class CoordinatorMachine(StateMachine):
                 locks.take(gid, branch, keys)
             yield
         self.id, self.unfinished, self.outcomes, self.locks = id, unfinished, outcomes, locks
+        self._unfinished_bytes = unfinished_bytes
+
+
+def _memory_bytes(transaction: Transaction | None) -> int:
+    if transaction is None:
+        return 0
+    return TRANSACTION_BYTES + sum([BRANCH_BYTES + len(branch.arguments) + len(branch.details) for branch in transaction.branches])
 
 
 def _check_gid(gid: str) -> None:

@@ -161,6 +161,8 @@ def _has_working_folder() -> bool:
 def explain(error: QuorateError, hint: str = "") -> str:
     """The lines for standard error. `hint`: what to do next, if the caller has a better one."""
     known = next((words for kind, words in _NEXT if isinstance(error, kind)), "")
+    if isinstance(error, Overloaded) and error.is_over_quota:
+        known = "`quorate status` shows the size of the store, and `quorate del --prefix` deletes keys"
     next_step = hint or known or _NEXT_BY_CODE.get(error.code, "")
     if not next_step and not error.definite:
         next_step = UNCERTAIN_NEXT

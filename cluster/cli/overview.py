@@ -322,6 +322,17 @@ def low_disks(view: View) -> Iterator[str]:
         yield "A majority is low on disk: new data is refused until there is room; reads and deletes go on."
 
 
+def _store_size(view: View) -> Iterator[str]:
+    """Yields a sentence about the store and its quota, unless the leader has no quota."""
+    reported = view.leader.reported if view.leader is not None else None
+    if reported is not None and reported.quota_bytes:
+        size = f"{reported.store_bytes / (1 << 20):,.1f} of {reported.quota_bytes >> 20:,} MiB"
+        if reported.is_over_quota:
+            yield f"The storage quota of {reported.quota_node} is exceeded ({size}): writes that add data are refused; deletes continue."
+        else:
+            yield f"The store takes {size}."
+
+
 def _remedy(view: View) -> str:
     down = [node.name for node in view.nodes if node.problem == "down"]
     paused = [node.name for node in view.nodes if node.problem == "paused"]
@@ -372,6 +383,7 @@ def _lines(view: View) -> Iterator[str]:
     if groups := other_groups(view):
         yield groups
     yield from low_disks(view)
+    yield from _store_size(view)
     if view.last_backup_unix_ms:
         yield f"Last backup: {output.duration(max(0, int(time.time() * 1000) - view.last_backup_unix_ms))} ago."
 

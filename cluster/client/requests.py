@@ -42,7 +42,7 @@ class Requests:
             case NotLeader() | Superseded() | Unavailable() | Uncertain():
                 if connection is not None:
                     self.leader.refused(connection, error)
-            case Overloaded():
+            case Overloaded(is_over_quota=False):
                 self.last_overload = error
                 attempt += IMMEDIATE_RETRIES
             case ChangeRefused() if error.retry_after is not None:

@@ -90,6 +90,14 @@ class NodeStatus:
     facts: tuple[NodeFact, ...] = ()
     cluster_id: str = ""
     """What tells the cluster from every other of the same name; empty while the node does not know it."""
+    store_bytes: int = 0
+    """The memory that the data and history of all groups take."""
+    quota_bytes: int = 0
+    """The storage quota in force, which is the smallest of this node and the voters; 0 if there is none."""
+    quota_node: str = ""
+    """The node whose quota is in force."""
+    is_over_quota: bool = False
+    """True while writes that add data are refused."""
 
 
 @dataclass(frozen=True, slots=True)

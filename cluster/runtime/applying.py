@@ -33,8 +33,8 @@ class Responder(Protocol):
     def fail(self, request_id: int, error: QuorateError) -> None: ...
 
 
-Waiter = tuple[Responder, int]
-"""One request that waits for its answer, and its id. A named tuple would take many times as long to make, for every write."""
+Waiter = tuple[Responder, int, int]
+"""A proposal that waits for its answer, its id, and its memory in bytes. A named tuple would be much slower to make."""
 
 
 class Read(NamedTuple):
@@ -97,6 +97,11 @@ class Applier:
         """Entries committed and not yet applied."""
         return len(self._queue)
 
+    @property
+    def waiting_bytes(self) -> int:
+        """The memory of this node's proposals that have no outcome yet."""
+        return sum([size for _, _, size in self.waiting.values()])
+
     def enqueue(self, entries: list[Entry]) -> None:
         self._queue.extend(entries)
         self._queued_index = entries[-1].index
@@ -131,7 +136,7 @@ class Applier:
                 if entry.kind == 0:  # Kind.COMMAND, spelled out: this line runs for every write
                     result = apply(entry)
                     if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:
-                        responder, request_id = waiter
+                        responder, request_id, _ = waiter
                         responder.reply(request_id, result)
                 else:
                     self._apply_own(entry)
@@ -145,7 +150,7 @@ class Applier:
         if entry.kind == Kind.CONFIGURATION:
             self.configuration = Configuration.decode(entry.data, entry.index)
         if entry.origin != NO_ORIGIN and (waiter := self.waiting.pop(entry.origin, None)) is not None:
-            responder, request_id = waiter
+            responder, request_id, _ = waiter
             responder.reply(request_id, None)
 
     def _answer_reads(self) -> None:
@@ -242,7 +247,7 @@ class Applier:
     def give_up(self, token: Token, error: QuorateError) -> None:
         waiter = self.waiting.pop(token, None)
         if waiter is not None:
-            responder, request_id = waiter
+            responder, request_id, _ = waiter
             responder.fail(request_id, error)
 
     def give_up_until(self, token: Token, why: str) -> None:

@@ -217,6 +217,17 @@ class LogConfig(Section):
     keep_mib: int = Field(default=8, ge=0, le=1024, description="log kept below a snapshot for followers that lag")
 
 
+class StoreConfig(Section):
+    """See quota.py."""
+
+    quota_mib: int | None = Field(
+        default=None,
+        ge=0,
+        le=16_777_216,
+        description="memory for all groups; unset: derived from the node's memory; 0: no quota",
+    )
+
+
 class DiskConfig(Section):
     """See disk_reserve.py."""
 
@@ -293,6 +304,7 @@ class NodeConfig(BaseSettings):
     timing: TimingConfig = TimingConfig()
     logship: LogshipConfig = LogshipConfig()
     log: LogConfig = LogConfig()
+    store: StoreConfig = StoreConfig()
     disk: DiskConfig = DiskConfig()
     logging: LoggingConfig = LoggingConfig()
     faults: FaultConfig = FaultConfig()

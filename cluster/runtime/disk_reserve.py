@@ -11,14 +11,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from quorate.cluster.replicated_log import OWN_GROUP
 from quorate.cluster.runtime.config import UNSAFE, NodeConfig
 from quorate.cluster.runtime.logs import logger
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.services import HostingNode
 from quorate.cluster.wire.errors import Overloaded, QuorateError
-from quorate.protocols.core import NodeId, ShrinkingMachine
-from quorate.protocols.sessions import COMMAND_OFFSET, IN_SESSION, PLAIN
+from quorate.protocols.core import NodeId
 
 CHECK_S = 0.25
 """A log that grows by 100 MiB a second takes a tenth of the default reserve in this time."""
@@ -110,12 +108,5 @@ class DiskReserve:
 
 
 def _refuse_new_data(replica: Replica, low: str, envelope: bytes) -> None:
-    """Sessions are opened and closed as ever: a delete needs one. A follower names the leader instead."""
-    if not replica.is_leader or not envelope or envelope[0] not in (PLAIN, IN_SESSION):
-        return
-    if isinstance(replica.machine, ShrinkingMachine):
-        is_refused = replica.machine.adds_data(envelope[COMMAND_OFFSET if envelope[0] == IN_SESSION else 1 :])
-    else:
-        is_refused = not replica.group.startswith(OWN_GROUP)
-    if is_refused:
+    if replica.command_that_adds_data(envelope) is not None:
         raise Overloaded(f"low on disk: {low}. New data is refused until there is room; deletes go on. See `quorate status`")

@@ -14,6 +14,7 @@ from time import perf_counter
 from quorate.cluster.runtime.clock import BootClock, unix_ms
 from quorate.cluster.runtime.config import NodeConfig
 from quorate.cluster.runtime.engines import make_core
+from quorate.cluster.runtime.memory_limits import MemoryLimit, memory_limits
 from quorate.cluster.storage.files import Files, RealFiles
 from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.snapshots import start_thread
@@ -47,6 +48,7 @@ class Environment:
     files: Files = field(default_factory=RealFiles)
     free_bytes: Callable[[Path], int | None] = _free_bytes
     """On the file system of a directory; None if that is gone."""
+    memory_limits: Callable[[], list[MemoryLimit]] = memory_limits
     rng: Random = field(default_factory=SystemRandom)
     resolve: Resolve = resolve
     """Looks up the names of other nodes."""

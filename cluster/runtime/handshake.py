@@ -33,6 +33,7 @@ class PeerIdentity:
         self.member = False
         self.client_address = ""
         """Empty where the addresses of this node are not to be recorded."""
+        self.quota_bytes = 0
         self.is_upgraded = False
         """Whether the cluster has finished its upgrade to this release."""
         self.cluster_id = ""
@@ -63,6 +64,7 @@ class PeerIdentity:
             oldest_protocol=self.protocols.start,
             cluster_id=self.cluster_id,
             client_address=self.client_address,
+            quota_bytes=self.quota_bytes,
         )
 
     def _claim(self, configuration: Configuration) -> list[int]:

@@ -49,6 +49,8 @@ class Hello:
     """Empty while the source does not know it."""
     client_address: str = ""
     """Given, the source's addresses take the place of the recorded ones (addresses.py)."""
+    quota_bytes: int = 0
+    """The source's own storage quota; 0 if it has none, or if its release does not send this field."""
 
     @property
     def protocols(self) -> range:

@@ -32,6 +32,7 @@ from quorate.cluster.runtime.leader_tasks import LeaderTask
 from quorate.cluster.runtime.member_discovery import MemberDiscovery
 from quorate.cluster.runtime.peers import PeerNetwork
 from quorate.cluster.runtime.ports import CONNECTIONS_MAX, Ports
+from quorate.cluster.runtime.quota import Quota, own_limit, with_bounded_log
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.restored import install_restored
 from quorate.cluster.runtime.security import NodeSecurity
@@ -64,8 +65,10 @@ class Node(ServingNode):
         if config.engine not in UNSAFE:
             own = {group: GroupConfig(machine=service) for group, service in self._own_groups.items()}
             config = config.model_copy(update={"groups": {**config.groups, **own}})
-        self.config = config
         self._environment = environment or Environment()
+        limit = own_limit(config, self._environment.memory_limits())
+        self.config = config = with_bounded_log(config, limit)
+        self.quota = Quota(self, limit, lambda: self._network.quotas())
         self._clock = SkewedClock(self._environment.clock)
         # With the faulty layer, what is not synced stays in memory: kill -9 then loses what a power cut would.
         self.faulty_files = FaultyFiles(RealFiles()) if config.faults.files else None
@@ -198,6 +201,7 @@ class Node(ServingNode):
             "sync_p99_us": self._recent_syncs.p99_us(self._environment.clock.now_ms()),
             "groups": {name: self._group_status(replica) for name, replica in self.groups.items()},
             "unknown_groups": list(self._hosting.unknown),
+            **self.quota.status(),
         }
 
     def status_of(self, group: str) -> dict[str, object]:
@@ -270,6 +274,7 @@ class Node(ServingNode):
         yield "connections_refused", {}, self._ports.limit.refused_count
         yield "last_backup_timestamp_seconds", {}, self._directory.last_backup_unix_ms / 1000
         yield "disk_low", {}, self._reserve.is_low
+        yield from self.quota.readings()
         yield from metrics.of_disk(self.config.data)
         yield from self._security.readings()
         yield from metrics.of_peers(self._network)
@@ -368,6 +373,7 @@ class Node(ServingNode):
             groups=hosting.further_configurations,
         )
         self._identity.tls = self._security.tls
+        self._identity.quota_bytes = self.quota.own.size_bytes
         self._identity.record_cluster_id = own.record_cluster_id
         self._tell_cluster()
         if environment.has_ports and announces_addresses(config, own):
@@ -408,9 +414,11 @@ class Node(ServingNode):
         if self.config.disk.reserve_mib:
             self._network.on_low_disk = self._reserve.on_peer_low
             self.start(self._reserve.watch(self._network.tell_low_disk))
+        self.start(self.quota.watch())
         self._environment.on_hosting()
 
     def _on_hosted(self, replica: Replica) -> None:
+        self.quota.add(replica, self.service_of(replica.group))
         self._security.on_hosted(replica)
         self._addresses.watch(replica)
         for service in self._services:

@@ -16,6 +16,7 @@ from quorate.cluster.runtime import logs, systemd
 from quorate.cluster.runtime.config import NodeConfig
 from quorate.cluster.runtime.config_loading import unknown_variables
 from quorate.cluster.runtime.environment import Environment
+from quorate.cluster.runtime.memory_limits import conserve_address_space
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.runtime.open_files import raise_limit
 from quorate.cluster.runtime.startup import resume_garbage_collection
@@ -57,6 +58,7 @@ def run(config: NodeConfig, environment: Environment | None = None, *, stop_with
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     logs.set_up(config.node, form=config.logging.format, level=config.logging.level)
     raise_limit()
+    conserve_address_space()
     for what in unknown_variables():
         logs.logger().warning("unknown variable", what=what)
     resume_garbage_collection()

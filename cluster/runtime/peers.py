@@ -322,6 +322,10 @@ class PeerNetwork:
         """The newest of each peer that is connected."""
         return {connection.hello.source: connection.hello for connection in self.inbound if connection.hello is not None}
 
+    def quotas(self) -> dict[NodeId, int]:
+        """Returns the storage quota that each peer announced last. It outlasts the connection, because the peer has to catch up later."""
+        return {name: hello.quota_bytes for name, hello in self._last_hellos.items()}
+
     def announced(self) -> dict[NodeId, str]:
         """The addresses of the connected peers. Peers behind a proxy announce none, because their own addresses would bypass it."""
         return {name: hello.address for name, hello in self.hellos().items() if hello.client_address}

@@ -9,8 +9,8 @@ from itertools import count
 from time import perf_counter
 from typing import Protocol
 
-from quorate.cluster.replicated_log import Consistency, Leadership
-from quorate.cluster.runtime.applying import Applier, Read, Responder, Waiter
+from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
+from quorate.cluster.runtime.applying import Applier, Read, Responder
 from quorate.cluster.runtime.deadlines import PROPOSAL_MS_MAX, Deadlines
 from quorate.cluster.runtime.driver import Driver
 from quorate.cluster.runtime.group_machine import GroupMachine
@@ -30,6 +30,7 @@ from quorate.protocols.core import (
     NodeId,
     Reason,
     Refused,
+    ShrinkingMachine,
     Snapshot,
     StateMachine,
     Storage,
@@ -41,6 +42,9 @@ from quorate.protocols.core import (
 WAITING_MAX = 16_384
 # Commits not yet applied beyond which new proposals are refused: about a second of applying.
 BACKLOG_MAX = 50_000
+
+ENTRY_BYTES = 230
+"""The memory that a log entry takes beyond its packed bytes."""
 
 WARNINGS = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
 """Notes of what endangers or loses acknowledged writes."""
@@ -57,6 +61,9 @@ class Snapshots(Protocol):
 
     @property
     def size(self) -> int: ...
+
+    @property
+    def uncovered_bytes(self) -> int: ...
 
     def take_soon(self) -> None: ...
 
@@ -75,6 +82,18 @@ class Snapshots(Protocol):
     async def take(self) -> Snapshot: ...
 
     async def free_space(self, free_bytes: int) -> None: ...
+
+
+class Admission:
+    """Decides whether there is memory for a proposal. This base class admits everything; see quota.py."""
+
+    in_flight_bytes = 0
+    """The memory of the node's proposals that are not applied yet. Replicas add to it, and each measurement corrects it."""
+    in_flight_bytes_max = float("inf")
+    """Replicas propose without calling `admit` up to this amount."""
+
+    def admit(self, group: str, command: bytes, size: int) -> None:
+        """Raises Overloaded if the command, which adds data and takes `size` bytes of memory, may not be proposed now."""
 
 
 class RequestHandler:
@@ -101,6 +120,8 @@ class RequestHandler:
         self.node = node
         self.machine = machine.inner if isinstance(machine, sessions.Sessions) else machine
         """The state machine of the group, without the sessions of its clients."""
+        self._shrinking = self.machine if isinstance(self.machine, ShrinkingMachine) else None
+        self.admission = Admission()
         self._clock = clock
         self._log = logger().bind(group=group)
         self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, work_s)
@@ -133,7 +154,7 @@ class RequestHandler:
         self._reading: dict[Token, list[Read]] = {}
         """Reads whose barrier the core has been asked for."""
         self._read_count = 0
-        self._changing: dict[Token, Waiter] = {}
+        self._changing: dict[Token, tuple[Responder, int]] = {}
         """Changes of the members, and hand-overs."""
         self._transfers: set[Token] = set()
 
@@ -186,13 +207,28 @@ class RequestHandler:
             raise Overloaded(f"{self.node} has {len(waiting)} proposals waiting and {self.applier.backlog} entries to apply")
         self._check_working()
         self._check_command(command)
+        admission, size = self.admission, len(command) + ENTRY_BYTES
+        has_room = admission.in_flight_bytes + size <= admission.in_flight_bytes_max
+        if not has_room and (adding := self.command_that_adds_data(command)) is not None:
+            admission.admit(self.group, adding, size)
+        admission.in_flight_bytes += size
         token = self._new_origin()
-        waiting[token] = responder, request_id
+        waiting[token] = responder, request_id, size
         try:
             self.core.propose(command, token)
         except Exception as error:
             self.fail(error)
         self.driver.wake()
+
+    def command_that_adds_data(self, envelope: bytes) -> bytes | None:
+        """Returns the envelope's command if a lack of space is a reason to refuse it.
+
+        Sessions are always opened and closed, because a delete needs one. A follower refuses nothing: it names the leader instead."""
+        if not self.is_leader or not envelope or envelope[0] not in (sessions.PLAIN, sessions.IN_SESSION):
+            return None
+        command = envelope[sessions.COMMAND_OFFSET if envelope[0] == sessions.IN_SESSION else 1 :]
+        adds_data = self._shrinking.adds_data(command) if self._shrinking is not None else not self.group.startswith(OWN_GROUP)
+        return command if adds_data else None
 
     def restrict(self, check: Callable[[bytes], None] | None) -> None:
         """From now on `check` may refuse proposals too, by raising. None ends that, and with it all cost for a write."""

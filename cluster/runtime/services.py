@@ -141,6 +141,14 @@ class Service:
         """Names for the node's HTTP port beside those of `http.hosts`."""
         return ()
 
+    async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
+        """Proposes commands that reduce the `history_bytes` of the group's machine to `keep_bytes`. The storage quota calls this on the
+        leader, one call at a time, and calls it again if too much is left."""
+
+    def may_use_quota_reserve(self, command: bytes) -> bool:
+        """Returns whether a command that adds data may exceed the storage quota a little, because removing data depends on it."""
+        return False
+
     def needs_of_route(self, method: str, path: str) -> Iterable[Need]:
         """The rights of whoever may ask for one of its routes."""
         return OPERATOR

@@ -37,6 +37,8 @@ class ReplicaSnapshots:
         self._replica: Replica
         self._log = logger()
         self._logged_bytes = 0
+        self._taking_bytes = 0
+        """The log that the snapshot in progress will cover."""
         self._replayed_index = 0
         """The last entry that the log held at the start."""
         self._taking = False
@@ -61,6 +63,11 @@ class ReplicaSnapshots:
     def size(self) -> int:
         """Bytes of the newest durable snapshot; 0 if there is none."""
         return self.newest.size if self.newest is not None else 0
+
+    @property
+    def uncovered_bytes(self) -> int:
+        """The packed size of the log that no finished automatic snapshot covers yet."""
+        return self._logged_bytes + self._taking_bytes
 
     async def attach(self, replica: Replica, recovered: Snapshot | None, logged_bytes: int = 0, logged_index: int = 0) -> None:
         """Belong to this replica, and restore its state from the snapshot that its log begins after. `logged_bytes`: of entries
@@ -87,9 +94,9 @@ class ReplicaSnapshots:
         """In the background, unless one is being taken, or has just failed."""
         # While the recovered log is being applied a snapshot would hold only its beginning, but reset the count of bytes.
         is_replayed = self._replica.applier.index >= self._replayed_index
-        if is_replayed and not self._taking and self._failed_ms is None:
-            logged_bytes, self._logged_bytes = self._logged_bytes, 0
-            self._start(self._take_by_itself(logged_bytes))
+        if is_replayed and not self._taking and not self._taking_bytes and self._failed_ms is None:
+            self._taking_bytes, self._logged_bytes = self._logged_bytes, 0
+            self._start(self._take_by_itself(self._taking_bytes))
 
     async def _take_by_itself(self, logged_bytes: int) -> None:
         try:
@@ -103,6 +110,8 @@ class ReplicaSnapshots:
             # one is then taken early, but only once: Fast Paxos ignores every snapshot of its last slots.
             self._offered_bytes, self._offered_ms = 0 if self._is_second else logged_bytes, self._now_ms
             self._is_second = False
+        finally:
+            self._taking_bytes = 0
 
     async def take(self) -> Snapshot:
         """A snapshot of the state as it is now, durable when this returns. The service goes on meanwhile."""

@@ -56,6 +56,20 @@ class History:
     def byte_count(self) -> int:
         return self._full_bytes + self.tail_bytes
 
+    @property
+    def sealed_bytes(self) -> int:
+        """The size of the full segments, which a compaction can drop."""
+        return self._full_bytes
+
+    def revision_to_keep(self, size: int) -> int:
+        """Returns the revision to compact to, so that at most `size` bytes of full segments remain."""
+        revision, left = self.compacted, self._full_bytes
+        for segment, segment_bytes in zip(self._segments, self._sizes):
+            if left <= size:
+                break
+            revision, left = segment[-1][0], left - segment_bytes
+        return revision
+
     def seal(self) -> None:
         """Close the open segment, at the end of a revision, and drop the oldest ones while there are too many."""
         assert self.tail, self.compacted

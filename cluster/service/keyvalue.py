@@ -48,9 +48,12 @@ from quorate.cluster.service.prepared import finish, prepare
 from quorate.cluster.service.records import SHARD_MASK
 from quorate.cluster.service.snapshot import encoder, renumbered, restored
 from quorate.cluster.service.store import Store, pack
-from quorate.protocols.core import Entry
+from quorate.protocols.core import Entry, MemoryUse
 
 _PUT, _DELETE, _GET = commands.PUT, commands.DELETE, commands.GET
+
+KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
+"""The memory that a key takes beyond its name and record, that a lease takes, and that a key takes more if it has a lease."""
 
 NO_COMMAND = "not a command: unknown operation, or the wrong number or types of arguments"
 
@@ -124,6 +127,12 @@ class KeyValueMachine:
                 return any(map(_adds_data, then + otherwise))
             case _:
                 return _adds_data(operation)
+
+    def memory_use(self) -> MemoryUse:
+        store = self.store
+        keys = store.byte_count + KEY_OVERHEAD_BYTES * len(store.index)
+        leases = LEASE_OVERHEAD_BYTES * len(store.leases) + LEASED_KEY_OVERHEAD_BYTES * store.leases.key_count
+        return MemoryUse(keys + leases + store.locks.byte_count, store.history.sealed_bytes)
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
         return self.deadlines.overdue(now_ms, term)
@@ -285,6 +294,31 @@ def _adds_data(operation: object) -> bool:
             return number in (commands.PUT, commands.LEASE_GRANT, commands.LEASE_GRANT_TO, commands.PREPARE)
         case _:
             return True
+
+
+def is_coordination(command: bytes) -> bool:
+    """Returns whether the command grants a lease, or is a transaction that deletes a key or puts one on a lease.
+
+    Locks, elections, service registrations and queue workers write nothing else."""
+    try:
+        operation = unpackb(command)
+    except MALFORMED:
+        return False
+    match operation:
+        case [commands.LEASE_GRANT | commands.LEASE_GRANT_TO, *_]:
+            return True
+        case [commands.TXN, _, list(then), list(otherwise)]:
+            return any(map(_is_transient, then + otherwise))
+    return False
+
+
+def _is_transient(operation: object) -> bool:
+    match operation:
+        case [commands.PUT, _, _, lease, int(flags)]:
+            return bool(lease or flags & commands.KEEP_LEASE)
+        case [commands.DELETE | commands.DELETE_RANGE, *_]:
+            return True
+    return False
 
 
 def _packed(*fields: object) -> bytes:

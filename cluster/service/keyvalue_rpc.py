@@ -15,8 +15,8 @@ from pydantic import BaseModel
 from quorate.cluster.admin.samples import Sample
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.runtime.services import HostingNode, Service
-from quorate.cluster.service.commands import FutureRevision, error_of
-from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.service.commands import FutureRevision, compact, encode, error_of
+from quorate.cluster.service.keyvalue import KeyValueMachine, is_coordination
 from quorate.cluster.service.leases import Renewal
 from quorate.cluster.service.limits import WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
 from quorate.cluster.service.needs import claim, needs, of_using_lease, written_key
@@ -42,6 +42,9 @@ GAUGES = {
     "quorate_watches": "watches that clients have open at this node",
 }
 """The metrics of each group, with their help."""
+
+TRIM_S = 5.0
+"""The timeout of a compaction for the storage quota."""
 
 
 class KeyValueService(Service):
@@ -76,6 +79,13 @@ class KeyValueService(Service):
 
     def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
         return claim(replica, command, owner)
+
+    may_use_quota_reserve = staticmethod(is_coordination)
+
+    async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
+        assert isinstance(replica.machine, KeyValueMachine), replica.machine
+        revision = replica.machine.history.revision_to_keep(keep_bytes)
+        await replica.propose(encode(compact(revision)), timeout=TRIM_S)
 
     def samples(self) -> Iterator[Sample]:
         for replica in self.node.replicas:

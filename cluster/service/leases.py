@@ -54,6 +54,7 @@ class Leases:
         self._leases: dict[int, Lease] = {}
         self.counts: Counter[bytes] = Counter()
         """By owner."""
+        self.key_count = 0
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -79,9 +80,11 @@ class Leases:
 
     def attach(self, key: bytes, id: int) -> None:
         self._leases[id].keys.add(key)
+        self.key_count += 1
 
     def detach(self, key: bytes, id: int) -> None:
         self._leases[id].keys.remove(key)
+        self.key_count -= 1
 
 
 class Renewal(Enum):

@@ -10,6 +10,7 @@ import structlog
 
 from quorate.cluster.runtime.config import TICK_MS, DiskConfig, GroupConfig, HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig
 from quorate.cluster.runtime.environment import Environment, MakeCore
+from quorate.cluster.runtime.memory_limits import MemoryLimit
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.simulation.disk import JournalSteps, SimulatedDisk
 from quorate.cluster.simulation.loop import Process, SimulatedLoop
@@ -68,6 +69,8 @@ class Host:
         """Why the node ended unexpectedly."""
         self.has_slow_disk = False
         self.free_bytes = 1 << 40
+        self.memory_limits: list[MemoryLimit] = []
+        """Read when the node starts. Without any, the node has no storage quota."""
         self.wall_clock_offset_ms = 0
         """How far this machine's time of day is ahead of the true time."""
         self.life = 0
@@ -129,6 +132,7 @@ class Host:
             work_s=WorkClock(),
             files=self.disk,
             free_bytes=lambda directory: self.free_bytes,
+            memory_limits=lambda: self.memory_limits,
             rng=Random(self.rng.getrandbits(64)),
             resolve=resolve,
             in_background=lambda work: work(),

@@ -91,6 +91,11 @@ class Refused(QuorateError):
 class Overloaded(Refused):
     """The node has more work than it accepts; try again after a pause. Nothing was written."""
 
+    @property
+    def is_over_quota(self) -> bool:
+        """True if the cluster's storage quota is exceeded. Retrying then helps only after data was deleted, so the client does not."""
+        return "quota_bytes" in self.details
+
 
 class Forbidden(Refused):
     """The caller is no user of this cluster, or none of its roles allows this. Nothing happened."""

@@ -14,7 +14,7 @@ from quorate.protocols.core.interface import (
     Status,
     Transfer,
 )
-from quorate.protocols.core.machine import RenumberedMachine, ShrinkingMachine, StateMachine, VersionedMachine
+from quorate.protocols.core.machine import MeasuredMachine, MemoryUse, RenumberedMachine, ShrinkingMachine, StateMachine, VersionedMachine
 from quorate.protocols.core.messages import TAGS, InvalidMessage, Message, message
 from quorate.protocols.core.ports import Clock, Recovered, Storage, Transport
 from quorate.protocols.core.values import (
@@ -68,7 +68,9 @@ __all__ = [
     "Idling",
     "InvalidMessage",
     "Kind",
+    "MeasuredMachine",
     "Member",
+    "MemoryUse",
     "Message",
     "Move",
     "NodeId",

@@ -1,7 +1,7 @@
 """What is replicated: a deterministic state machine."""
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from quorate.protocols.core.values import Entry
 
@@ -57,7 +57,24 @@ class RenumberedMachine(StateMachine, Protocol):
 
 @runtime_checkable
 class ShrinkingMachine(StateMachine, Protocol):
-    """A state machine with commands that go on while the cluster is low on disk."""
+    """A state machine with commands that are accepted while the cluster is low on disk or over its storage quota."""
 
     def adds_data(self, command: bytes) -> bool:
         """False for what deletes, or finishes what was begun. Asked before the command is proposed, so the bytes may be anything."""
+
+
+class MemoryUse(NamedTuple):
+    """An estimate of the memory that a state machine takes, including the overhead of Python's objects."""
+
+    data_bytes: int
+    """What users have stored, and can delete."""
+    history_bytes: int = 0
+    """What the machine's service can drop without losing data (`Service.trim_history`)."""
+
+
+@runtime_checkable
+class MeasuredMachine(StateMachine, Protocol):
+    """A state machine that reports its size to the storage quota. Any other counts with the size of its newest snapshot."""
+
+    def memory_use(self) -> MemoryUse:
+        """Returns the current size. The quota calls this often, so it must not visit each item."""

@@ -188,6 +188,9 @@ class Log:
         count = first - self._first_block
         self._dropped += self._blocks[:count]
         del self._blocks[:count]
+        if position := (index + 1) & _POSITION:
+            # The dropped entries of the first block may hold a megabyte each.
+            self._blocks[0][:position] = [_ABSENT] * position
         self._first_block = first
         self.base, self.base_term = index, term
 

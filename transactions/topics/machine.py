@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from msgpack import Unpacker, packb, unpackb
 
-from quorate.protocols.core import Entry, StateMachine
+from quorate.protocols.core import Entry, MemoryUse, StateMachine
 from quorate.transactions.machine import MALFORMED, STAMP, Refusal
 from quorate.transactions.outcomes import Outcomes, is_gid
 from quorate.transactions.records import Answer, State
@@ -42,6 +42,8 @@ IDS_MS, IDS_MAX = 3_600_000, 200_000
 """How long the id of a message is remembered, and how many are at most: some 40 MB."""
 TRIMMED_MAX = 4
 """Old messages that one new message removes: so their number falls again, without a step that takes long."""
+TRIMMED_AT_ONCE_MAX = 20_000
+"""Messages of one topic that one command drops for the storage quota."""
 LISTED_MAX = 1_000
 SLICE_ITEMS, SLICE_BYTES = 500, 65_536
 """Rows that one step of a snapshot writes or reads, and about how many bytes it writes."""
@@ -138,6 +140,22 @@ class TopicsMachine(StateMachine):
             return any(each[0] in (Operation.SEND, Operation.HOLD, Operation.PUBLISH) for each in unpackb(command[STAMP.size :]))
         except (*MALFORMED, LookupError):
             return True
+
+    def memory_use(self) -> MemoryUse:
+        """Outcomes and message ids are left out: their number is bounded, and nobody can delete them to get back under the quota."""
+        consumed = sum(topic.consumed_bytes for topic in self.topics.values())
+        return MemoryUse(self.bytes - consumed, consumed)
+
+    def trimming(self, keep_bytes: int) -> list[object]:
+        """Returns operations that drop the oldest consumed messages, the same fraction of each topic, and leave its retention as it is."""
+        consumed = self.memory_use().history_bytes
+        operations: list[object] = []
+        for topic in self.topics.values() if consumed > keep_bytes else ():
+            if dropped := min(topic.consumed_count - topic.consumed_count * keep_bytes // consumed, TRIMMED_AT_ONCE_MAX):
+                lowered = (Operation.KEEP, topic.name, topic.kept_ms, len(topic.messages) - dropped, topic.kept_bytes)
+                operations += [lowered] * -(-dropped // LISTED_MAX)
+                operations.append((Operation.KEEP, topic.name, topic.kept_ms, topic.kept_count, topic.kept_bytes))
+        return operations
 
     def _carry_out(self, now_ms: int, operation: object) -> tuple[object, ...]:
         try:

@@ -188,6 +188,15 @@ class TopicsService(Service):
                 deciding.cancel()
                 await asyncio.wait([deciding])
 
+    async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
+        assert isinstance(replica.machine, TopicsMachine), replica.machine
+        # The operations repeat each topic's retention, so they would undo a change of it that is proposed and not yet applied.
+        async for _ in replica.changes():
+            if not replica.applier.waiting:
+                break
+        if replica.serving:
+            await self._propose(replica, replica.machine.trimming(keep_bytes))
+
     async def _propose(self, replica: "Replica", operations: list[object]) -> None:
         if operations:
             with suppress(QuorateError):  # they are due again at the next look, here or at the next leader

@@ -86,6 +86,16 @@ class Topic:
         self.groups: dict[str, Group] = {}
         self.kept_ms, self.kept_count, self.kept_bytes = KEPT_MS, KEPT_COUNT, KEPT_BYTES
 
+    @property
+    def consumed_count(self) -> int:
+        """The number of old messages that every group is done with. They are kept only for replays."""
+        return min((group.position for group in self.groups.values()), default=self.first) - self.first
+
+    @property
+    def consumed_bytes(self) -> int:
+        """The memory of the consumed messages, estimated from the average size."""
+        return self.bytes * self.consumed_count // max(1, len(self.messages))
+
     def copy(self) -> "Topic":
         other = Topic(self.name, self.first)
         other.messages, other.next, other.bytes = self.messages.copy(), self.next, self.bytes

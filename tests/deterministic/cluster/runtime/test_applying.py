@@ -19,8 +19,8 @@ async def world(tmp_path: Path) -> World:
 
 async def test_entries_are_applied_in_order_and_each_waiter_gets_its_own_result(world: World) -> None:
     answers = Answers()
-    world.applier.waiting[71] = answers, 1
-    world.applier.waiting[72] = answers, 2
+    world.applier.waiting[71] = answers, 1, 0
+    world.applier.waiting[72] = answers, 2, 0
     await world.commit(Entry(1, 1, 72, Kind.COMMAND, b"a"), Entry(2, 1, 99, Kind.COMMAND, b"b"), Entry(3, 1, 71, Kind.COMMAND, b"c"))
 
     assert [b"a", b"b", b"c"] == world.words.words
@@ -44,7 +44,7 @@ async def test_a_read_waits_until_its_index_is_applied(world: World) -> None:
 async def test_a_broken_machine_stops_the_replica_and_skips_nothing(world: World) -> None:
     answers = Answers()
     world.words.broken = RuntimeError("cannot add")
-    world.applier.waiting[71] = answers, 1
+    world.applier.waiting[71] = answers, 1, 0
     await world.commit(Entry(1, 1, 71, Kind.COMMAND, b"a"), Entry(2, 1, 0, Kind.COMMAND, b"b"))
 
     assert "cannot add" in world.replica.failure

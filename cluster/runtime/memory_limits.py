@@ -1,0 +1,76 @@
+"""Finds out how much memory this process may use: the limits of its cgroup, its resource limits, and the machine's RAM.
+
+Sources: cgroups(7), the kernel's Documentation/admin-guide/cgroup-v2.rst, proc_pid_mountinfo(5) and getrlimit(2).
+"""
+
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
+"""By file system type. Above memory.high the kernel throttles a process so much that its peers consider it down."""
+M_ARENA_MAX = -8
+"""The parameter of mallopt(3) that limits the number of arenas."""
+
+
+class MemoryLimit(NamedTuple):
+    """One bound on the memory of this process."""
+
+    size_bytes: int
+    source: str
+    is_shared: bool = False
+    """True if other nodes on this machine have to fit into the same memory."""
+
+
+def memory_limits(root: Path = Path("/")) -> list[MemoryLimit]:
+    """Returns all bounds that apply to this process. `root` is the directory that contains /proc and /sys."""
+    ram = MemoryLimit(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), "RAM", is_shared=True)
+    return [ram, *_resource_limits(), *_cgroup_limits(root)]
+
+
+def conserve_address_space() -> None:
+    """Makes all threads share one malloc arena if the address space is limited.
+
+    glibc otherwise reserves 64 MiB of address space for each thread, and the quota would count on memory that the node cannot have."""
+    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        import ctypes
+
+        with suppress(AttributeError):  # Other C libraries have no mallopt.
+            ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
+
+
+def _resource_limits() -> Iterator[MemoryLimit]:
+    for kind, source in (resource.RLIMIT_AS, "address-space limit"), (resource.RLIMIT_DATA, "data segment limit"):
+        if (size := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+            yield MemoryLimit(size, source)
+
+
+def _cgroup_limits(root: Path) -> Iterator[MemoryLimit]:
+    """Yields the limits of this process's cgroup and of all its visible ancestors, such as a systemd slice or a pod."""
+    own = {}
+    for line in _lines(root / "proc/self/cgroup"):
+        _, controllers, path = line.split(":", 2)
+        if not controllers or "memory" in controllers.split(","):
+            own["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+    for line in _lines(root / "proc/self/mountinfo"):
+        mount, _, file_system = line.partition(" - ")
+        mounted, mount_point = mount.split()[3:5]
+        kind = file_system.split()[0]
+        if kind not in own:
+            continue
+        # A container sees only its own part of the hierarchy, even where /proc/self/cgroup names the whole path.
+        below = own[kind].relative_to(mounted) if own[kind].is_relative_to(mounted) else PurePosixPath()
+        for group in (below, *below.parents):
+            for name in LIMIT_FILES[kind]:
+                for value in filter(str.isdigit, _lines(root / mount_point.lstrip("/") / group / name)):
+                    yield MemoryLimit(int(value), "cgroup limit")
+
+
+def _lines(path: Path) -> list[str]:
+    try:
+        return path.read_text(errors="surrogateescape").splitlines()
+    except OSError:
+        return []
