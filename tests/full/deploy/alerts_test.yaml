@@ -15,6 +15,11 @@ tests:
       - {series: 'quorate_applied_index{job="q", instance="scraped earlier", group="default"}', values: "-1500+500x400"}
       - {series: 'up{job="quorate", instance="n1"}', values: "1x400"}
       - {series: 'quorate_disk_low{job="q", instance="n1"}', values: "0x400"}
+      - {series: 'quorate_store_bytes{job="q", instance="n1"}', values: "79x400"}
+      - {series: 'quorate_store_quota_bytes{job="q", instance="n1"}', values: "100x400"}
+      - {series: 'quorate_store_quota_exceeded{job="q", instance="n1"}', values: "0x400"}
+      - {series: 'quorate_store_bytes{job="q", instance="no quota"}', values: "79x400"}
+      - {series: 'quorate_store_quota_bytes{job="q", instance="no quota"}', values: "0x400"}
       - {series: 'quorate_disk_refusing_writes{job="q", instance="n1"}', values: "0x400"}
       - {series: 'quorate_last_backup_timestamp_seconds{job="q", instance="n1"}', values: "-86400x400"}
       - {series: 'quorate_certificate_expiry_timestamp_seconds{job="q", instance="n1"}', values: "1296000x400"}
@@ -44,6 +49,9 @@ tests:
       - {series: 'quorate_log_sync_duration_seconds_bucket{job="q", instance="n1", le="1"}', values: "0+10x400"}
       - {series: 'quorate_log_sync_duration_seconds_bucket{job="q", instance="n1", le="+Inf"}', values: "0+10x400"}
       - {series: 'quorate_disk_low{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_store_bytes{job="q", instance="n1"}', values: "100x400"}
+      - {series: 'quorate_store_quota_bytes{job="q", instance="n1"}', values: "100x400"}
+      - {series: 'quorate_store_quota_exceeded{job="q", instance="n1"}', values: "1x400"}
       - {series: 'quorate_disk_refusing_writes{job="q", instance="n1"}', values: "1x400"}
       - {series: 'quorate_last_backup_timestamp_seconds{job="q", instance="n1"}', values: "-93600x400"}
       - {series: 'quorate_certificate_expiry_timestamp_seconds{job="q", instance="n1"}', values: "1123200x400"}
@@ -70,8 +78,10 @@ tests:
           - {labels: '{alertname="QuorateNoLeader", job="q"}', value: 10}
           - {labels: '{alertname="QuorateNodeDown", job="quorate"}', value: 60}
           - {labels: '{alertname="QuorateNoneMayFail", job="q"}', value: 300}
+          - {labels: '{alertname="QuorateQuotaExceeded", job="q"}', value: 0}
           - {labels: '{alertname="QuorateRequestsRefused", job="q"}', value: 680}  # over 30 in 5m at 80 s, then 10m
           - {labels: '{alertname="QuorateSlowDisk", job="q"}', value: 310}  # the first rate at 10 s, then 5m
+          - {labels: '{alertname="QuorateStoreNearQuota", job="q"}', value: 300}
           - {labels: '{alertname="QuorateTlsFilesUnusable", job="q"}', value: 300}
           - {labels: '{alertname="QuorateTransactionsStuck", job="heuristic"}', value: 600}
           - {labels: '{alertname="QuorateTransactionsStuck", job="q"}', value: 1210}  # over 600 s old at 610 s, then 10m
