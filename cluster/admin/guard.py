@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from quorate.cluster.access.audit import Request
 from quorate.cluster.access.control import AccessControl
-from quorate.cluster.tls.names import certificate_of
+from quorate.cluster.tls.names import certificate_of, covers
 from quorate.cluster.tls.node import NodeTls
 from quorate.cluster.wire.errors import Forbidden
 from quorate.cluster.wire.needs import OPERATOR, Need
@@ -74,7 +74,7 @@ class HttpGuard:
         asked = request.headers.get("Host", "")
         found = _HOST.fullmatch(asked)
         host = (found["six"] or found["name"]).lower() if found else ""
-        if not (host == LOCAL or host in self.configured_hosts or _is_this_machine(host, request) or host in self.own_hosts()):
+        if not (host == LOCAL or host in self.configured_hosts or _is_this_machine(host, request) or covers(self.own_hosts(), host)):
             raise self._refused(request, f"host {asked!r:.100} is not known here: add it to http.hosts in the nodes' configuration")
 
     def _check_change(self, request: "web.Request") -> None:

@@ -1,5 +1,6 @@
 """`quorate certificates`: make them, and see when they end."""
 
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -52,13 +53,12 @@ def create(
     - `quorate certificates create renewed --signed-by certificates --node n1=10.0.0.1`
     """
     from quorate.cluster.tls import authority
-    from quorate.cluster.wire.tcp import checked_host
 
     hosts: dict[str, list[str]] = {}
     for given in nodes or []:
         name, _, listed = given.partition("=")
         try:
-            hosts.setdefault(name, []).extend(checked_host(host.strip(" []")) for host in listed.split(",") if host)
+            hosts.setdefault(name, []).extend(_checked_host(host.strip(" []")) for host in listed.split(",") if host)
         except ValueError as error:
             raise UsageError(f"--node {given}: {error}") from None
     if not hosts and not users:
@@ -66,10 +66,24 @@ def create(
     if wrong := [name for name in (*hosts, *(users or [])) if not NAME.fullmatch(name)]:
         raise UsageError(f"a name is 1 to 64 ASCII letters, digits, '_', '.', '@' or '-', not {wrong[0]!r}")
     made = authority.create(directory, nodes=hosts, users=users or [], life=timedelta(days=days), signed_by=signed_by)
+    ends = min(ends for path in made if path.suffix == ".pem" for _, ends in authority.read(path))
+    if ends < datetime.now(UTC) + timedelta(days=days) - authority.CLOCK_SKEW:
+        output.error_line(f"The new certificates expire on {ends:%F}, together with their authority, and not after {days} days.")
     if json:
         output.document({"files": list(map(str, made))})
     else:
         output.line(f"Made in {directory}: {' '.join(path.name for path in made)}")
+
+
+def _checked_host(host: str) -> str:
+    """Also accepts a wildcard. Raises ValueError."""
+    from quorate.cluster.wire.tcp import checked_host
+
+    if "*" not in host:
+        return checked_host(host)
+    if not host.startswith("*.") or host.rstrip(".").count(".") < 2 or "*" in host[1:]:
+        raise ValueError(f'a wildcard is the whole first label of at least three, like "*.nodes.example.com", not {host!r:.80}')
+    return "*." + checked_host(host[2:])
 
 
 @certificates_app.command("show")
@@ -109,10 +123,22 @@ def show(
 def _in_files(paths: list[Path]) -> list[_Ending]:
     from quorate.cluster.tls import authority
 
-    files = [file for path in paths for file in (sorted([*path.glob("*.pem"), *path.glob("*.crt")]) if path.is_dir() else [path])]
+    files = [file for path in paths for file in (_certificate_files(path) if path.is_dir() else [path])]
     if not files:
-        raise UsageError(f"no file in {paths[0]} ends in .pem or .crt")
+        raise UsageError(f"no file in {paths[0]} holds a certificate and ends in .pem, .crt or .cer")
     return [_Ending(str(file), names, ends) for file in files for names, ends in authority.read(file)]
+
+
+def _certificate_files(directory: Path) -> list[Path]:
+    """Leaves out keys and signing requests, which many tools also save as .pem."""
+    from quorate.cluster.tls.pem import CERTIFICATE, PemFile
+
+    files = [file for file in sorted(directory.iterdir()) if file.suffix.lower() in (".pem", ".crt", ".cer") and file.is_file()]
+    for file in files.copy():
+        with suppress(OSError):  # the cause is reported when the file is shown
+            if not PemFile.read(file).of_kind(CERTIFICATE):
+                files.remove(file)
+    return files
 
 
 def _show(endings: list[_Ending], problems: list[str], *, json: bool) -> None:

@@ -30,7 +30,7 @@ class SecurityStatus(NamedTuple):
     access: str
     administrators: list[str]
     ends_unix_s: dict[str, int]
-    """Of its certificate and of its authority."""
+    """When its "certificate", its "intermediate" certificates if it has any, and its "authority" expire."""
     problem: str
     """Why its newest files are not in use."""
 

@@ -24,7 +24,7 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "up": ("gauge", "1 while the process runs; labels say what runs"),
     "client_connections": ("gauge", "open client connections"),
     "connections_refused": ("counter", "connections refused for want of open files"),
-    "certificate_expiry_timestamp_seconds": ("gauge", "when the node's certificate, or its authority, ends"),
+    "certificate_expiry_timestamp_seconds": ("gauge", "when each part of the node's certificate chain expires"),
     "tls_files_unusable": ("gauge", "1 while the newest certificate files cannot be used"),
     "tls_handshakes_failed": ("counter", "connections that ended at the TLS handshake"),
     "access_refusals": ("counter", "requests that were forbidden, or would have been"),

@@ -8,15 +8,21 @@ import os
 import ssl
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Generic, NamedTuple, NoReturn, TypeVar
 
+from quorate.cluster.tls.pem import CERTIFICATE, KEY, PemFile
 from quorate.cluster.wire.errors import BadRequest
 
 T = TypeVar("T")
 
 AUTHORITY = "authority"
+FLIGHTS = 3
+"""The most messages that each side of a handshake sends."""
+UNKNOWN_ISSUER_CODES = (19, 20)
+"""OpenSSL's X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN and X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY."""
+UNKNOWN_ISSUER = ": another authority signed it, or its file lacks the intermediate certificates"
 
 
 class TlsFiles(NamedTuple):
@@ -42,12 +48,18 @@ class TlsFiles(NamedTuple):
         return self.load_into(context)
 
     def load_into(self, context: ssl.SSLContext) -> ssl.SSLContext:
+        # An intermediate is then trusted by itself, without its root and the root's other branches.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         with _naming(f"{self.authority} cannot be used as authority"):
-            context.load_verify_locations(self.authority)
+            authorities = PemFile.read(self.authority, CERTIFICATE)
+            with authorities.for_openssl(authorities.of_kind(CERTIFICATE)) as file:
+                context.load_verify_locations(file)
         if self.certificate is not None:
             key = self.key or self.certificate
             with _naming(f"the certificate {self.certificate} cannot be used with the key in {key}"):
-                context.load_cert_chain(self.certificate, key, password=_refuse_passphrase)
+                chain, keys = PemFile.read(self.certificate, CERTIFICATE), PemFile.read(key, KEY)
+                with chain.for_openssl(chain.holder_first()) as chain_file, keys.for_openssl(keys.of_kind(KEY)) as key_file:
+                    context.load_cert_chain(chain_file, key_file, password=_refuse_passphrase)
                 if key.stat().st_mode & stat.S_IROTH:
                     raise BadRequest(f"everybody on this machine can read the key {key}: run `chmod o-r {key}`")
         return context
@@ -65,12 +77,12 @@ class Reloading(Generic[T]):
         """Why the files as they are now are not in use; empty if they are."""
 
     def current(self) -> T:
-        if (versions := self._versions()) != self._seen:
-            self._seen = versions
+        if self._versions() != self._seen:
             self.reload()
         return self._loaded
 
     def reload(self) -> None:
+        self._seen = self._versions()
         try:
             self._loaded, self.problem = self._load(self._files), ""
         except BadRequest as error:
@@ -80,10 +92,20 @@ class Reloading(Generic[T]):
         return [_version(path) for path in self._files if path is not None]
 
 
+def shake_hands(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
+    """Runs a handshake in memory, and returns the server's side of it. Raises SSLError if either side refuses the other."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = dialling.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
+    for side in (client, server) * FLIGHTS:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return server
+
+
 def reason_of(error: OSError) -> str:
     """In OpenSSL's words, without its codes and line numbers."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return error.verify_message
+        return error.verify_message + (UNKNOWN_ISSUER if error.verify_code in UNKNOWN_ISSUER_CODES else "")
     if isinstance(error, ssl.SSLError):
         return (error.reason or "no certificate or key in PEM").lower().replace("_", " ")
     return error.strerror or str(error) or "the other side closed the connection"

@@ -1,23 +1,23 @@
 """The TLS of one node: its present contexts, the connections made with them, and what went wrong.
 
-The rule: a connection lasts no longer than the certificates that it began with, nor than the trust in the authority of the other side's.
+A connection is closed when a certificate in either side's chain expires, or when the authority of the other side's is no longer trusted.
 """
 
 import asyncio
 import socket
 import ssl
 import time
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 import structlog
 
 from quorate.cluster.tls.connecting import Connector, Untrusted
-from quorate.cluster.tls.contexts import Reloading, TlsFiles, reason_of
+from quorate.cluster.tls.contexts import AUTHORITY, Reloading, TlsFiles, reason_of, shake_hands
+from quorate.cluster.tls.expiry import chain_ends
 from quorate.cluster.tls.listening import Port, TlsListener
-from quorate.cluster.tls.names import NODE_URI, Certificate, certificate_of
+from quorate.cluster.tls.names import NODE_URI, Certificate, certificate_of, verified_chain
 from quorate.cluster.wire.errors import BadRequest
 from quorate.cluster.wire.tcp import Address, AnyProtocol
 
@@ -25,8 +25,8 @@ CHECK_S = 1.0
 """Between two looks at the files and at the ends of certificates. A new connection looks at the files too."""
 WARNING_S = 10.0
 """Between two lines of the log about handshakes that fail for one reason: a client tries many times a second."""
-FLIGHTS = 3
-"""Of a handshake, in each direction at most."""
+IN_USE_S = 86_400
+"""An authority counts as in use for this long after the last connection of a user whose certificate it signed."""
 
 Listening = asyncio.Server | TlsListener
 
@@ -40,6 +40,8 @@ class Contexts(NamedTuple):
     """Clients may come with a token or a password in place of a certificate."""
     own: Certificate
     authorities: frozenset[Certificate]
+    ends_unix_s: Mapping[str, int]
+    """When each part of this node's chain expires, see `chain_ends`."""
 
 
 class FailedHandshakes:
@@ -79,17 +81,39 @@ class NodeTls:
         self._reloading = Reloading(files, self._load)
         self._in_use = self._reloading.current()
         self._connections: list[_Connection] = []
+        self._users_authorities: dict[Certificate, float] = {}
+        """When a user last had a connection through each authority, since the files were loaded."""
         self._log = structlog.get_logger()
         self.problem = ""
         """Why the files as they are now are not in use; empty if they are."""
 
     def contexts(self) -> Contexts:
         """Of the newest files that work."""
-        before, self._in_use = self._in_use, self._reloading.current()
-        if self._in_use is not before:
-            self._log.info("certificates loaded", ends=time.strftime("%F", time.gmtime(self._in_use.own.ends_unix_s)))
-            self._end(lambda connection: _has_lost_trust(connection.issuer, before.authorities, self._in_use.authorities))
+        if (newest := self._reloading.current()) is not self._in_use:
+            self._use(newest)
+            self._log.info("certificates loaded", ends=time.strftime("%F", time.gmtime(min(newest.ends_unix_s.values()))))
         return self._in_use
+
+    def reload(self) -> None:
+        """Reads the files again, even if they seem unchanged. It logs nothing: `problem` says whether they can be used."""
+        self._reloading.reload()
+        self._use(self._reloading.current())
+        self.problem = self._reloading.problem
+
+    def _use(self, newest: Contexts) -> None:
+        before, self._in_use = self._in_use, newest
+        if newest.authorities != before.authorities or newest.own != before.own:
+            self._users_authorities.clear()
+        self._end(lambda connection: _has_lost_trust(connection.authority, before.authorities, newest.authorities))
+
+    def ends_unix_s(self) -> dict[str, int]:
+        """Returns when each part of this node's chain expires. Other trusted authorities count only while users depend on them, so one
+        that is left in the file after a rotation raises no alarm."""
+        ends = dict(self.contexts().ends_unix_s)
+        for authority, used_s in self._users_authorities.items():
+            if self._unix_s() - used_s < IN_USE_S:
+                ends[AUTHORITY] = min(ends[AUTHORITY], authority.ends_unix_s)
+        return ends
 
     def listen(self, port: Port, sockets: Sequence[socket.socket]) -> TlsListener:
         return TlsListener(
@@ -136,14 +160,22 @@ class NodeTls:
             self._log.error("new certificates are not used", reason=self.problem, remedy="correct the files; the earlier ones stay in use")
         now_s = self._unix_s()
         self._end(lambda connection: connection.ends_unix_s < now_s)
+        self._note_authorities(self._connections)
+
+    def _note_authorities(self, connections: "Iterable[_Connection]") -> None:
+        used = {each.authority for each in connections if each.is_user_of_other and each.authority and not each.transport.is_closing()}
+        self._users_authorities.update(dict.fromkeys(used, self._unix_s()))
 
     def _keep(self, transport: asyncio.Transport) -> None:
         """Track a new connection. Raises Untrusted if the other side's authority was removed during the handshake."""
-        (own, authorities), shown = self._origin_of(transport), certificate_of(transport)
-        connection = _Connection(transport, min(own.ends_unix_s, (shown or own).ends_unix_s), shown.issuer if shown else None)
-        if _has_lost_trust(connection.issuer, authorities, self._in_use.authorities):
-            raise Untrusted(f"the authority of its certificate ({connection.issuer}) was removed during the handshake")
+        origin, chain = self._origin_of(transport), verified_chain(transport.get_extra_info("ssl_object"))
+        authority = chain[-1] if chain else None
+        if _has_lost_trust(authority, origin.authorities, self._in_use.authorities):
+            raise Untrusted(f"the authority of its certificate ({chain[-1].subject}) was removed during the handshake")
+        is_user_of_other = bool(chain and chain[0].users) and authority not in origin.chain
+        connection = _Connection(transport, min(each.ends_unix_s for each in (*origin.chain, *chain)), authority, is_user_of_other)
         self._connections.append(connection)
+        self._note_authorities([connection])
 
     def _origin_of(self, transport: asyncio.Transport) -> "_Origin":
         """The certificates with which the handshake began. Newer files may have been loaded since."""
@@ -157,29 +189,33 @@ class NodeTls:
     def _load(self, files: TlsFiles) -> Contexts:
         dialling, for_peers = files.context(is_server=False), files.context(is_server=True)
         try:
-            own = _shake_hands(dialling, for_peers)
+            own, *issuers = _own_chain(dialling, for_peers)
         except ssl.SSLError as error:
             raise BadRequest(f"who trusts {files.authority} would refuse {files.certificate} from a node: {reason_of(error)}") from None
         if not own.names_node(self._node, self._hosts_of(self._node)):
-            raise BadRequest(f"{files.certificate} is {own}; {self._node} needs the URI {NODE_URI}{self._node}, or its peer address's host")
+            needed = f"the URI {NODE_URI}{self._node}, or its peer address's host"
+            wildcards = "; a wildcard stands for exactly one label, the first" if "*" in "".join(own.hosts) else ""
+            raise BadRequest(f"{files.certificate} is {own}; {self._node} needs {needed}{wildcards}")
         for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
-        origin = _Origin(own, frozenset(map(Certificate.decode, dialling.get_ca_certs())))
+        origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialling.get_ca_certs())))
         self._origins.update(dict.fromkeys((dialling, for_peers, for_clients), origin))
-        return Contexts(dialling, for_peers, for_clients, *origin)
+        return Contexts(dialling, for_peers, for_clients, own, origin.authorities, chain_ends(files, origin.chain, for_peers))
 
 
 class _Origin(NamedTuple):
     """The certificates from which an SSL context was built."""
 
-    own: Certificate
+    chain: Sequence[Certificate]
     authorities: frozenset[Certificate]
 
 
 class _Connection(NamedTuple):
     transport: asyncio.Transport
     ends_unix_s: int
-    issuer: str | None
-    """Of the other side's certificate, if it has one."""
+    authority: Certificate | None
+    """The trusted authority at the end of the other side's chain, if it has shown one."""
+    is_user_of_other: bool
+    """Whether the other side is a user whose authority is not this node's own."""
 
 
 async def listen(port: Port, hosts: Sequence[str], number: int, *, tls: NodeTls | None, backlog: int) -> Listening:
@@ -190,17 +226,10 @@ async def listen(port: Port, hosts: Sequence[str], number: int, *, tls: NodeTls 
     return await asyncio.get_running_loop().create_server(port.make_protocol, hosts, number, backlog=backlog)
 
 
-def _has_lost_trust(issuer: str | None, before: frozenset[Certificate], now: frozenset[Certificate]) -> bool:
-    """Whether a removed authority may be behind `issuer`. An unlisted issuer is an intermediate, which any authority may have signed."""
-    dropped = {each.subject for each in before - now}
-    return bool(dropped) and issuer is not None and issuer not in {each.subject for each in now} - dropped
+def _has_lost_trust(authority: Certificate | None, before: frozenset[Certificate], now: frozenset[Certificate]) -> bool:
+    return authority in before and authority not in now
 
 
-def _shake_hands(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> Certificate:
-    """In memory, as two nodes with these files would; the certificate that they show."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = dialling.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
-    for side in (client, server) * FLIGHTS:
-        with suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    return Certificate.decode(server.getpeercert() or {})
+def _own_chain(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> list[Certificate]:
+    """Returns this node's chain, as another node with the same files would verify it."""
+    return verified_chain(shake_hands(dialling, accepting))

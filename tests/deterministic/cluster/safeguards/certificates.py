@@ -28,10 +28,10 @@ def use_certificates(patch: MonkeyPatch, uris: Mapping[str, str]) -> None:
 class _SimulatedTls(NodeTls):
     def __init__(self, node, uri, hosts_of):
         self._node, self._uri, self._hosts_of = node, uri, hosts_of
-        self.is_required, self.problem = True, ""
+        self.is_required, self.problem, self._users_authorities = True, "", {}
 
     def contexts(self):
-        return Contexts(None, None, None, Certificate.decode(_fields(self._uri)), frozenset())
+        return Contexts(None, None, None, Certificate.decode(_fields(self._uri)), frozenset(), {"certificate": 2**32})
 
     async def connect(self, peer, make_protocol, addresses):
         return await connect(make_protocol, addresses)

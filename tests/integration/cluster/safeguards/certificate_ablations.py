@@ -25,7 +25,8 @@ NO_CHECK_TIME = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which `ssl` does not name."""
 FALSE_PEER, SERVERS = "sent to a false peer: ", ("for_peers", "for_clients")
 
-_load, _listen, _shake_hands, _reload = NodeTls._load, NodeTls.listen, node._shake_hands, Reloading.reload
+_load, _listen, _own_chain, _reload = NodeTls._load, NodeTls.listen, node._own_chain, Reloading.reload
+_origin_of = NodeTls._origin_of
 _names_node, _connection, _pace, _exposure = Certificate.names_node, node._Connection, TlsListener._pace, security.exposure
 
 
@@ -63,12 +64,12 @@ def by_uri_or_host(shown, *node_and_hosts):
     return _names_node(shown, *node_and_hosts) or _names_node(shown._replace(nodes=()), *node_and_hosts)
 
 
-def without_an_end(transport, ends_unix_s, issuer):
-    return _connection(transport, float("inf"), issuer)
+def without_an_end(transport, ends_unix_s, *rest):
+    return _connection(transport, float("inf"), *rest)
 
 
 def origin_of_now(tls, transport):
-    return tls._in_use.own, tls._in_use.authorities
+    return _origin_of(tls, transport)._replace(authorities=tls._in_use.authorities)
 
 
 def reload_into_live_contexts(reloading):
@@ -84,7 +85,8 @@ def reload_silently(reloading):
 
 
 def named_n1(*both_contexts):
-    return _shake_hands(*both_contexts)._replace(nodes=("n1",))
+    own, *issuers = _own_chain(*both_contexts)
+    return [own._replace(nodes=("n1",)), *issuers]
 
 
 async def keep_the_place(listener, shaking, place):
@@ -120,7 +122,7 @@ ABLATIONS = {
         "HandshakeOutlivesAuthority": Ablation([NodeTls], "_origin_of", origin_of_now, 5, "served: authority dropped"),
         "FilesReadOnce": Ablation([Reloading], "_versions", lambda _: [], 5, "old certificate shown"),
         "LoadsIntoLiveContext": Ablation([Reloading], "reload", reload_into_live_contexts, 5, "not served"),
-        "TakesAnotherNodesFiles": Ablation([node], "_shake_hands", named_n1, 8, "unusable files in use"),
+        "TakesAnotherNodesFiles": Ablation([node], "_own_chain", named_n1, 8, "unusable files in use"),
         "TakesReadableKey": Ablation([contexts], "stat", SimpleNamespace(S_IROTH=0), 8, "unusable files in use"),
         "NoAlarm": Ablation([Reloading], "reload", reload_silently, 0, "no alarm"),
     },
