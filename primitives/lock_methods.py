@@ -46,12 +46,17 @@ class LockMethods:
         if len(subscriptions) >= SUBSCRIPTIONS_MAX:
             raise LimitReached(f"this connection has {SUBSCRIPTIONS_MAX} subscriptions to locks, the most there may be")
 
-        def notify(*what: object) -> None:
-            connection.notify(SUBSCRIBE, [number, *what])
+        def may_read(key: object) -> bool:
+            """Other users can attach keys to the lease too."""
+            return connection.caller is None or (isinstance(key, bytes) and connection.caller.may_read(group, key))
 
-        present = tracker.subscribe(lease, notify)
+        def notify(*what: object) -> None:
+            if not what or may_read(what[0]):
+                connection.notify(SUBSCRIBE, [number, *what])
+
+        revision, present = tracker.subscribe(lease, notify)
         subscriptions[number] = partial(tracker.unsubscribe, lease, notify)
-        connection.reply(id, present)
+        connection.reply(id, (revision, list(filter(may_read, present))))
 
     def _unsubscribe(self, connection: ServerConnection, id: int, number: int) -> None:
         if (end := self._subscriptions.get(connection, {}).pop(number, None)) is not None:

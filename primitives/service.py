@@ -33,7 +33,7 @@ class PrimitivesService(Service):
 
         for replica in self.node.replicas:
             if replica.group == DEFAULT_GROUP and isinstance(replica.machine, KeyValueMachine):
-                yield fact(replica.machine)
+                yield fact(replica.machine, with_names=not self.node.requires_users)
 
     @classmethod
     def add_commands(cls, app: "Typer") -> None:

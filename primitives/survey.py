@@ -64,16 +64,18 @@ async def survey(store: Store) -> tuple[list[Line], bool]:
     return _lines(items), False
 
 
-def fact(machine: KeyValueMachine) -> Fact:
-    """Of the locks that one replica knows, for people."""
+def fact(machine: KeyValueMachine, *, with_names: bool = True) -> Fact:
+    """Summarizes the locks that one replica knows. `with_names` adds the most contended lock and its holder."""
     start, end = commands.prefix(f"{PREFIX}lock/".encode())
     found = commands.decode_range(machine.query(commands.encode(commands.range(start, end, limit=GLANCED_MAX))))
     lines = _lines(found.items)
     waiting_count = sum(len(line.waiting) for line in lines)
     how = f"{len(lines):,}{' or more' if found.more else ''} held" if lines else "none is held"
     if waiting_count:
+        how += f", {waiting_count:,} waiting"
+    if waiting_count and with_names:
         longest = max(lines, key=lambda line: len(line.waiting))
-        how += f", {waiting_count:,} waiting, most for {longest.name}, held by {longest.holders[0].who}"
+        how += f", most for {longest.name}, held by {longest.holders[0].who}"
     return Fact("Locks", how)
 
 

@@ -8,6 +8,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from quorate.cluster.wire.needs import Need, NeedOfLease, Verb
+
 LISTED_MAX = 1_000
 """Kinds of refusals; the one that was not seen for longest gives way."""
 REFUSALS_PER_S_MAX = 100
@@ -34,6 +36,23 @@ class Refusals(NamedTuple):
     last_unix_ms: int
 
 
+class _Listed(NamedTuple):
+    refusals: Refusals
+    redacted_reason: str
+    group: str
+
+
+def without_names(reason: str, need: Need) -> str:
+    """Returns the reason for a refusal without the names of the keys that were needed."""
+    if isinstance(need, NeedOfLease):
+        keys = "the keys of this lease"
+    elif need.verb in (Verb.READ, Verb.WRITE) and (need.start or need.end):
+        keys = "certain keys"
+    else:
+        return reason
+    return reason.replace(str(need), f"{need.verb} {keys} in group {need.group:.64}")
+
+
 def _to_standard_error(line: str) -> None:
     with suppress(OSError):
         sys.stderr.write(line + "\n")
@@ -47,7 +66,7 @@ class Audit:
         self._unix_ms = unix_ms
         self._write = write
         self.refusal_count = 0
-        self.refusals: dict[object, Refusals] = {}
+        self._refusals: dict[object, _Listed] = {}
         self._second = 0
         self._in_second: Counter[str] = Counter()
         self._left_out: Counter[str] = Counter()
@@ -55,14 +74,16 @@ class Audit:
     def allowed(self, request: Request, what: str) -> None:
         self._line(request, "allowed", what)
 
-    def refused(self, request: Request, reason: str, *, kind: object = None, is_enforced: bool = True) -> None:
-        """Refusals of one user, method and `kind` are listed as one."""
+    def refused(self, request: Request, reason: str, *, need: Need | None = None, is_enforced: bool = True) -> None:
+        """Refusals of one user, method, verb and group are listed as one."""
         now_ms, user = self._unix_ms(), request.user
         self.refusal_count += 1
-        before = self.refusals.pop(key := (user, request.method, kind), None)
-        self.refusals[key] = Refusals(*request, reason[:TEXT_LENGTH_MAX], before.times + 1 if before else 1, now_ms)
-        if len(self.refusals) > LISTED_MAX:
-            del self.refusals[next(iter(self.refusals))]
+        before = self._refusals.pop(key := (user, request.method, need and need[:2]), None)
+        refusals = Refusals(*request, reason[:TEXT_LENGTH_MAX], before.refusals.times + 1 if before else 1, now_ms)
+        redacted, group = (reason, "") if need is None else (without_names(reason, need), need.group)
+        self._refusals[key] = _Listed(refusals, redacted[:TEXT_LENGTH_MAX], group)
+        if len(self._refusals) > LISTED_MAX:
+            del self._refusals[next(iter(self._refusals))]
         if now_ms // 1000 != self._second:
             self._second, self._in_second = now_ms // 1000, Counter()
         self._in_second[user] += 1
@@ -70,6 +91,10 @@ class Audit:
             self._left_out[user] += 1
         else:
             self._line(request, "refused" if is_enforced else "would be refused", reason)
+
+    def listed(self, may_read_all: Callable[[str], bool]) -> list[Refusals]:
+        """Returns the refusals, oldest first. They name keys only in the groups of which the caller may read all."""
+        return [each if may_read_all(group) else each._replace(reason=redacted) for each, redacted, group in self._refusals.values()]
 
     def _line(self, request: Request, outcome: str, what: str) -> None:
         when = datetime.fromtimestamp(self._unix_ms() / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

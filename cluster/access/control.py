@@ -6,6 +6,7 @@ The rules:
   of its configuration, and other nodes, do not depend on that.
 - A connection ends when its user loses a right, or the secret that it came with. So do its watches; the client connects again, and
   each is judged anew.
+- A refusal names only keys that the request itself has named. The audit log has the others too.
 - `observe` lets through what `required` would refuse, except changes of users and roles: those would outlast it.
 """
 
@@ -15,13 +16,13 @@ from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
 from quorate.cluster.access.accounts import Accounts, User
-from quorate.cluster.access.audit import Audit, Request
+from quorate.cluster.access.audit import Audit, Request, without_names
 from quorate.cluster.access.owners import tag_of
 from quorate.cluster.access.rights import Grant, Rights
 from quorate.cluster.access.secrets import SECRET_LENGTH_MAX, PasswordChecker, token_digest
 from quorate.cluster.tls.names import USER_URI, Certificate, certificate_of
 from quorate.cluster.wire.errors import Forbidden, Overloaded, QuorateError, Unavailable
-from quorate.cluster.wire.needs import ANY_USER, Need, Verb
+from quorate.cluster.wire.needs import ANY_USER, Need, NeedOfLease, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 
 NODE = "node:"
@@ -196,17 +197,17 @@ class AccessControl:
                 raise
             return None
         if missing := [need for need in needs if principal is None or not principal.rights.allow(need)]:
-            self._refuse(request, _reason(request.user, principal, missing[0]), kind=missing[0][:2], is_enforced=is_enforced)
+            self._refuse(request, _reason(request.user, principal, missing[0]), need=missing[0], is_enforced=is_enforced)
         if done := [need.action or str(need) for need in needs if need.action or (self.audits_writes and need.verb is Verb.WRITE)]:
             self.audit.allowed(request, "; ".join(done))
         return principal
 
-    def _refuse(self, request: Request, reason: str, *, kind: object = None, is_enforced: bool = False) -> None:
+    def _refuse(self, request: Request, reason: str, *, need: Need | None = None, is_enforced: bool = False) -> None:
         """Forbidden, unless access is only observed."""
         is_enforced = is_enforced or self.is_required
-        self.audit.refused(request, reason, kind=kind, is_enforced=is_enforced)
+        self.audit.refused(request, reason, need=need, is_enforced=is_enforced)
         if is_enforced:
-            raise Forbidden(reason)
+            raise Forbidden(without_names(reason, need) if isinstance(need, NeedOfLease) else reason)
 
     def _on_changed(self) -> None:
         for name, principal in list(self._principals.items()):
@@ -260,6 +261,10 @@ class ConnectedCaller:
                 control.judge(self._request(name), needs)
                 break
         return params if principal is None or method.claim is None else method.claim(self.owner, *params)
+
+    def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
+        need = Need(Verb.READ, group, start, start + b"\0" if end is None else end)
+        return not self._control.is_required or (self.principal is not None and self.principal.rights.allow(need))
 
     async def log_in(self, user: str, secret: str) -> str:
         """By its certificate alone if there is no secret. Gives the user's name."""

@@ -41,9 +41,10 @@ class ClientService:
 
     def __init__(self, node: ServingNode) -> None:
         self._node = node
+        self._log_needs = LogNeeds(node, node.service_of)
 
     def methods(self) -> dict[str, Method]:
-        log = LogNeeds(self._node, self._node.service_of)
+        log = self._log_needs
         return {
             "ping": Method(lambda connection, id: connection.reply(id, "pong"), (), ANYBODY),
             "identity": Method(lambda connection, id: connection.reply(id, self._node.identity()), (), ANY_USER),
@@ -65,7 +66,8 @@ class ClientService:
         if not 0 <= consistency < len(CONSISTENCIES):
             known = ", ".join(f"{level.value} {level.name.lower()}" for level in CONSISTENCIES)
             raise BadRequest(f"unknown consistency {consistency}; known: {known}")
-        self._node.replica(group).read_for(connection, id, query, CONSISTENCIES[consistency])
+        asked = query if connection.caller is None else self._log_needs.restricted(group, query, connection.caller)
+        self._node.replica(group).read_for(connection, id, asked, CONSISTENCIES[consistency])
 
     def _reconfigure(self, connection: ServerConnection, id: int, group: str, change: list[object]) -> None:
         self._node.replica(group).reconfigure_for(connection, id, decode_change(change))

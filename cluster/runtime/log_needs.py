@@ -10,6 +10,7 @@ from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.services import HostingNode, Service
 from quorate.cluster.wire.errors import Overloaded
 from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.rpc import Caller
 from quorate.protocols.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions
 
 SESSIONS_OF_USER_MAX = SESSIONS_MAX // 2
@@ -32,6 +33,10 @@ class LogNeeds:
     def to_query(self, group: str, consistency: int, query: bytes) -> Iterable[Need]:
         replica, _, service = self._hosted(group)
         return service.needs_to_query(replica, query)
+
+    def restricted(self, group: str, query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
+        replica, _, service = self._hosted(group)
+        return service.restricted(replica, query, caller)
 
     def to_propose(self, group: str, envelope: bytes) -> Iterable[Need]:
         replica, sessions, service = self._hosted(group)

@@ -109,6 +109,10 @@ class Node(ServingNode):
     def credentials(self) -> Credentials:
         return self._security.credentials
 
+    @property
+    def requires_users(self) -> bool:
+        return self.config.access.mode == "required"
+
     def service_of(self, group: str) -> Service:
         machine = self.config.of_group(group).machine
         return next((service for service in self._services if service.name == machine), None) or super().service_of(group)
@@ -138,6 +142,10 @@ class Node(ServingNode):
         if not self.groups:
             return self._waits_for
         return f"group {group!r} is new, and {UNFINISHED}" if self._awaits_upgrade(group) else f"no group {group!r} here"
+
+    def reload_certificates(self) -> str:
+        """Reads the TLS files again, and returns a description of the outcome."""
+        return self._security.reload_certificates()
 
     def facts(self) -> Iterator[Fact]:
         for service in self._services:

@@ -44,7 +44,7 @@ def check_start(config: NodeConfig) -> None:
     """ConfigError if the files of TLS cannot be used, or if a node without data would begin unprotected."""
     if (why := exposure(config)) and not DataDirectory.was_started(config.data):
         raise ConfigError(why)
-    _tls_of(config, lambda node: [split_address(config.peer_address)[0]], FailedHandshakes())
+    _tls_of(config, lambda node: _peer_hosts(config, (), node), FailedHandshakes())
 
 
 class NodeSecurity:
@@ -76,6 +76,14 @@ class NodeSecurity:
             return Credentials()
         return Credentials(authority=tls.authority, certificate=tls.certificate, key=tls.key, accepts_plain=tls.mode == "both")
 
+    def reload_certificates(self) -> str:
+        if self.tls is None:
+            return 'none, tls.mode is "off"'
+        self.tls.reload()
+        if self.tls.problem:
+            return f"the earlier ones stay in use: {self.tls.problem}"
+        return f"valid until {time.strftime('%F', time.gmtime(min(self._ends_unix_s().values())))}"
+
     def http_hosts(self) -> set[str]:
         """The names under which this node is known without `http.hosts`."""
         config = self._config
@@ -84,14 +92,7 @@ class NodeSecurity:
         return {*(split_address(address)[0].lower() for address in addresses if address), *self._peer_hosts(None), *in_certificate}
 
     def _peer_hosts(self, node: str | None) -> list[str]:
-        """As the cluster and this node's settings have them. What a caller says of its own address proves nothing."""
-        config = self._config
-        known = [
-            *((member.name, member.peer_address) for member in self._members()),
-            *((name, member.peer) for name, member in config.members.items()),
-            (config.node, config.peer_address),
-        ]
-        return [split_address(address)[0].lower() for name, address in known if address and node in (None, name)]
+        return _peer_hosts(self._config, self._members(), node)
 
     def _members(self) -> Sequence[Member]:
         return next((replica.core.configuration.members for replica in self._node.replicas if replica.group == DEFAULT_GROUP), ())
@@ -121,7 +122,7 @@ class NodeSecurity:
         return {
             "login": Method(self._login, (str, str), ANYBODY),
             "access_catch_up": Method(lambda connection, id: self._node.answer(connection, id, self._catch_up()), (), ANY_USER),
-            "access_refused": Method(lambda connection, id: connection.reply(id, list(self._audit.refusals.values())), (), OPERATOR),
+            "access_refused": Method(self._refused, (), OPERATOR),
             "security": Method(lambda connection, id: connection.reply(id, self._status()), (), OPERATOR),
         }
 
@@ -130,6 +131,10 @@ class NodeSecurity:
             self._node.answer(connection, id, connection.caller.log_in(user, secret))
         else:
             connection.reply(id, "")
+
+    def _refused(self, connection: ServerConnection, id: int) -> None:
+        caller = connection.caller
+        connection.reply(id, self._audit.listed(lambda group: caller is None or caller.may_read(group, b"", b"")))
 
     # What operators see
 
@@ -143,12 +148,7 @@ class NodeSecurity:
         }
 
     def _ends_unix_s(self) -> dict[str, int]:
-        """Of the node's certificate, and of the first of its authorities to end."""
-        if self.tls is None:
-            return {}
-        contexts = self.tls.contexts()
-        first = min(each.ends_unix_s for each in contexts.authorities or [contexts.own])
-        return {"certificate": contexts.own.ends_unix_s, "authority": first}
+        return self.tls.ends_unix_s() if self.tls is not None else {}
 
     def readings(self) -> Iterator[Reading]:
         for file, ends in self._ends_unix_s().items():
@@ -168,6 +168,16 @@ class NodeSecurity:
                 yield Fact("new certificates", f"not in use: {self.tls.problem}", is_alarming=True)
         if self.access is not None:
             yield Fact("refusals", f"{self._audit.refusal_count:,} at {config.node} since it started")
+
+
+def _peer_hosts(config: NodeConfig, members: Sequence[Member], node: str | None) -> list[str]:
+    """Returns the hosts of a node, or of all, as the cluster and the settings have them. What a caller says of itself proves nothing."""
+    known = [
+        *((member.name, member.peer_address) for member in members),
+        *((name, member.peer) for name, member in config.members.items()),
+        (config.node, config.peer_address),
+    ]
+    return [split_address(address)[0].lower() for name, address in known if address and node in (None, name)]
 
 
 def _tls_of(config: NodeConfig, hosts_of: Callable[[str | None], list[str]], failed: FailedHandshakes) -> NodeTls | None:

@@ -20,7 +20,7 @@ from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.errors import BadRequest
 from quorate.cluster.wire.needs import OPERATOR, Need, Verb
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import Caller, Method, ServerConnection
 from quorate.protocols.core import Clock, StateMachine
 
 if TYPE_CHECKING:  # `quorate` imports this module for the commands of services, and these would take it longer than all the rest
@@ -60,6 +60,11 @@ class HostingNode(ABC):
     @abstractmethod
     def replica(self, group: str) -> "Replica":
         """BadRequest names the groups there are; Unavailable while the node is not part of a cluster yet."""
+
+    @property
+    def requires_users(self) -> bool:
+        """Whether access is controlled. Facts must then name no key, because every operator sees them."""
+        return False
 
     @property
     def credentials(self) -> Credentials:
@@ -164,6 +169,11 @@ class Service:
 
     def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
         return (Need(Verb.READ, replica.group),)
+
+    @staticmethod
+    def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
+        """Returns the query, or a function that answers it without the keys that the caller may not read."""
+        return query
 
     def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
         """The command to propose in place of this one, if it makes something that belongs to the user with this tag."""

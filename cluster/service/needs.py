@@ -4,7 +4,7 @@ The rules: whatever tells something of a key reads it, as comparisons and `previ
 will run. A range counts whole, whatever its limit. What is not recognised needs all rights to the group.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -14,8 +14,10 @@ from quorate.cluster.service import commands
 from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.service.leases import Lease
 from quorate.cluster.service.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX, MALFORMED, TXN_OPERATIONS_MAX
+from quorate.cluster.service.store import pack
 from quorate.cluster.wire.errors import LeaseNotFound, Overloaded, TooLarge
-from quorate.cluster.wire.needs import Need, Verb, audited
+from quorate.cluster.wire.needs import Need, NeedOfLease, Verb, audited
+from quorate.cluster.wire.rpc import Caller
 
 if TYPE_CHECKING:  # see quorate.cluster.runtime.services
     from quorate.cluster.runtime.replica import Replica
@@ -28,6 +30,8 @@ LEASES_OF_USER_MAX = LEASES_MAX // 2
 
 _PLAIN_PUT = commands.encode(commands.put("", ""))[:3]
 """So begins a put without options whose key is shorter than 256 bytes. The key's length follows, then the key."""
+_READS_OF_KEYS = tuple(commands.encode(query)[:2] for query in (commands.get("key"), commands.range("a", "b")))
+"""The beginnings of the common queries, which need no second decoding."""
 
 
 def needs(replica: "Replica", encoded: bytes) -> Iterable[Need]:
@@ -55,6 +59,28 @@ def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
                     raise Overloaded(f"this user is at its limit of {LEASES_OF_USER_MAX} leases in one group")
                 return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
     return None
+
+
+def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
+    """Makes the listing of a lease leave out the keys that the caller may not read.
+
+    Its rights were checked when the request arrived, but keys may be attached before it is answered, and an administrator may attach any
+    key to the caller's own lease."""
+    if query[:2] in _READS_OF_KEYS:
+        return query
+
+    def answer() -> bytes:
+        result = replica.machine.query(query)
+        match unpackb(result):
+            case [commands.OK, id, ttl_ms, count, keys]:
+                result = pack((commands.OK, id, ttl_ms, count, [key for key in keys if caller.may_read(replica.group, key)]))
+        return result
+
+    with suppress(*MALFORMED):
+        match unpackb(query):
+            case [commands.LEASE, *_]:
+                return answer
+    return query
 
 
 def of_using_lease(replica: "Replica", id: int) -> Iterator[Need]:
@@ -140,7 +166,8 @@ def _of_keys_on(lease: Lease | None, verb: Verb, group: str) -> Iterable[Need]:
     """Not of its owner. A lease of another user that has no key yet may get any."""
     if lease is None or not (lease.keys or lease.owner):
         return (Need(verb, group, None),)
-    return [Need.of_key(verb, group, key, owner=lease.owner) for key in lease.keys] or [Need(verb, group, owner=lease.owner)]
+    bounds = [commands.single(key) for key in lease.keys] or [(b"", b"")]
+    return [NeedOfLease(verb, group, start, end, lease.owner) for start, end in bounds]
 
 
 def _lease(replica: "Replica", id: int) -> Lease | None:

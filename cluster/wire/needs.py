@@ -40,6 +40,12 @@ class Need(NamedTuple):
         return f"{self.verb} {'any key' if self.start is None else describe_range(self.start, self.end)} in group {self.group:.64}"
 
 
+class NeedOfLease(Need):
+    """A right to keys that are attached to a lease. The request has not named them, so a refusal must not name them either."""
+
+    __slots__ = ()
+
+
 Needs = tuple[Need, ...] | Callable[..., Iterable[Need]]
 """Of a method: always the same, or a function of its parameters."""
 

@@ -282,6 +282,9 @@ class Caller(Protocol):
     def admit(self, name: str, method: Method, params: list[object]) -> list[object]:
         """The parameters for the handler, or the QuorateError that refuses the request."""
 
+    def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
+        """Whether an answer may name the key `start`, or with `end` the keys of that range."""
+
 
 class ServerConnection(Stream):
     """The serving side: looks the method up, checks the parameters, lets the handler reply now or later."""

@@ -350,16 +350,18 @@ class TopicsMachine(StateMachine):
                 raise Refusal(f"a message of {len(body)} bytes; at most {BODY_BYTES_MAX}. Store the data, and send its key")
             size += MESSAGE_BYTES + len(id) + len(key) + len(body)
         if self.bytes + size > BYTES_MAX:
-            raise Refusal(self._full())
+            raise Refusal(self._full({row[0] for row in rows}))
         self._check_topics(row[0] for row in rows)
 
     def _check_topics(self, names: Iterable[str]) -> None:
         if len(self.topics) + len({name for name in names if name not in self.topics}) > TOPICS_MAX:
             raise Refusal(f"there are {TOPICS_MAX} topics, the most there may be")
 
-    def _full(self) -> str:
-        """Who makes it so."""
+    def _full(self, named: set[str]) -> str:
+        """Names the largest topic only if the request has named it: the sender may have no right to know of others."""
         topic = max(self.topics.values(), key=lambda topic: topic.bytes)
+        if topic.name not in named:
+            return f"the topics are full, with {BYTES_MAX >> 20} MiB; `quorate transactions messages` shows the largest. Nothing was sent"
         slowest = min(topic.groups.items(), key=lambda item: item[1].position, default=None)
         why = f"waits for group {slowest[0]!r}" if slowest is not None else "has no group that consumes it"
         return f"the topics are full, with {BYTES_MAX >> 20} MiB: most is in {topic.name!r}, which {why}. Nothing was sent"

@@ -59,12 +59,12 @@ def one_rate_for_all(principal, now_ms, method=""):
     _count_request(principal, now_ms)
 
 
-def always_enforced(access, request, reason, *, kind=None, is_enforced=False):
-    _refuse(access, request, reason, kind=kind, is_enforced=True)
+def always_enforced(access, request, reason, *, need=None, is_enforced=False):
+    _refuse(access, request, reason, need=need, is_enforced=True)
 
 
-def never_enforced(access, request, reason, *, kind=None, is_enforced=False):
-    _refuse(access, request, reason, kind=kind)
+def never_enforced(access, request, reason, *, need=None, is_enforced=False):
+    _refuse(access, request, reason, need=need)
 
 
 def as_if_encrypted(http_guard, request, path):

@@ -177,6 +177,8 @@ def test_full_topics_refuse_new_messages_and_say_who_has_to_consume_them_but_nev
         count += 1
 
     assert "most is in 'orders', which waits for group 'billing'. Nothing was sent" in str(answer[1])
+    to_another = str(log.write(Operation.SEND, [["other", "m", "", body]])[1])
+    assert ("the topics are full" in to_another, "orders" in to_another) == (True, False)
     assert [Answer.OK, State.COMMITTED] == log.write(Operation.DECIDE, gid(1), True)
     assert log.machine.bytes <= BYTES_MAX
     log.write(Operation.KEEP, TOPIC, 0, 0, 0)

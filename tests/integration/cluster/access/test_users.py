@@ -144,7 +144,7 @@ async def test_a_lease_is_its_users_also_after_a_snapshot_and_a_restart(tmp_path
         await shop.put("app/a", "", lease=id)
         await shop.put("app/b", "", lease=id)
         for attempt in (other.revoke_lease(id), other.lease_info(id, keys=True)):
-            with pytest.raises(Forbidden, match="app/b"):
+            with pytest.raises(Forbidden, match="the keys of this lease"):
                 await attempt
         await shop.delete("app/b")
 
