@@ -16,6 +16,7 @@ from quorate.cluster.cli.exits import Exit, ExitWith, UsageError
 from quorate.cluster.cli.invocation import of, with_client
 from quorate.cluster.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
 from quorate.cluster.cli.output import Column
+from quorate.cluster.runtime.hangup import surviving_hangup
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -90,6 +91,7 @@ def doctor(
         raise ExitWith(Exit.NO)
 
 
+@surviving_hangup()
 def work(
     context: typer.Context,
     databases: DatabasesOption,

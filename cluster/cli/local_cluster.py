@@ -239,7 +239,8 @@ def _signals_end() -> Iterator[None]:
             signal.signal(other, signal.SIG_IGN)
         raise _Ended
 
-    before = {number: signal.signal(number, end) for number in ENDING}
+    is_under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    before = {number: signal.signal(number, end) for number in ENDING if not (is_under_nohup and number == signal.SIGHUP)}
     try:
         yield
     finally:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from quorate.cluster.runtime.first_process import end_on_signals
+from quorate.cluster.runtime.hangup import hold_back
 from quorate.cluster.runtime.startup import pause_garbage_collection
 
 if TYPE_CHECKING:
@@ -19,6 +20,8 @@ INTERRUPTED = 130
 
 def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | None" = None) -> int:
     """Run one command; its exit code."""
+    if arguments is None and sys.argv[1:2] == ["node"]:
+        hold_back()  # before the imports, which take most of a node's start
     end_on_signals()
     # They are None if the caller closed them (`>&-`): then write nothing, without a traceback.
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115

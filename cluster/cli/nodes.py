@@ -34,6 +34,8 @@ def node(
     go on, and 2 if its settings are wrong; the last line says why. Settings come from the file, then QUORATE_* of the environment
     (QUORATE_TIMING__LEASE_MS=200), then flags; the later wins.
 
+    SIGHUP reloads the certificates and reopens the log file.
+
     Examples:
 
     - `quorate node --config /etc/quorate/n1.toml`
@@ -65,10 +67,12 @@ def _check(config: "NodeConfig") -> None:
     """Print that the settings are valid, or raise an error that names every problem."""
     from quorate.cluster.runtime.config import ConfigError
     from quorate.cluster.runtime.config_loading import questionable_settings, unknown_variables
+    from quorate.cluster.runtime.node_process import check_log_file
     from quorate.cluster.runtime.security import check_start, exposure
     from quorate.cluster.runtime.services import make_machine
 
     check_start(config)
+    check_log_file(config)
     for group in (config, *map(config.of_group, config.groups)):
         make_machine(group.machine)
     if found := [*questionable_settings(config), *unknown_variables(), *filter(None, [exposure(config)])]:

@@ -8,6 +8,7 @@ import typer
 from quorate.cluster.cli import output
 from quorate.cluster.cli.options import JsonOption
 from quorate.cluster.cli.parent_watch import end_with_stdin
+from quorate.cluster.runtime.hangup import surviving_hangup
 
 if TYPE_CHECKING:
     from quorate.cluster.faults.control import Control
@@ -17,6 +18,7 @@ def add_to(app: typer.Typer) -> None:
     app.command("proxy", rich_help_panel="Nodes")(proxy)
 
 
+@surviving_hangup()
 def proxy(
     config: Annotated[Path, typer.Argument(metavar="FILE", help="TOML: the nodes, and where they listen.")],
     json: JsonOption = False,

@@ -251,8 +251,9 @@ class LogshipConfig(Section):
 
 
 class LoggingConfig(Section):
-    """What is told on standard error."""
+    """The node's log, which goes to the standard error unless `file` is set."""
 
+    file: Path | None = None
     format: Literal["auto", "human", "json"] = "auto"
     level: Literal["debug", "info", "warning", "error"] = "info"
 

@@ -2,6 +2,7 @@
 
 import logging
 import sys
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Protocol
 
@@ -39,9 +40,20 @@ def set_up(node: str, *, form: str = "auto", level: str = "info") -> None:
             renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+        logger_factory=lambda *_: _StandardError(),
     )
     structlog.contextvars.bind_contextvars(node=node)
+
+
+class _StandardError:
+    """Writes each line at once. A line that cannot be written is lost, so a node outlives its terminal and a full log disk."""
+
+    def msg(self, line: str) -> None:
+        with suppress(OSError):
+            sys.stderr.write(line + "\n")
+            sys.stderr.flush()
+
+    debug = info = warning = error = critical = exception = msg
 
 
 def leave_to_program() -> None:

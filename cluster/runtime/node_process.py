@@ -12,8 +12,8 @@ from threading import Thread
 
 import uvloop
 
-from quorate.cluster.runtime import logs, systemd
-from quorate.cluster.runtime.config import NodeConfig
+from quorate.cluster.runtime import hangup, logs, systemd
+from quorate.cluster.runtime.config import ConfigError, NodeConfig
 from quorate.cluster.runtime.config_loading import unknown_variables
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.memory_limits import conserve_address_space
@@ -52,10 +52,38 @@ def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
     Thread(target=wait, name="signals", daemon=True).start()
 
 
+def _reload_on_signal(node: Node, loop: asyncio.AbstractEventLoop) -> None:
+    """On each SIGHUP, reopen the log and reload the certificates. The signal has its own thread, because opening a file can block."""
+    log = logs.logger().bind(node=node.name)
+
+    def reload(log_file: str) -> None:
+        log.info("reloaded", signal="SIGHUP", certificates=node.reload_certificates(), log=log_file)
+
+    def wait() -> None:
+        while True:
+            signal.sigwait([signal.SIGHUP])
+            with suppress(RuntimeError):  # the loop is closed, and the process is about to end
+                loop.call_soon_threadsafe(reload, hangup.reopen_log())
+
+    Thread(target=wait, name="hangups", daemon=True).start()
+
+
+def check_log_file(config: NodeConfig) -> None:
+    """Raises ConfigError if `logging.file` cannot be written. Creates nothing."""
+    if (file := config.logging.file) is None:
+        return
+    if file.is_dir() or not (os.access(file, os.W_OK) if file.exists() else file.parent.is_dir() and os.access(file.parent, os.W_OK)):
+        raise ConfigError(f"logging.file = {file} cannot be written; name a file in an existing directory that this user may write to")
+
+
 def run(config: NodeConfig, environment: Environment | None = None, *, stop_within_s: float = STOP_WITHIN_S) -> int:
     """Run one node until SIGTERM or SIGINT; the exit code."""
     # Blocked, they wait for the thread that takes them; new threads inherit this.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    hangup.hold_back()
+    if config.logging.file is not None:
+        check_log_file(config)
+        hangup.log_to(config.logging.file)
     logs.set_up(config.node, form=config.logging.format, level=config.logging.level)
     raise_limit()
     conserve_address_space()
@@ -75,6 +103,7 @@ async def _run(config: NodeConfig, environment: Environment | None, stop_within_
     try:
         node, loop = Node(config, environment), asyncio.get_running_loop()
         _stop_on_signal(lambda: loop.call_soon_threadsafe(node.stop), stop_within_s)
+        _reload_on_signal(node, loop)
         telling = asyncio.create_task(systemd.tell_when_ready(lambda: node.is_serving))
         try:
             return await node.run()

@@ -24,6 +24,7 @@ StartLimitBurst=3
 Type=notify
 TimeoutStartSec=infinity
 ExecStart={program} node --config {config}
+ExecReload=/bin/sh -c 'kill -HUP $MAINPID'
 User={user}
 Restart=on-failure
 RestartSec=2

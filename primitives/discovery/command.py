@@ -11,6 +11,7 @@ from quorate.cluster.cli.exits import ExitWith, HintedError, UsageError, explain
 from quorate.cluster.cli.invocation import with_client
 from quorate.cluster.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
 from quorate.cluster.cli.output import Column, Json, text_of
+from quorate.cluster.runtime.hangup import surviving_hangup
 from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.primitives.commands import Ran
 
@@ -153,6 +154,7 @@ def watch_services(
         with_client(context, endpoints, data, timeout, work)
 
 
+@surviving_hangup()
 def dns(
     context: typer.Context,
     listen: Annotated[str, typer.Option("--listen", metavar="IP:PORT", help="For UDP and TCP.")] = "127.0.0.1:5353",

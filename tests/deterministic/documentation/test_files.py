@@ -28,6 +28,7 @@ TESTED = {
 UNTESTED = {
     ("docs/locks.md", "sql"): "for a table of the reader's",
     ("docs/locks.md", "text"): "a deadlock, as an illustration",
+    ("docs/logs.md", "text"): "for logrotate and systemd",
     ("docs/metrics.md", "yaml"): "for Prometheus",
     ("docs/operation.md", "ini"): "for systemd",
     ("docs/chaos.md", "text"): "an error, as an illustration",

@@ -1,0 +1,87 @@
+"""SIGHUP, which logrotate and `systemctl reload` send: a server survives it and reopens its log file.
+
+The log, the audit lines and tracebacks all go to the standard error, so it is that file descriptor which is reopened. Only a process of
+Quorate's own uses this module; an embedded node leaves signals to its program.
+"""
+
+import os
+import signal
+import stat
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+STANDARD_OUTPUT, STANDARD_ERROR = 1, 2
+LOG_MODE = 0o640
+"""Audit lines name users and keys, so a new log file is not for everybody to read."""
+
+_log_path: str | None = None
+"""The name that the file of the standard error had before any rotation. Empty if it is not a file, and None until that is known."""
+
+
+def hold_back() -> None:
+    """Keeps SIGHUP pending until a thread waits for it. Later threads and child processes inherit this, so it ends none of them."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+    _remember_log_path()
+
+
+def log_to(path: "os.PathLike[str]") -> None:
+    """Makes this file the standard error, now and after each `reopen_log`. Raises OSError if it cannot be opened."""
+    global _log_path
+    _redirect(os.path.abspath(path), [STANDARD_ERROR])
+    _log_path = os.path.abspath(path)
+
+
+def reopen_log() -> str:
+    """Opens the log file again by its name, and returns a description of the outcome. On failure the old file stays in use."""
+    if not _log_path:
+        return "not a file"
+    descriptors = [STANDARD_ERROR]
+    with suppress(OSError):
+        if os.path.sameopenfile(STANDARD_OUTPUT, STANDARD_ERROR):
+            descriptors.append(STANDARD_OUTPUT)
+    with suppress(OSError):
+        # A supervisor may have opened a file that this process has no right to open.
+        if os.path.samestat(os.stat(_log_path), os.fstat(STANDARD_ERROR)):
+            return f"still {_log_path}"
+    try:
+        _redirect(_log_path, descriptors)
+    except OSError as error:
+        return f"cannot reopen {_log_path} ({error.strerror}); the old file stays in use"
+    return f"reopened {_log_path}"
+
+
+@contextmanager
+def surviving_hangup() -> Iterator[None]:
+    """For servers other than nodes: inside the block, SIGHUP reopens the log. One that writes to a terminal still ends when that closes."""
+    if os.isatty(STANDARD_ERROR) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def reopen(number: int, frame: object) -> None:
+        line = f"SIGHUP received; log: {reopen_log()}\n"
+        with suppress(OSError):
+            os.write(STANDARD_ERROR, os.fsencode(line))
+
+    _remember_log_path()
+    before = signal.signal(signal.SIGHUP, reopen)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
+def _remember_log_path() -> None:
+    global _log_path
+    if _log_path is None:
+        _log_path = ""
+        with suppress(OSError):
+            found = os.fstat(STANDARD_ERROR)
+            if stat.S_ISREG(found.st_mode) and found.st_nlink:
+                _log_path = os.readlink(f"/proc/self/fd/{STANDARD_ERROR}")
+
+
+def _redirect(path: str, descriptors: list[int]) -> None:
+    with open(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, LOG_MODE), "ab") as file:
+        for descriptor in descriptors:
+            os.dup2(file.fileno(), descriptor)
