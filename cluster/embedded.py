@@ -14,16 +14,26 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
-from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
-
 from quorate.cluster.client.client import TIMEOUT_S, Client
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.runtime import engines, logs
-from quorate.cluster.runtime.config import DiskConfig, HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig, StoreConfig
+from quorate.cluster.runtime.config import (
+    DiskConfig,
+    ExplicitConfig,
+    HttpConfig,
+    Listener,
+    LogConfig,
+    MemberConfig,
+    NodeConfig,
+    StoreConfig,
+)
+from quorate.cluster.runtime.data_location import data_path, location_warning
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
+from quorate.cluster.runtime.setting_values import load_values
 from quorate.cluster.tls.credentials import Credentials
+from quorate.cluster.wire.errors import BadRequest
 from quorate.cluster.wire.tcp import Address
 from quorate.protocols.core import Configuration, Core, Idling, Recovered
 from quorate.protocols.raft import RaftOptions, raft
@@ -49,15 +59,25 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
     or `client = await embedded(...)` and `await client.close()`. The directory is made at the first start, and found as it was left at the
     next, also after a crash. One process can have it at a time: DirectoryInUse names the one that has it. `timeout` and `exactly_once`
     are as with `connect`. `quota_mib` is the storage quota in MiB: by default it is derived from the process's memory, and 0 turns it off.
+
+    A leading `~` in `data` is the home directory. A relative path starts at the working directory, and a warning is logged when such a
+    directory is created, because the program would not find its data when it is started elsewhere.
     """
-    return EmbeddedClient(Path(data), timeout=timeout, exactly_once=exactly_once, quota_mib=quota_mib)
+    try:
+        directory = data_path(data)
+    except ValueError as error:
+        raise BadRequest(f"data: {error}") from None
+    return EmbeddedClient(directory, timeout=timeout, exactly_once=exactly_once, quota_mib=quota_mib)
 
 
 class EmbeddedClient(Client):
     """Use `embedded` to make one. Its node runs from `start` to `close`."""
 
     def __init__(self, data: Path, *, timeout: float, exactly_once: bool, quota_mib: int | None = None) -> None:
-        self._store_settings = StoreConfig(quota_mib=quota_mib)
+        try:
+            self._store_settings = load_values(StoreConfig, {"quota_mib": quota_mib})
+        except ValueError as error:
+            raise BadRequest(str(error)) from None
         super().__init__(
             [PLACE], timeout=timeout, exactly_once=exactly_once, resolve=_resolve, connect=self._connect_pair, credentials=Credentials()
         )
@@ -74,6 +94,10 @@ class EmbeddedClient(Client):
             self._reopen_if_closed()
         elif self._running is not None:
             return await super().start(timeout=timeout)
+        if not self._data.is_absolute():
+            if warning := location_warning(self._data):
+                logs.program_logger().warning("check the data directory", what=warning)
+            self._data = self._data.absolute()  # The program may change its working directory before it reopens the client.
         loop = asyncio.get_running_loop()
         hosts_or_ended: asyncio.Future[None] = loop.create_future()
 
@@ -151,23 +175,8 @@ class EmbeddedClient(Client):
             )
 
 
-class _Configuration(NodeConfig):
-    """Told by this module alone: the environment's QUORATE_* variables are for nodes that are processes of their own."""
-
-    @classmethod
-    def settings_customise_sources(
-        cls,
-        settings_cls: type[BaseSettings],
-        init_settings: PydanticBaseSettingsSource,
-        env_settings: PydanticBaseSettingsSource,
-        dotenv_settings: PydanticBaseSettingsSource,
-        file_secret_settings: PydanticBaseSettingsSource,
-    ) -> tuple[PydanticBaseSettingsSource, ...]:
-        return (init_settings,)
-
-
 def _configuration(data: Path, store: StoreConfig) -> NodeConfig:
-    return _Configuration(
+    return ExplicitConfig(
         cluster=NAME,
         node=NAME,
         data=data,

@@ -32,7 +32,7 @@ queue_app = typer.Typer(help=HELP, no_args_is_help=True, rich_markup_mode="markd
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name of the queue.")]
 NumbersArgument = Annotated[
-    list[int] | None, typer.Argument(metavar="[NUMBER]...", show_default=False, help="The numbers of dead letters. Default: all.")
+    list[int] | None, typer.Argument(metavar="[NUMBER]...", min=0, show_default=False, help="The numbers of dead letters. Default: all.")
 ]
 
 

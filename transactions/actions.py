@@ -16,6 +16,7 @@ from typing import Generic, ParamSpec, TypeVar
 from msgpack import packb, unpackb
 
 from quorate.cluster.wire.errors import BadRequest, Refused, Unavailable
+from quorate.cluster.wire.request_limits import check_size
 from quorate.transactions.functions import Function
 from quorate.transactions.participants import Finisher
 from quorate.transactions.participation import Participation
@@ -136,6 +137,7 @@ class UndoableAction(Action[P, T], Finisher):
             raise
 
     def _packed(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
+        check_size((args, kwargs), f"the argument list of {self.name}")
         try:
             packed: bytes = packb((args, kwargs))
             unpacked(packed)

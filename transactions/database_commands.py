@@ -6,7 +6,6 @@ variable or a file.
 
 from contextlib import suppress
 from enum import StrEnum
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -17,6 +16,7 @@ from quorate.cluster.cli.invocation import of, with_client
 from quorate.cluster.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
 from quorate.cluster.cli.output import Column
 from quorate.cluster.runtime.hangup import surviving_hangup
+from quorate.inputs.files import SECRET_BYTES_MAX, expand_path, read_text
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -259,7 +259,11 @@ def _addresses(context: typer.Context, databases: list[str]) -> dict[str, str]:
 
 def _address(context: typer.Context, kind: str, where: str, name: str) -> str:
     """From an environment variable or a file."""
-    address = Path(where).read_text("utf-8", "replace").strip() if kind == "file" else of(context).environment.get(where, "")
+    try:
+        text = read_text(expand_path(where), bytes_max=SECRET_BYTES_MAX) if kind == "file" else of(context).environment.get(where, "")
+    except ValueError as error:
+        raise UsageError(f"{where}: {error}") from None
+    address = text.strip()
     if not address:
         raise UsageError(f"{where} is empty; it should hold the address of {name}, like postgresql://user:password@host:5432/name")
     return address

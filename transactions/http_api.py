@@ -18,10 +18,12 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from aiohttp import web
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from quorate.cluster.admin.application import error_response
 from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.inputs.files import decode_text
+from quorate.inputs.values import duration
 from quorate.transactions.administration import Known
 from quorate.transactions.callbacks import ACTION, LEADER, Steps, Votes
 from quorate.transactions.errors import Closed, Outcome
@@ -51,6 +53,11 @@ class Begin(BaseModel):
 
     timeout: float = Field(default=30.0, gt=0, le=30 * 86_400, allow_inf_nan=False)
     """Seconds until it is rolled back, if nobody has decided."""
+
+    @field_validator("timeout", mode="before")
+    @classmethod
+    def _read_duration(cls, value: object) -> float:
+        return duration(value)
 
 
 class Register(BaseModel):
@@ -167,7 +174,10 @@ class HttpApi:
             raise BadRequest("a branch that is tried needs `cancel`: else nothing takes back what it did when another branch refuses")
         id = asked.branch or f"{asked.service}.{token_hex(4)}"
         steps = Steps(asked.is_tried, asked.is_confirmed, asked.is_cancelled)
-        arguments = json.dumps(asked.arguments, ensure_ascii=False, separators=(",", ":")).encode()
+        try:
+            arguments = json.dumps(asked.arguments, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+        except ValueError:
+            raise BadRequest("arguments: JSON has no infinite numbers and no NaN") from None
         trace = request.headers.get("traceparent", "")[:100]
         branch = Branch(id, Mode.SERVICE, asked.service, asked.action, arguments, steps.packed(), LEADER, trace)
         await self._service.log().register(gid, [branch], timeout=REQUEST_S)
@@ -211,11 +221,14 @@ def _gid(request: web.Request) -> str:
 async def _body(request: web.Request, kind: type[B]) -> B:
     """An empty one is {}."""
     try:
-        return kind.model_validate_json(await request.read() or b"{}")
+        return kind.model_validate_json(decode_text(await request.read()).strip() or "{}")
     except ValidationError as error:
         first = error.errors()[0]
         where = ".".join(map(str, first["loc"]))
-        raise BadRequest(f"{where}: {first['msg']}" if where else first["msg"]) from None
+        message = first["msg"].removeprefix("Value error, ")
+        raise BadRequest(f"{where}: {message}" if where else message) from None
+    except ValueError as error:
+        raise BadRequest(f"the request's body: {error}") from None
 
 
 def _outcome(gid: str, outcome: Outcome, reason: str, *, wanted: Outcome) -> web.Response:

@@ -16,6 +16,7 @@ from quorate.cluster.service import commands
 from quorate.cluster.service.commands import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult, Text, to_bytes
 from quorate.cluster.service.limits import PREPARED_KEYS_MAX
 from quorate.cluster.wire.errors import BadRequest, QuorateError, TooLarge
+from quorate.cluster.wire.request_limits import check_size
 from quorate.transactions.outcomes import began_ms
 from quorate.transactions.participation import Participation
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work, name_of_group
@@ -66,6 +67,7 @@ class GroupKeys(ResourceManager):
         reads = [(key, 0 if item is None else item.mod_revision) for key, item in work.reads.items()]
         ranges = [(seen.start, seen.end, seen.revision, len(seen.items)) for seen in work.ranges]
         writes = [(key, value, lease) for key, (value, lease) in work.writes.items()]
+        check_size((reads, ranges, writes), "a transaction")
         command = commands.encode(commands.prepare(str(branch), began, reads, ranges, writes))
         loop = asyncio.get_running_loop()
         first, attempt = loop.time(), 0

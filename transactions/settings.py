@@ -31,7 +31,7 @@ def _address(address: str) -> str:
 class TransactionsSettings(BaseModel):
     """Who takes part over HTTP, and under which names this port is used."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, str_strip_whitespace=True)
 
     services: dict[Annotated[str, AfterValidator(_name)], Annotated[str, AfterValidator(_address)]] = {}
     """The services that can have branches, and where they are called. No other address is ever called."""

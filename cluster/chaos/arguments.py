@@ -1,5 +1,6 @@
 """The arguments behind a fault's verb: values in their order, and --options anywhere. What is not used is an error."""
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -20,9 +21,9 @@ class Arguments:
         self._usage = f"usage: `{verb} {usage}`, for instance `{example}`"
         self._values: list[str] = []
         self._options: dict[str, list[str]] = {}
-        remaining = list(words)
+        remaining = deque(words)
         while remaining:
-            word = remaining.pop(0)
+            word = remaining.popleft()
             if not word.startswith("--") or word == "--":
                 self._values.append(word)
                 continue
@@ -30,7 +31,7 @@ class Arguments:
             if name not in FLAGS and not equals:
                 if not remaining:
                     raise self._error(f"--{name} needs a value")
-                value = remaining.pop(0)
+                value = remaining.popleft()
             self._options.setdefault(name, []).append(value)
 
     def _error(self, problem: str) -> NotAFault:

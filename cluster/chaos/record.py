@@ -17,6 +17,7 @@ from pydantic import ConfigDict, PlainSerializer, PlainValidator, TypeAdapter, V
 from quorate.cluster.verify.report.serialization import verdict_from_json, verdict_to_json
 from quorate.cluster.verify.verdict import Verdict
 from quorate.cluster.wire.errors import QuorateError
+from quorate.inputs.files import read_text
 
 FORMAT = "quorate chaos run"
 VERSION = 1
@@ -282,13 +283,21 @@ class RunRecord:
         return record
 
 
+RECORD_BYTES_MAX = 256 << 20
+"""Bounds the memory that a wrong file takes."""
+
+
 def write(record: RunRecord, path: str | Path) -> None:
     Path(path).write_text(record.to_json() + "\n", "utf-8")
 
 
 def read(path: str | Path) -> RunRecord:
     """BadRecord; OSError."""
-    return RunRecord.from_json(Path(path).read_bytes(), str(path))
+    try:
+        text = read_text(path, bytes_max=RECORD_BYTES_MAX)
+    except ValueError as error:
+        raise BadRecord(str(path), str(error)) from None
+    return RunRecord.from_json(text, str(path))
 
 
 @cache

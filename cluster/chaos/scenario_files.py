@@ -32,10 +32,12 @@ from quorate.cluster.faults.payloads import FaultPayload, explain
 from quorate.cluster.faults.planning import planned, usual_modes
 from quorate.cluster.faults.selectors import Selection
 from quorate.cluster.local.directory import ClusterRecord, NodeRecord, Settings, checked_settings, node_settings
-from quorate.cluster.runtime.config import ConfigError
+from quorate.cluster.runtime.config import ConfigError, NodeConfig
 from quorate.cluster.runtime.config_loading import load
 from quorate.cluster.runtime.services import settings_of_services
+from quorate.cluster.runtime.setting_values import Converter
 from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.inputs.files import expand_path, read_text
 from quorate.protocols.engines import ENGINES
 
 NODES_MAX = 7
@@ -78,11 +80,11 @@ def named(name: str) -> Scenario:
 
 def find(word: str) -> Scenario:
     """By name, or from a file."""
-    if not word.endswith((".yaml", ".yml")) and "/" not in word:
+    if not word.lower().endswith((".yaml", ".yml")) and "/" not in word:
         return named(word)
     try:
-        text = Path(word).read_text("utf-8")
-    except (OSError, UnicodeDecodeError) as error:
+        text = read_text(expand_path(word))
+    except (OSError, ValueError) as error:
         raise BadScenario(f"cannot read {word}: {error.strerror if isinstance(error, OSError) else error}") from None
     return from_text(text, word)
 
@@ -121,7 +123,7 @@ def _cluster(place: Place) -> tuple[int, Settings]:
     if "settings" in given:
         plain = given["settings"].plain()
         try:
-            settings = checked_settings(plain) if isinstance(plain, dict) else {}
+            settings = checked_settings(Converter().convert(NodeConfig, plain)) if isinstance(plain, dict) else {}
             _try(settings)
         except (QuorateError, ConfigError) as error:
             raise given["settings"].wrong(error.message) from None

@@ -4,16 +4,15 @@ Every parser takes (field, text), and its error names the field and what is acce
 same value.
 """
 
-import re
 from collections.abc import Callable, Mapping
+from fractions import Fraction
 
 from quorate.cluster.wire.errors import BadRequest
+from quorate.inputs import values
 
-MS = {"": 1_000.0, "us": 0.001, "µs": 0.001, "ms": 1.0, "s": 1_000.0, "m": 60_000.0, "min": 60_000.0, "h": 3_600_000.0}
-"""Milliseconds in each unit of time; a number alone is seconds."""
-BYTES = {"B": 1, "kB": 1_000, "KB": 1_000, "MB": 1_000_000, "GB": 1_000_000_000, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
-BITS = {"bit": 1, "kbit": 1_000, "Mbit": 1_000_000, "Gbit": 1_000_000_000}
-BITS_PER_BYTE = 8
+MS = {unit: float(seconds * 1_000) for unit, seconds in values.SECONDS.items()}
+BITS = {f"{prefix}bit": Fraction(1_000**power, 8) for power, prefix in enumerate(("", "k", "m", "g"))}
+"""The bytes in each unit that counts bits."""
 DELAY_MS_MAX = 600_000.0
 """The limit of the fault proxy: a frame that would be later is lost."""
 DAY_MS = 86_400_000.0
@@ -31,28 +30,33 @@ RATE = "a bandwidth: 800B/s, 500kB/s, 1MB/s, 1MiB/s or 8Mbit/s"
 OFFSET = f"a clock offset: +5s, -300ms, at most {OFFSET_MS_MAX / MS['h']:g}h"
 DRIFT = f"a drift: 200ppm or -200ppm, at most {DRIFT_PPM_MAX}ppm"
 
-_NUMBER = re.compile(r"\s*([+-]?)(\d+(?:\.\d*)?|\.\d+)\s*(\S*)\s*")
-
 
 class NotAFault(BadRequest):
     """The text is not a fault, or this cluster cannot have it. Nothing was broken."""
 
 
 def invalid(field: str, accepted: str, text: str) -> NotAFault:
-    return NotAFault(f"{field}: {accepted}; not {text!r}")
+    return NotAFault(f"{field}: {accepted}; not {text!r:.100}")
 
 
-def _parse(text: str, units: Mapping[str, float], *, signed: bool = False) -> float | None:
-    """The value in the base unit; None if the text is not a number with one of the units."""
-    found = _NUMBER.fullmatch(text.replace("\N{MINUS SIGN}", "-"))
-    if found is None or found[3] not in units or (found[1] and not signed):
+def _parse(text: str, units: Mapping[str, Fraction], *, signed: bool = False) -> float | None:
+    """Returns the value in the base unit, or None if the text is not a number with one of the units."""
+    try:
+        return float(values.quantity(text, units, expected="", signed=signed))
+    except (ValueError, OverflowError):
         return None
-    value = float(found[2]) * units[found[3]]
-    return -value if found[1] == "-" else value
+
+
+def _parse_ms(text: str, *, signed: bool = False) -> float | None:
+    """Returns a duration in milliseconds, or None if the text is none. A plain number counts seconds."""
+    try:
+        return round(values.duration(text, signed=signed) * MS["s"], 9)
+    except ValueError:
+        return None
 
 
 def duration_ms(field: str, text: str) -> float:
-    value = _parse(text, MS)
+    value = _parse_ms(text)
     if value is None or value > DELAY_MS_MAX:
         raise invalid(field, f"{DURATION}, at most {DELAY_MS_MAX / MS['min']:g}m", text)
     return value
@@ -60,7 +64,7 @@ def duration_ms(field: str, text: str) -> float:
 
 def long_duration_ms(field: str, text: str) -> float:
     """The duration of a run, up to a day."""
-    value = _parse(text, MS)
+    value = _parse_ms(text)
     if value is None or not MS["s"] <= value <= DAY_MS:
         raise invalid(field, f"{DURATION}, from 1s to 24h", text)
     return value
@@ -76,14 +80,14 @@ def positive_duration_ms(field: str, text: str) -> float:
 
 def ttl_s(field: str, text: str) -> float:
     """How long a fault may last, in seconds."""
-    value = _parse(text, MS)
+    value = _parse_ms(text)
     if value is None or not MS["ms"] <= value <= MS["h"]:
         raise invalid(field, f"{DURATION}, at least 1ms and at most 1h", text)
     return value / MS["s"]
 
 
 def share(field: str, text: str) -> float:
-    value = _parse(text, {"%": 0.01, "": 1.0})
+    value = _parse(text, {"%": Fraction(1, 100), "": Fraction(1)})
     if value is None or value > 1:
         raise invalid(field, SHARE, text)
     return value
@@ -107,35 +111,36 @@ def delay_and_jitter_ms(field: str, text: str) -> tuple[float, float]:
 
 def bytes_per_s(field: str, text: str) -> int:
     size, slash, second = text.replace(" ", "").partition("/")
-    value = _parse(size, {**BYTES, **{unit: bits / BITS_PER_BYTE for unit, bits in BITS.items()}})
-    if value is None or second != "s" or not slash or not 1 <= value <= RATE_MAX:
+    value = _parse(size, values.BYTES | BITS)
+    # Network tools write Mb for megabits, and others for megabytes.
+    if value is None or size.endswith("b") or second.lower() != "s" or not slash or not 1 <= value <= RATE_MAX:
         raise invalid(field, RATE, text)
     return round(value)
 
 
 def size_bytes(field: str, text: str) -> int:
-    value = _parse(text, BYTES)
+    value = _parse(text, values.BYTES)
     if value is None or not 1 <= value <= RATE_MAX:
         raise invalid(field, SIZE, text)
     return round(value)
 
 
 def offset_ms(field: str, text: str) -> int:
-    value = _parse(text, MS, signed=True)
+    value = _parse_ms(text, signed=True)
     if value is None or abs(value) > OFFSET_MS_MAX or not round(value):
         raise invalid(field, f"{OFFSET}, and at least 1ms", text)
     return round(value)
 
 
 def drift_ppm(field: str, text: str) -> int:
-    value = _parse(text, {"ppm": 1.0}, signed=True)
+    value = _parse(text, {"ppm": Fraction(1)}, signed=True)
     if value is None or abs(value) > DRIFT_PPM_MAX or not round(value):
         raise invalid(field, f"{DRIFT}, and not 0", text)
     return round(value)
 
 
 def count(field: str, text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text) <= COUNT_MAX:
+    if not text.isdecimal() or len(text) > values.LENGTH_MAX or not 1 <= int(text) <= COUNT_MAX:
         raise invalid(field, f"a number from 1 to {COUNT_MAX}", text)
     return int(text)
 
@@ -144,9 +149,10 @@ def one_of(*words: str) -> Callable[[str, str], str]:
     """A parser that accepts only these words."""
 
     def parse(field: str, text: str) -> str:
-        if text not in words:
-            raise invalid(field, f"one of {', '.join(words)}", text)
-        return text
+        try:
+            return values.choice(text, words)
+        except ValueError:
+            raise invalid(field, f"one of {', '.join(words)}", text) from None
 
     return parse
 
@@ -162,8 +168,8 @@ def format_share(value: float) -> str:
 
 def format_size(value: int) -> str:
     for unit in ("GB", "MB", "kB"):
-        if value % BYTES[unit] == 0:
-            return f"{value // BYTES[unit]}{unit}"
+        if value % values.BYTES[unit.lower()] == 0:
+            return f"{value // values.BYTES[unit.lower()]}{unit}"
     return f"{value}B"
 
 

@@ -18,6 +18,7 @@ from quorate.cluster.chaos import faults, units
 from quorate.cluster.chaos.arguments import Arguments
 from quorate.cluster.chaos.faults import FORGED, Fault, Mix, Names, NodeFault, PerLinkFault
 from quorate.cluster.chaos.units import NotAFault, format_ms, format_share
+from quorate.inputs.values import folded
 
 NODE_SELECTORS = ("leader", "follower", "one-follower", "random", "minority", "majority", "*")
 """Words that stand for nodes; `all` is parsed as *."""
@@ -190,8 +191,14 @@ SYNONYMS = {
 """Other names of faults, among them those of the simulator."""
 
 
+TEXT_LENGTH_MAX = 10_000
+"""Far more than any fault needs. shlex takes quadratic time in the length of a word."""
+
+
 def parse(text: str | Sequence[str]) -> Fault:
     """The fault in a text, or in the words of a command line."""
+    if isinstance(text, str) and len(text) > TEXT_LENGTH_MAX:
+        raise NotAFault(f"a fault has at most {TEXT_LENGTH_MAX:,} characters, got {len(text):,}")
     try:
         words = shlex.split(text) if isinstance(text, str) else list(text)
     except ValueError as error:
@@ -209,7 +216,7 @@ def parse(text: str | Sequence[str]) -> Fault:
 def _parse_one(words: list[str]) -> Fault:
     if not words:
         raise NotAFault(f"a fault begins with one of {', '.join(VERBS)}")
-    name = words[0].replace("_", "-")
+    name = folded(words[0])
     name = SYNONYMS.get(name, name)
     if name not in VERBS:
         raise NotAFault(f"no fault {words[0]!r}; there are {', '.join(VERBS)}")

@@ -2,12 +2,15 @@
 
 An error names FILE:LINE, the field, the problem, and what is accepted; always before anything starts."""
 
+import re
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 import yaml
 
+from quorate.cluster.runtime.setting_values import WrittenFloat
 from quorate.cluster.wire.errors import QuorateError
+from quorate.inputs import values
 
 T = TypeVar("T")
 SIZE_MAX = 1 << 20
@@ -35,8 +38,9 @@ class Place:
     def fields(self, *known: str, needed: tuple[str, ...] = ()) -> dict[str, "Place"]:
         """Of a mapping, whose names are all among the `known` ones."""
         found: dict[str, Place] = {}
-        for key, place in self._pairs():
-            if key not in known:
+        names = {values.folded(name): name for name in known}
+        for written, place in self._pairs():
+            if (key := names.get(values.folded(written))) is None:
                 raise place.wrong(f"no such field; accepted: {', '.join(known)}")
             if key in found:
                 raise place.wrong("given twice")
@@ -76,30 +80,35 @@ class Place:
             raise self.wrong(error.message.removeprefix(": ")) from None
 
     def number(self, low: float, high: float) -> float:
-        problem = f"a number from {low:g} to {high:g}, not {self._shown}"
-        value = self.plain()
-        if isinstance(value, bool) or not isinstance(value, int | float):
-            raise self.wrong(problem)
-        if not low <= value <= high:
-            raise self.wrong(problem)
-        return float(value)
+        try:
+            if low <= (found := values.number(self.plain())) <= high:
+                return found
+        except values.Ambiguous as error:
+            raise self.wrong(str(error)) from None
+        except ValueError:
+            pass
+        raise self.wrong(f"a number from {low:g} to {high:g}, not {self._shown}")
 
     def whole(self, low: int, high: int) -> int:
-        value = self.number(low, high)
-        if value != int(value):
-            raise self.wrong(f"a whole number from {low} to {high}, not {self._shown}")
-        return int(value)
+        self.number(low, high)
+        try:
+            return values.whole_number(self.plain())
+        except values.Ambiguous as error:
+            raise self.wrong(str(error)) from None
+        except ValueError:
+            raise self.wrong(f"a whole number from {low} to {high}, not {self._shown}") from None
 
     def flag(self) -> bool:
-        value = self.plain()
-        if not isinstance(value, bool):
-            raise self.wrong(f"true or false, not {self._shown}")
-        return value
+        try:
+            return values.boolean(self.plain())
+        except ValueError:
+            raise self.wrong(f"true or false, not {self._shown}") from None
 
     def one_of(self, *words: str) -> str:
-        if self.text() not in words:
-            raise self.wrong(f"one of {', '.join(words)}, not {self._shown}")
-        return self.text()
+        try:
+            return values.choice(self.text(), words)
+        except ValueError:
+            raise self.wrong(f"one of {', '.join(words)}, not {self._shown}") from None
 
     def plain(self) -> object:
         """The value as YAML means it; nested for mappings and lists."""
@@ -107,7 +116,12 @@ class Place:
             return {name: place.plain() for name, place in self._pairs()}
         if isinstance(self._node, yaml.SequenceNode):
             return [place.plain() for place in self.items()]
-        return yaml.SafeLoader("").construct_object(self._node, deep=True)
+        try:
+            value = yaml.SafeLoader("").construct_object(self._node, deep=True)
+        except (ValueError, yaml.YAMLError):
+            raise self.wrong(f"{self._shown} cannot be read; put it in quotes if it is text") from None
+        # The readers of numbers need the text: `1.000` may have been meant as a thousand.
+        return WrittenFloat(self.text()) if isinstance(value, float) and re.fullmatch(r"[0-9]+\.[0-9]+", self.text()) else value
 
     @property
     def _shown(self) -> str:

@@ -1,10 +1,12 @@
 """`quorate user`, `quorate role` and `quorate access`: who may do what."""
 
+import codecs
 import sys
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from getpass import getpass
+from io import BytesIO
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
@@ -18,6 +20,8 @@ from quorate.cluster.cli.output import Column, Json
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.errors import Forbidden
 from quorate.cluster.wire.needs import Need, Verb
+from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, read_lines
+from quorate.inputs.values import split_list
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -214,12 +218,21 @@ def password(
     _Cluster(context, endpoints, data, timeout).change(Change.SET_PASSWORD, name, digest, said=said, json=json)
 
 
+def _first_line() -> str:
+    line = sys.stdin.buffer.readline(SECRET_BYTES_MAX + 1)
+    # In UTF-16 the line end has a second byte, which readline leaves unread.
+    line += sys.stdin.buffer.read(len(line) % 2) if line.startswith(codecs.BOM_UTF16_LE) else b""
+    return next(read_lines(BytesIO(line), line_length_max=SECRET_BYTES_MAX), "").rstrip("\n")
+
+
 def _read_password(name: str) -> str:
     try:
         if not sys.stdin.isatty():
-            return sys.stdin.buffer.readline().decode("utf-8-sig").rstrip("\r\n")
+            return _first_line()
         typed, again = getpass(f"Password for {name}: "), getpass("Again: ")
-    except (UnicodeDecodeError, EOFError):
+    except InputTooLarge as error:
+        raise UsageError(f"standard input: {error} for a password") from None
+    except (ValueError, EOFError):
         raise UsageError("a password is one line of text in UTF-8") from None
     if typed != again:
         raise UsageError("the two passwords differ; nothing was changed")
@@ -350,7 +363,7 @@ def revoke(
 
 def _grants(context: typer.Context, words: str, prefix: str | None, key: str | None, end: str | None, group: str | None) -> list[Grant]:
     try:
-        verbs = [Verb(word.strip()) for word in words.split(",")]
+        verbs = [Verb(word) for word in split_list(words.lower()) or [words]]
     except ValueError:
         raise UsageError(f"the verbs are {', '.join(Verb)}, not {words!r}") from None
     if Verb.OPERATE in verbs or Verb.ADMINISTER in verbs:

@@ -282,10 +282,15 @@ def restore(
     - `quorate restore cluster.backup --config /etc/quorate/n1.toml`
     """
     from quorate.cluster.backup import restoring
-    from quorate.cluster.runtime.config_loading import load
+    from quorate.cluster.runtime.config_loading import load_with_origin
+    from quorate.cluster.runtime.data_location import location_warning
     from quorate.cluster.runtime.services import settings_of_services
 
-    settings = load(config, {}, settings_of_services())
+    settings, location, _ = load_with_origin(config, {}, settings_of_services())
+    location.check()
+    location.record()
+    if warning := location_warning(settings.data):
+        output.error_line(f"warning: {warning}")
     if file == STDIO:
         header = restoring.restore(sys.stdin.buffer.read, "standard input", settings)
     else:

@@ -93,12 +93,14 @@ def bench(
     context: typer.Context,
     kind: Annotated[str, typer.Argument(metavar="put|get|mixed")] = "put",
     ops: Annotated[int, typer.Option("--ops", "-n", min=0, max=OPERATIONS_MAX, help="Stop after so many; 0: after --secs.")] = 0,
-    secs: Annotated[float, typer.Option("--secs", "-s", min=0.1, max=3600, help="How long, where --ops is not given.")] = SECONDS_DEFAULT,
+    secs: Annotated[
+        float, typer.Option("--secs", "-s", metavar="SECONDS", min=0.1, max=3600, help="How long, where --ops is not given.")
+    ] = SECONDS_DEFAULT,
     in_flight: Annotated[
         int, typer.Option("--in-flight", "-f", min=1, max=IN_FLIGHT_MAX, help="Requests that wait for their answer at once.")
     ] = 64,
     keys: Annotated[int, typer.Option("--keys", min=1, max=KEYS_MAX, help=f"Random keys among so many, all under {PREFIX}.")] = 10_000,
-    size: Annotated[int, typer.Option("--size", min=0, max=VALUE_BYTES_MAX, help="Bytes of a value.")] = 100,
+    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=VALUE_BYTES_MAX, help="Bytes of a value.")] = 100,
     level: ConsistencyOption = "linearizable",
     endpoints: EndpointsOption = None,
     data: DataOption = None,

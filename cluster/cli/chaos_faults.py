@@ -18,8 +18,10 @@ from quorate.cluster.chaos.faults import Fault, LinkFault, NodeFault
 from quorate.cluster.chaos.vocabulary import SYNONYMS, VERBS, parse, usage
 from quorate.cluster.cli import output
 from quorate.cluster.cli.chaos import cluster_of, run
+from quorate.cluster.cli.option_values import with_readers
 from quorate.cluster.cli.options import DataOption, JsonOption
 from quorate.cluster.cli.output import Json
+from quorate.inputs.values import folded
 
 if TYPE_CHECKING:
     from typer._click import Command
@@ -36,7 +38,7 @@ ENDING = (signal.SIGTERM, signal.SIGHUP)
 @cache
 def command(word: str) -> "Command | None":
     """The command of a verb, or of another word for it; None if it is none."""
-    verb = SYNONYMS.get(word.replace("_", "-"), word.replace("_", "-"))
+    verb = SYNONYMS.get(folded(word), folded(word))
     if verb not in VERBS:
         return None
 
@@ -56,7 +58,7 @@ def command(word: str) -> "Command | None":
     settings = {"ignore_unknown_options": True, "help_option_names": ["--help"], "max_content_width": 120}
     short = _doc(verb).partition(". ")[0].rstrip(".")
     info = CommandInfo(verb, callback=fault, help=_help(verb), short_help=f"{short}.", context_settings=settings)
-    return get_command_from_info(info, pretty_exceptions_short=True, rich_markup_mode="markdown")
+    return with_readers(get_command_from_info(info, pretty_exceptions_short=True, rich_markup_mode="markdown"))
 
 
 def _doc(verb: str) -> str:

@@ -41,10 +41,15 @@ def run(
             help="A name of `quorate chaos scenarios`, or a file *.yaml. Some workloads have their own.",
         ),
     ] = None,
-    engine: Annotated[str | None, typer.Option("--engine", metavar="NAME", help="Of the cluster that is started. Default: raft.")] = None,
+    engine: Annotated[
+        str | None, typer.Option("--engine", case_sensitive=False, metavar="NAME", help="Of the cluster that is started. Default: raft.")
+    ] = None,
     seed: Annotated[int | None, typer.Option("--seed", metavar="N", min=0, help="Of the faults and clients. Default: a new one.")] = None,
     workload: Annotated[
-        str | None, typer.Option("--workload", metavar="NAME", help="What the clients do: that of an installed service. Default: keys.")
+        str | None,
+        typer.Option(
+            "--workload", case_sensitive=False, metavar="NAME", help="What the clients do: that of an installed service. Default: keys."
+        ),
     ] = None,
     duration: Annotated[str | None, typer.Option("--duration", metavar="TIME", help="Of the faults, as 30s or 10m.")] = None,
     out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="For history, record and report. Default: a new one.")] = None,

@@ -10,6 +10,7 @@ import typer
 from quorate.cluster.cli import output
 from quorate.cluster.cli.exits import Exit, ExitWith, UsageError
 from quorate.cluster.cli.progress import progress
+from quorate.inputs.values import split_list
 
 if TYPE_CHECKING:
     from quorate.cluster.compare.live import Plan
@@ -28,7 +29,10 @@ LAGS_QUICK = (0, 1_000)
 WIDTH_MIN, WIDTH_MAX = 100, 170
 
 Engines = Annotated[
-    str | None, typer.Option("--engines", metavar="LIST", help="Which, as raft,zab. Default: all that there are.", show_default=False)
+    str | None,
+    typer.Option(
+        "--engines", case_sensitive=False, metavar="LIST", help="Which, as raft,zab. Default: all that there are.", show_default=False
+    ),
 ]
 Seeds = Annotated[
     int | None,
@@ -57,13 +61,14 @@ Transactions = Annotated[
         help="Only transactions: the same transfer between two databases by every kind, on a PostgreSQL server that is started for it.",
     ),
 ]
-Seconds = Annotated[float, typer.Option("--seconds", "-s", min=0.1, max=600, help="Of each cell on live nodes.")]
+Seconds = Annotated[float, typer.Option("--seconds", "-s", metavar="SECONDS", min=0.1, max=600, help="Of each cell on live nodes.")]
 Rounds = Annotated[int, typer.Option("--rounds", min=1, max=1_000, help="Rounds on live nodes; each takes every cell on every engine.")]
 Trials = Annotated[int, typer.Option("--trials", min=0, max=1_000, help="How often the leader of each engine is killed on live nodes.")]
 Workload = Annotated[
     str | None,
     typer.Option(
         "--workload",
+        case_sensitive=False,
         metavar="NAME",
         help="What clients do on live nodes: that of an installed service. Default: writes.",
         show_default=False,
@@ -133,7 +138,7 @@ def compare(
         _finish(_transactions(Plan(seconds, rounds, trials)), [], json, html)
         return
     try:
-        names = known_engines.check([name for name in (engines or ",".join(ENGINES)).split(",") if name])
+        names = known_engines.check(split_list(engines) if engines else list(ENGINES))
     except known_engines.UnknownEngine as error:
         raise UsageError(error.message) from None
     if not names:

@@ -12,6 +12,7 @@ import typer
 
 from quorate.cluster.cli.exits import Exit, UsageError, run_and_report
 from quorate.cluster.cli.invocation import Invocation
+from quorate.cluster.cli.option_values import RootGroup
 from quorate.cluster.cli.output import discard_output, error_line
 from quorate.cluster.cli.plain_arguments import parse_plain
 from quorate.cluster.runtime.startup import resume_garbage_collection
@@ -111,6 +112,7 @@ def root_application() -> typer.Typer:
     """Returns a new application with the options of `quorate` itself and no sub-commands."""
     app = typer.Typer(
         name="quorate",
+        cls=RootGroup,
         no_args_is_help=True,
         pretty_exceptions_enable=False,
         rich_markup_mode="markdown",

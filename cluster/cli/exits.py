@@ -8,7 +8,7 @@
   5  refused, nothing was done: over a limit, overloaded, a change that cannot be made now
  64  of `verify`, `chaos run` and `chaos report`, where 2 is a verdict: the command cannot be understood
  65  of `verify` and `chaos report`: a file cannot be read, or is no history or record
- 74  this machine does not allow it: a file, a folder or the output cannot be read or written
+ 74  this machine does not allow it: a file, a folder or the output cannot be read or written, or memory is exhausted
 130  interrupted by Ctrl-C
 """
 
@@ -123,6 +123,9 @@ def run_and_report(command: Callable[[], int]) -> int:
     except OSError as error:
         discard_output()
         error_line(f"error: {system_error(error)}")
+        return Exit.SYSTEM
+    except MemoryError:
+        error_line("error: out of memory; give the command a smaller input, or raise its memory limit")
         return Exit.SYSTEM
     except Exception:
         traceback.print_exc()

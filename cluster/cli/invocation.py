@@ -52,7 +52,7 @@ class Invocation:
     @property
     def group(self) -> str:
         """The group whose keys, leader and members the command uses. Empty where none is named."""
-        return self.named_group or self.environment.get("QUORATE_GROUP") or ""
+        return (self.named_group or self.environment.get("QUORATE_GROUP") or "").strip()
 
     def directory(self, data: str | None) -> Path:
         """The directory of the local cluster."""
@@ -61,7 +61,7 @@ class Invocation:
             if chosen:
                 return Path(chosen).expanduser().absolute()
             state = self.environment.get("XDG_STATE_HOME")
-            home = Path(state) if state else Path(self.environment.get("HOME") or "~").expanduser() / ".local" / "state"
+            home = Path(state).expanduser() if state else Path(self.environment.get("HOME") or "~").expanduser() / ".local" / "state"
         except RuntimeError:  # a user id without an entry in the system's list of users
             raise UsageError("this user has no home directory to keep a local cluster in; give a directory with --data") from None
         return home / "quorate" / "local"

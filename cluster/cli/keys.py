@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
 
@@ -22,6 +22,7 @@ from quorate.cluster.cli.options import (
 from quorate.cluster.cli.output import Json, bytes_of, item_json, text_of
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.errors import QuorateError, TooLarge
+from quorate.inputs.files import InputTooLarge, read_bytes
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -75,14 +76,24 @@ def _content(value: str | None, file: Path | None) -> bytes:
         if value is not None:
             raise UsageError("give a value or --file, not both")
         try:
-            return file.read_bytes()
+            with file.open("rb") as opened:
+                return _read_value(opened, str(file))
         except OSError as error:
             raise UsageError(f"{file}: {error.strerror}") from None
     if value is not None and value != STDIN:
         return bytes_of(value)
     if value is None and sys.stdin.isatty():
         raise UsageError("no value; write it behind the key, or `-` to type it and end with Ctrl-D")
-    return sys.stdin.buffer.read()
+    return _read_value(sys.stdin.buffer, "standard input")
+
+
+def _read_value(stream: IO[bytes], name: str) -> bytes:
+    from quorate.cluster.service.limits import VALUE_BYTES_MAX
+
+    try:
+        return read_bytes(stream, bytes_max=VALUE_BYTES_MAX)
+    except InputTooLarge as error:
+        raise TooLarge(f"{name}: {error} for a value") from None
 
 
 def get(

@@ -4,6 +4,7 @@ When `up` in the foreground ends, for whatever reason, its nodes end. With --det
 
 import contextlib
 import os
+import re
 import shlex
 import signal
 import sys
@@ -20,6 +21,7 @@ from quorate.cluster.cli.exits import UsageError
 from quorate.cluster.cli.node_start import parse_settings
 from quorate.cluster.cli.options import DataOption, JsonOption
 from quorate.cluster.cli.output import Json
+from quorate.inputs.values import LENGTH_MAX
 
 if TYPE_CHECKING:
     from quorate.cluster.local import LocalCluster
@@ -49,7 +51,7 @@ def up(
     ] = None,
     engine: Annotated[
         str | None,
-        typer.Option("--engine", help=ENGINE_HELP, show_default=False),
+        typer.Option("--engine", case_sensitive=False, help=ENGINE_HELP, show_default=False),
     ] = None,
     detach: Annotated[bool, typer.Option("--detach", help="Leave the nodes running and return once they are ready.")] = False,
     settings: Annotated[
@@ -88,7 +90,7 @@ def up(
     if json and not detach:
         raise UsageError("--json goes with --detach; `quorate status --watch --json` tells of a cluster that runs")
     path = invocation.of(context).directory(data)
-    chosen = dict(parse_settings([*(FAULT_SETTINGS if faults else ()), *(settings or [])]))
+    chosen = _converted(parse_settings([*(FAULT_SETTINGS if faults else ()), *(settings or [])]))
     if groups is not None:
         chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}
     cluster = _open_or_create(path, nodes, engine, chosen, attached=not detach, proxied=proxy, tls=tls)
@@ -107,10 +109,23 @@ def up(
         _run(cluster, _next_steps(path, cluster, context))
 
 
+def _converted(settings: Mapping[str, object]) -> dict[str, object]:
+    """Returns the settings in the form in which the cluster's record keeps them. `_check` reports those that cannot be read."""
+    from quorate.cluster.runtime.config import NodeConfig
+    from quorate.cluster.runtime.setting_values import Converter
+
+    return Converter().convert(NodeConfig, settings)
+
+
 def _groups(words: str) -> dict[str, object]:
     """The groups that `--groups` names, without settings of their own."""
-    names = [f"g{number}" for number in range(1, int(words) + 1)] if words.isdecimal() else words.split(",")
-    return {name.strip(): {} for name in names}
+    from quorate.cluster.runtime.config import GROUPS_MAX
+
+    if not words.strip().isdecimal():
+        return {name: {} for name in re.split(r"\s*,\s*|\s+", words.strip())}
+    if len(words) > LENGTH_MAX or int(words) > GROUPS_MAX:
+        raise UsageError(f"--groups must be at most {GROUPS_MAX:,}, got {words:.40}")
+    return {f"g{number}": {} for number in range(1, int(words) + 1)}
 
 
 def _mapping(value: object) -> Mapping[str, object]:
@@ -154,11 +169,16 @@ def _open_or_create(
 def _check(settings: "Settings", engine: str) -> None:
     """Report a mistyped setting here, before any node starts and fails."""
     from quorate.cluster.local.directory import ClusterRecord, NodeRecord, node_settings
+    from quorate.cluster.runtime.address_checks import address_problem
     from quorate.cluster.runtime.config_loading import load
     from quorate.cluster.runtime.services import settings_of_services
 
     sample = ClusterRecord("local", engine, {"n1": NodeRecord(1, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")}, dict(settings))
-    load(None, node_settings(sample, "n1", Path("data")), settings_of_services())
+    config = load(None, node_settings(sample, "n1", Path(os.devnull)), settings_of_services())
+    told = {"peer.advertise": config.peer.advertise, "client.advertise": config.client.advertise}
+    for name, address in (told | {f"routes.{name}": address for name, address in config.routes.items()}).items():
+        if address and (problem := address_problem(address)):
+            raise UsageError(f"{name}: {problem}")
 
 
 def _warn(engine: str, say: Callable[[str], None]) -> None:

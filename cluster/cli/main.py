@@ -23,7 +23,8 @@ def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | No
     if arguments is None and sys.argv[1:2] == ["node"]:
         hold_back()  # before the imports, which take most of a node's start
     end_on_signals()
-    # They are None if the caller closed them (`>&-`): then write nothing, without a traceback.
+    # They are None if the caller closed them (`>&-`): then read and write nothing, without a traceback.
+    sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
     for stream in (sys.stdout, sys.stderr):

@@ -4,7 +4,6 @@
 mistaken one, is left to Typer and nodes.py, which then start the node in the same way.
 """
 
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -15,7 +14,7 @@ from quorate.cluster.runtime.hangup import hold_back
 from quorate.cluster.runtime.startup import hiding_module
 
 if TYPE_CHECKING:
-    from quorate.cluster.runtime.config import NodeConfig
+    from quorate.cluster.runtime.config_loading import Loaded
 
 SETTING_PARTS_MAX = 8
 
@@ -40,7 +39,7 @@ def parse_plain(words: Sequence[str]) -> NodeOptions | None:
         name, separator, value = word.partition("=")
         if not separator:
             value = next(remaining, "")
-        if not value or value.startswith("-"):
+        if not value or value.startswith(("-", "~")):
             return None
         if name == "--config":
             options = options._replace(config=Path(value))
@@ -53,15 +52,15 @@ def parse_plain(words: Sequence[str]) -> NodeOptions | None:
     return options
 
 
-def load_config(options: NodeOptions) -> "NodeConfig":
+def load_config(options: NodeOptions) -> "Loaded":
     """Reads the file, the environment and the flags. Raises ConfigError or UsageError if a setting is wrong."""
     flags = dict(parse_settings(options.settings))
     if options.data:
         flags["data"] = options.data
-    from quorate.cluster.runtime.config_loading import load
+    from quorate.cluster.runtime.config_loading import load_with_origin
     from quorate.cluster.runtime.services import settings_of_services
 
-    return load(options.config, flags, settings_of_services())
+    return load_with_origin(options.config, flags, settings_of_services())
 
 
 def run_node(options: NodeOptions) -> int:
@@ -72,12 +71,16 @@ def run_node(options: NodeOptions) -> int:
     # If it can, structlog imports Rich and Pygments to draw tracebacks. A node logs tracebacks as plain text.
     with hiding_module("rich"):
         import structlog  # noqa: F401
+    from quorate.cluster.runtime.address_checks import reachability_problems
+    from quorate.cluster.runtime.data_location import location_warning
     from quorate.cluster.runtime.node_process import run
     from quorate.cluster.runtime.security import check_start
 
-    config = load_config(options)
+    config, location, doubts = load_config(options)
     check_start(config)
-    return run(config)
+    location.check()
+    location.record()
+    return run(config, warnings=[*doubts, *filter(None, [location_warning(config.data)]), *reachability_problems(config)])
 
 
 def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:
@@ -99,8 +102,10 @@ def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:
 
 
 def _value(text: str) -> object:
+    from quorate.cluster.runtime.setting_values import parse_toml
+
     try:
-        value: object = tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
+        value = parse_toml(f"value = {text}")["value"]
+    except ValueError:
         return text
     return value if isinstance(value, (str, int, float, bool, list, dict)) else text

@@ -11,7 +11,7 @@ from quorate.cluster.cli.exits import ExitWith, UsageError
 from quorate.cluster.cli.node_start import NodeOptions, load_config, run_node
 
 if TYPE_CHECKING:
-    from quorate.cluster.runtime.config import NodeConfig
+    from quorate.cluster.runtime.config_loading import Loaded
 
 
 def add_to(app: typer.Typer) -> None:
@@ -55,26 +55,36 @@ def node(
         raise ExitWith(run_node(options))
 
 
-def _unit(file: Path | None, config: "NodeConfig") -> str:
+def _unit(file: Path | None, loaded: "Loaded") -> str:
     from quorate.cluster.runtime.systemd import unit
 
+    config = loaded.config
     if file is None:
         raise UsageError("--print-unit needs --config FILE: the unit names it")
+    loaded.location.check()
+    if loaded.location.is_in_home:
+        raise UsageError(f"data: the unit runs as the user quorate, whose home directory is another; set data to {config.data}")
     return unit(Path(sys.argv[0]).absolute(), file, data=config.data, node=config.node, cluster=config.cluster, user="quorate")
 
 
-def _check(config: "NodeConfig") -> None:
+def _check(loaded: "Loaded") -> None:
     """Print that the settings are valid, or raise an error that names every problem."""
+    from quorate.cluster.runtime.address_checks import reachability_problems
     from quorate.cluster.runtime.config import ConfigError
-    from quorate.cluster.runtime.config_loading import questionable_settings, unknown_variables
+    from quorate.cluster.runtime.config_loading import unknown_variables
+    from quorate.cluster.runtime.member_discovery import member_file_problems
     from quorate.cluster.runtime.node_process import check_log_file
     from quorate.cluster.runtime.security import check_start, exposure
     from quorate.cluster.runtime.services import make_machine
 
+    config = loaded.config
+    if found := [*loaded.doubts, *reachability_problems(config), *member_file_problems(config.discover), *unknown_variables()]:
+        raise ConfigError("; ".join([*found, *filter(None, [exposure(config)])]))
     check_start(config)
     check_log_file(config)
+    loaded.location.check()
     for group in (config, *map(config.of_group, config.groups)):
         make_machine(group.machine)
-    if found := [*questionable_settings(config), *unknown_variables(), *filter(None, [exposure(config)])]:
-        raise ConfigError("; ".join(found))
+    if why := exposure(config):
+        raise ConfigError(why)
     output.line(f"The configuration of {config.node} in cluster {config.cluster} is right.")

@@ -48,7 +48,7 @@ ConsistencyOption = Annotated[
 
 
 def consistency(word: str) -> Consistency:
-    found = [level for name, level in CONSISTENCIES.items() if name.startswith(word.lower())]
+    found = [level for name, level in CONSISTENCIES.items() if name.startswith(word.strip().lower())]
     if len(found) != 1:
         raise UsageError(f"--consistency is one of {', '.join(CONSISTENCIES)}, not {word!r}")
     return found[0]

@@ -19,6 +19,7 @@ from quorate.cluster.cli.options import DataOption, EndpointsOption, JsonOption
 from quorate.cluster.cli.output import Column, Json
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError
+from quorate.cluster.wire.tcp import join_address
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -412,7 +413,9 @@ def status(
 
     def now() -> View:
         if named:
-            view = view_endpoints([part.strip() for part in named.split(",") if part.strip()], credentials)
+            from quorate.cluster.client.network import parse
+
+            view = view_endpoints([join_address(*each) for each in parse(named, credentials)], credentials)
         else:
             from quorate.cluster.local.directory import Directory
 

@@ -21,7 +21,9 @@ WORKERS_MAX = 256
 
 MANY, ONE, WORLD = "Many seeds", "One seed", "Which world"
 
-Engine = Annotated[str, typer.Option("--engine", metavar="NAME", help="Which consensus engine.", rich_help_panel=WORLD)]
+Engine = Annotated[
+    str, typer.Option("--engine", case_sensitive=False, metavar="NAME", help="Which consensus engine.", rich_help_panel=WORLD)
+]
 Nodes = Annotated[
     int | None, typer.Option("--nodes", min=1, max=NODES_MAX, help="Nodes to begin with; else the seed chooses.", rich_help_panel=WORLD)
 ]

@@ -13,16 +13,21 @@
       range order/                  range PREFIX [limit=N]
 
 One phrase per line, quoted as in a shell; # begins a comment. The section words may also begin a line with its first phrase.
+Keywords may have any letter case.
 """
 
-import shlex
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 
 from quorate.cluster.cli.exits import UsageError
 from quorate.cluster.cli.output import bytes_of
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import Comparison, Operation, Relation, Target
+from quorate.cluster.service.limits import TXN_OPERATIONS_MAX
+from quorate.cluster.wire.errors import TooLarge
+from quorate.inputs.values import whole_number
 
 RELATIONS = {"=": Relation.EQUAL, "==": Relation.EQUAL, "!=": Relation.NOT_EQUAL, "<": Relation.LESS, ">": Relation.GREATER}
 TARGETS = {
@@ -32,7 +37,14 @@ TARGETS = {
     "modified": Target.MOD_REVISION,
     "lease": Target.LEASE,
 }
-SECTIONS = ("if", "then", "else")
+PHRASE_WORDS_MAX = 4
+
+_SECTION = re.compile(r"(if|then|else):*(?=[\s#]|$)", re.IGNORECASE)
+_PIECE = re.compile(
+    r"""[ \t\r\n]+ | \#[^\n]*
+    | (?P<plain>[^ \t\r\n\#'"\\]+) | '(?P<single>[^']*)' | "(?P<double>(?:[^"\\]++|\\.)*+)" | \\(?P<escaped>.) | (?P<unfinished>.)""",
+    re.VERBOSE | re.DOTALL,
+)
 
 Span = tuple[str, Operation]
 """The text of an operation, and the operation."""
@@ -47,6 +59,8 @@ class ParsedTransaction:
     otherwise: list[Span] = field(default_factory=list)
 
     def add(self, section: str, phrase: str) -> None:
+        if len(self.conditions) + len(self.then) + len(self.otherwise) >= TXN_OPERATIONS_MAX:
+            raise TooLarge(f"a transaction has at most {TXN_OPERATIONS_MAX} conditions and operations")
         match section:
             case "if":
                 self.conditions.append(condition(phrase))
@@ -62,20 +76,15 @@ def parse(lines: Iterable[str]) -> ParsedTransaction:
     section = ""
     for number, line in enumerate(lines, 1):
         try:
-            words = shlex.split(line, comments=True)
-        except ValueError as error:
-            raise UsageError(f"line {number}: {error} in {line.strip()!r}") from None
-        if not words:
-            continue
-        rest = line.strip()
-        if words[0].rstrip(":") in SECTIONS:
-            section = words[0].rstrip(":")
-            rest = rest[len(words[0]) :].strip()
-            if len(words) == 1:
+            rest = line.strip()
+            if not rest or rest.startswith("#"):
                 continue
-        if not section:
-            raise UsageError(f"line {number}: {rest!r} stands before `if`, `then` or `else`")
-        try:
+            if heading := _SECTION.match(rest):
+                section, rest = heading[1].lower(), rest[heading.end() :].strip()
+                if not rest or rest.startswith("#"):
+                    continue
+            if not section:
+                raise UsageError(f"{rest!r:.80} stands before `if`, `then` or `else`")
             found.add(section, rest)
         except UsageError as error:
             raise UsageError(f"line {number}: {error.message}") from None
@@ -93,7 +102,7 @@ def condition(phrase: str) -> Comparison:
             wanted = bytes_of(operand) if kind is Target.VALUE else _number(operand, phrase)
             return commands.compare(bytes_of(key), kind, RELATIONS[relation], wanted)
     raise UsageError(
-        f"not a condition: {phrase!r}; write `value KEY = VALUE`, `version KEY > N`, `exists KEY` or `absent KEY` "
+        f"not a condition: {phrase!r:.80}; write `value KEY = VALUE`, `version KEY > N`, `exists KEY` or `absent KEY` "
         f"({', '.join(TARGETS)}; = != < >)"
     )
 
@@ -102,8 +111,8 @@ def operation(phrase: str) -> Operation:
     match _words(phrase):
         case ["put", key, value]:
             return commands.put(bytes_of(key), bytes_of(value))
-        case ["put", key, value, option] if option.startswith("lease="):
-            return commands.put(bytes_of(key), bytes_of(value), lease=_number(option.removeprefix("lease="), phrase))
+        case ["put", key, value, option] if option.lower().startswith("lease="):
+            return commands.put(bytes_of(key), bytes_of(value), lease=_number(option.partition("=")[2], phrase))
         case ["del" | "delete", key] if key != "--prefix":
             return commands.delete(bytes_of(key))
         case ["del" | "delete", "--prefix", prefix] if prefix:
@@ -112,21 +121,39 @@ def operation(phrase: str) -> Operation:
             return commands.get(bytes_of(key))
         case ["range", prefix]:
             return commands.range(*commands.prefix(bytes_of(prefix)))
-        case ["range", prefix, option] if option.startswith("limit="):
-            return commands.range(*commands.prefix(bytes_of(prefix)), limit=_number(option.removeprefix("limit="), phrase))
+        case ["range", prefix, option] if option.lower().startswith("limit="):
+            return commands.range(*commands.prefix(bytes_of(prefix)), limit=_number(option.partition("=")[2], phrase))
     raise UsageError(
-        f"not an operation: {phrase!r}; write `put KEY VALUE [lease=ID]`, `del KEY`, `del --prefix PREFIX`, `get KEY` or `range PREFIX`"
+        f"not an operation: {phrase!r:.80}; write `put KEY VALUE [lease=ID]`, `del KEY`, `del --prefix PREFIX`, `get KEY` or `range PREFIX`"
     )
 
 
+def split_words(phrase: str) -> Iterator[str]:
+    """Yields the words that `shlex.split(phrase, comments=True)` returns. shlex takes quadratic time in the length of a word."""
+    parts: list[str] = []
+    for piece in _PIECE.finditer(phrase + " "):
+        kind = piece.lastgroup
+        if kind == "unfinished" or (kind == "escaped" and piece.end() > len(phrase)):
+            raise UsageError(f"{'No escaped character' if piece[0][0] == chr(92) else 'No closing quotation'} in {phrase!r:.80}")
+        if kind is not None:
+            parts.append(re.sub(r'\\(["\\])', r"\1", piece[kind]) if kind == "double" else piece[kind])
+        elif parts:
+            yield "".join(parts)
+            parts.clear()
+    if parts:
+        yield "".join(parts)
+
+
 def _words(phrase: str) -> list[str]:
-    try:
-        return shlex.split(phrase, comments=True)
-    except ValueError as error:
-        raise UsageError(f"{error} in {phrase!r}") from None
+    """Returns the words of a phrase, the first in lower case. One word more than the longest phrase has suffices to refuse it."""
+    words = list(islice(split_words(phrase), PHRASE_WORDS_MAX + 1))
+    return [word.lower() for word in words[:1]] + words[1:]
 
 
 def _number(text: str, phrase: str) -> int:
-    if not text.isdecimal():
-        raise UsageError(f"{text!r} in {phrase!r} is not a number")
-    return int(text)
+    try:
+        if (number := whole_number(text)) >= 0:
+            return number
+    except ValueError as error:
+        raise UsageError(f"{text!r:.40} in {phrase!r:.80} is not a number: {error}") from None
+    raise UsageError(f"{text!r} in {phrase!r:.80} is not a number of 0 or more")

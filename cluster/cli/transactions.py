@@ -1,6 +1,7 @@
 """`quorate txn`: conditions, and two lists of operations of which one is carried out, in one write."""
 
 import sys
+from io import BytesIO
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -10,10 +11,15 @@ from quorate.cluster.cli.exits import Exit, ExitWith, UsageError
 from quorate.cluster.cli.invocation import with_client
 from quorate.cluster.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
 from quorate.cluster.cli.output import Json, item_json, text_of
+from quorate.cluster.wire.errors import TooLarge
+from quorate.inputs.files import InputTooLarge, read_bytes, read_lines
 
 if TYPE_CHECKING:
     from quorate.cluster.cli.transaction_syntax import ParsedTransaction, Span
     from quorate.cluster.service.commands import DeleteResult, GetResult, PutResult, RangeResult, TxnResult
+
+INPUT_BYTES_MAX = 8 << 20
+"""Room for the largest transaction, 2 MiB, in UTF-16 or with escapes and comments."""
 
 
 def txn(
@@ -71,7 +77,15 @@ def _read(conditions: list[str], then: list[str], otherwise: list[str]) -> "Pars
     if not (conditions or then or otherwise):
         if sys.stdin.isatty():
             output.error_line("Type the transaction: `if`, `then`, `else` and their lines; end with Ctrl-D.")
-        return parse(sys.stdin)
+        try:
+            if not hasattr(sys.stdin, "buffer"):  # A program that calls `main` may have replaced it with text.
+                return parse(sys.stdin)
+            text = BytesIO(read_bytes(sys.stdin.buffer, bytes_max=INPUT_BYTES_MAX))
+            return parse(read_lines(text, line_length_max=INPUT_BYTES_MAX))
+        except InputTooLarge as error:
+            raise TooLarge(f"standard input: {error} for the text of a transaction") from None
+        except ValueError as error:
+            raise UsageError(f"standard input: {error}") from None
     found = ParsedTransaction()
     for section, phrases in (("if", conditions), ("then", then), ("else", otherwise)):
         for phrase in phrases:

@@ -4,8 +4,6 @@ Its exit codes are the verdict's, so that scripts can rely on them: 0 valid, 1 i
 for a command that cannot be understood, 65 for a file that cannot be read or judged. Of several files the worst counts: an invalid one is a
 proof, whatever the others are; then one that could not be judged; then an unknown one."""
 
-import io
-import re
 import shlex
 import sys
 from collections.abc import Callable
@@ -21,6 +19,7 @@ from quorate.cluster.cli import output
 from quorate.cluster.cli.exits import Exit, ExitWith, Misused
 from quorate.cluster.cli.options import JsonOption
 from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.inputs import values
 
 if TYPE_CHECKING:
     from quorate.cluster.verify.report.page import Checked
@@ -31,8 +30,6 @@ TIME_LIMIT_S = 60.0
 MEMORY_LIMIT = "2G"
 STATE_BYTES = 200
 """What the search needs for one state that it keeps: 127 as measured with registers, more where a state is more than a number."""
-SIZES = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
-SIZE = re.compile(r"(\d{1,15}(?:\.\d{1,15})?)\s*([kmg]?)(?:i?b)?", re.IGNORECASE)
 WORST_FIRST = (1, Exit.UNREADABLE, 2, 0)
 """Exit codes of single files: invalid, not judged, unknown, valid."""
 
@@ -55,12 +52,24 @@ def verify(
     model: Annotated[
         str | None,
         typer.Option(
-            "--model", "-m", metavar="MODEL", help="What the service claims to be. Default: what the file says.", show_default=False
+            "--model",
+            "-m",
+            case_sensitive=False,
+            metavar="MODEL",
+            help="What the service claims to be. Default: what the file says.",
+            show_default=False,
         ),
     ] = None,
     level: Annotated[
         str | None,
-        typer.Option("--level", "-l", metavar="LEVEL", help="The isolation that is claimed, for list-append.", show_default=False),
+        typer.Option(
+            "--level",
+            "-l",
+            case_sensitive=False,
+            metavar="LEVEL",
+            help="The isolation that is claimed, for list-append.",
+            show_default=False,
+        ),
     ] = None,
     html: Annotated[
         Path | None,
@@ -126,10 +135,10 @@ def _check_names(model: str | None, level: str | None) -> None:
 
 
 def _bytes_of(size: str) -> int:
-    match = SIZE.fullmatch(size.strip())
-    if not match:
-        raise Misused(f"--memory-limit is a size as 512M or 2G, not {size!r}")
-    return int(float(match[1]) * SIZES[match[2].lower()])
+    try:
+        return values.size(size)
+    except ValueError as error:
+        raise Misused(f"--memory-limit: {error}") from None
 
 
 def _options(level: str | None, time_limit: float, memory_limit: str) -> list[str]:
@@ -149,7 +158,7 @@ def _judge(file: str, model: str | None, level: str | None, budget: "Budget", op
     from quorate.cluster.verify.files import read, read_stream
     from quorate.cluster.verify.report.page import Checked
 
-    history = read_stream(io.BytesIO(sys.stdin.buffer.read()), _name(file)) if file == STDIN else read(file)
+    history = read_stream(sys.stdin.buffer, _name(file)) if file == STDIN else read(file)
     chosen = model or history.facts.get("model")
     if not isinstance(chosen, str):
         raise BadRequest(f"{_name(file)} does not say which model it is of; name it with --model: {', '.join(CHECKS)}")

@@ -176,7 +176,7 @@ class Administration:
     def _find(self, node: str) -> Endpoint:
         found = self._network.find(node, None)
         if found is None and ":" in node:
-            [(host, port)] = parse([node])
+            (host, port), *_ = parse([node], self._network.credentials)
             found = self._network.find(None, join_address(host, port))
         if found is None:
             known = ", ".join(str(endpoint) for endpoint in self._network.endpoints)

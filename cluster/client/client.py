@@ -51,8 +51,11 @@ from quorate.cluster.service.commands import (
     decode_put,
     to_bytes,
 )
+from quorate.cluster.service.limits import INTEGER_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
 from quorate.cluster.tls.credentials import Credentials
-from quorate.cluster.wire.errors import BadRequest, Overloaded, Unavailable
+from quorate.cluster.wire.errors import BadRequest, Overloaded, TooLarge, Unavailable
+from quorate.cluster.wire.request_limits import check_size
+from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
 from quorate.protocols.core import Change, Member, Move, Promote, Remove
 
@@ -118,16 +121,17 @@ class Client(Connecting):
         connect: Connect[Connection] = connect,
         make_nonce: Callable[[], bytes] = nonce,
     ) -> None:
+        credentials = credentials or Credentials.from_environment()
         self._new_network = partial(
             Network,
-            parse(endpoints),
+            parse(endpoints, credentials),
             timing=timing or LoopTiming(),
             rng=rng or Random(),
             tasks=BackgroundTasks(),
             resolve=resolve,
             connect=connect,
             discovers=not only_given,
-            credentials=credentials or Credentials.from_environment(),
+            credentials=credentials,
         )
         self._groups: dict[str, Client] = {group: self}
         self._begin(Shared(self._new_network(), to_ms(timeout), exactly_once, spread_reads, to_ms(session_ttl), make_nonce), group)
@@ -272,16 +276,12 @@ class Client(Connecting):
         timeout: float | None = None,
     ) -> PutResult:
         """Set a key, once. `lease` ties it to one; `previous` asks for what it replaces."""
+        if isinstance(value, (bytes, str)) and len(value) > VALUE_BYTES_MAX:
+            raise TooLarge(f"a value of {len(value)} bytes; at most {VALUE_BYTES_MAX}")
         if lease or keep_lease or previous:
             operation = commands.put(key, value, lease=_lease_id(lease), keep_lease=keep_lease, previous=previous)
-        else:  # as commands.put makes it, without the calls: most requests are of this kind
-            if type(key) is str:
-                key = key.encode()
-            if type(value) is str:
-                value = value.encode()
-            if type(key) is not bytes or type(value) is not bytes:
-                key, value = to_bytes(key), to_bytes(value)
-            operation = (PUT, key, value)
+        else:  # as commands.put makes it, without that call: most requests are of this kind
+            operation = (PUT, to_bytes(key), to_bytes(value))
         self._reopen_if_loop_closed()
         deadline_ms = self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout))
         command = commands.encode(operation)
@@ -375,6 +375,7 @@ class Client(Connecting):
         timeout: float | None = None,
     ) -> TxnResult:
         """If all comparisons hold do `then`, else `otherwise`: one write, one revision. See `quorate.txn` for what to put in."""
+        check_size((comparisons, then, otherwise), "a transaction")
         return commands.decode_transaction(await self._do(commands.transaction(comparisons, then, otherwise), timeout))
 
     def txn(self, *, timeout: float | None = None) -> Transaction:
@@ -391,7 +392,9 @@ class Client(Connecting):
         """Grant a lease of `ttl` seconds and keep it alive: `async with client.lease(ttl=10) as lease`, or await it."""
         timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout)
         self._reopen_if_loop_closed()
-        return LeaseRequest(round(ttl * 1000), id=id, requests=self._requests, writes=self._writes, timeout_ms=timeout_ms)
+        return LeaseRequest(
+            to_ms(ttl, seconds_max=LEASE_TTL_MS_MAX / 1000), id=id, requests=self._requests, writes=self._writes, timeout_ms=timeout_ms
+        )
 
     async def keep_alive(self, id: int, *, timeout: float | None = None) -> int:
         """Renew a lease that this client does not keep by itself; the time in ms that it lives from now. LeaseNotFound."""
@@ -436,6 +439,8 @@ class Client(Connecting):
         if key is not None and (prefix is not None or start or end):
             raise BadRequest("watch a key, a prefix or a range, not several of them")
         low, high = bounds(start, end, prefix) if key is None else commands.single(to_bytes(key))
+        if not isinstance(from_revision, int) or from_revision > INTEGER_MAX:
+            raise BadRequest(f"from_revision is an integer from 0 to 2**63 - 1, got {from_revision!r:.40}")
         timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout)
         self._reopen_if_loop_closed()
         return Watch(
@@ -501,6 +506,7 @@ class Client(Connecting):
     async def call(self, method: str, *params: object, timeout: float | None = None, repeatable: bool = False) -> object:
         """Call a method of a service at this group's leader, once; one that is `repeatable` as often as it takes until the deadline.
         After an Uncertain it may have been carried out."""
+        check_size(params, "a request", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
         if repeatable:
             return await self._requests.to_leader(method, params, self._deadline_ms(timeout))
@@ -508,18 +514,21 @@ class Client(Connecting):
 
     def notify(self, method: str, *params: object) -> None:
         """Call a service's method at this group's leader without waiting for a reply. No error is reported if the call is lost."""
+        check_size(params, "a request", CLIENT_FRAME_MAX)
         if self._leader.connection is not None:
             self._leader.connection.notify(method, params)
 
     async def ask(self, node: str, method: str, *params: object, timeout: float | None = None, keep_connection: bool = False) -> object:
         """Call a method of a service at the node with that name or address, once. Unavailable if it gives no answer: it may have been
         carried out all the same. `keep_connection`: wait for a silent node until the timeout, and not only for a second."""
+        check_size(params, "a request", CLIENT_FRAME_MAX)
         return await self._administration.ask(node, method, params, self._deadline_ms(timeout), keep_connection=keep_connection)
 
     def subscribe(self, method: str, *params: object, end: str, timeout: float | None = None) -> Subscription:
         """The notifications that a method of a service asks for: `async with client.subscribe(...) as updates`, then
         `async for update in updates`. The method gets a number before `params`, which comes first in each notification;
         the method `end` gets that number when the block ends."""
+        check_size(params, "a request", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
         return Subscription(self._requests, method, params, end, self._timeout_ms if timeout is None else to_ms(timeout))
 
@@ -532,6 +541,7 @@ class Client(Connecting):
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = LINEARIZABLE) -> bytes:
         """Ask the group's state machine."""
+        check_size(query, "a query", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
         return await self._requests.query(consistency, query, self._deadline_ms(timeout), spread=self._shared.spread_reads)
 
@@ -586,4 +596,6 @@ class GroupClient(Client):
 
 
 def _lease_id(lease: "Lease | int") -> int:
+    if not isinstance(lease, int | Lease):
+        raise BadRequest(f"lease is a Lease or its id, got {lease!r:.40}")
     return lease if isinstance(lease, int) else lease.id

@@ -12,7 +12,8 @@ from typing import TypeVar
 
 from quorate.cluster.tls.names import is_encrypted
 from quorate.cluster.wire.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
-from quorate.cluster.wire.rpc import CLOSING_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
+from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
+from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
 
 IN_FLIGHT_MAX = 2048
 """Requests of one connection; below what a node accepts of one, and below the results it keeps for one session."""
@@ -82,17 +83,18 @@ class Connection(Stream):
         if loop is None or self._transport is None:
             raise NotSent
         request_id = self._last_id = self._last_id + 1
+        frame = _request_frame(request_id, method, params)
         future: asyncio.Future[object] = loop.create_future()
         pending = self._pending
         pending[request_id] = (future, deadline_ms)
-        self.send(pack((REQUEST, request_id, method, params)))
+        self.send(frame)
         if len(pending) >= IN_FLIGHT_MAX:
             self.is_full = True
         return future
 
     def notify(self, method: str, params: tuple[object, ...]) -> None:
         """Send a request whose reply does not matter."""
-        self.send(pack((REQUEST, IGNORED_ID, method, params)))
+        self.send(_request_frame(IGNORED_ID, method, params))
 
     def notify_threadsafe(self, method: str, params: tuple[object, ...]) -> None:
         """As `notify`, but from any thread, as the garbage collector may run in any, and also when the event loop is closed."""
@@ -194,6 +196,17 @@ class Connection(Stream):
         for waiting, _ in queue:
             if not waiting.done():
                 waiting.set_exception(NotSent(why))
+
+
+def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> bytes:
+    """Raises BadRequest or TooLarge for a request that would cost the connection, and with it the outcome of all requests on it."""
+    try:
+        frame = pack((REQUEST, request_id, method, params))
+    except UNENCODABLE as error:
+        raise unencodable(error) from None
+    if len(frame) > CLIENT_FRAME_MAX:
+        raise too_large(f"a request of {len(frame)} bytes", CLIENT_FRAME_MAX)
+    return frame
 
 
 def _expire(pending: dict[int, tuple["asyncio.Future[T]", int]], now_ms: int) -> None:

@@ -16,6 +16,7 @@ from quorate.cluster.tls.credentials import Credentials, connector_to
 from quorate.cluster.tls.names import is_encrypted
 from quorate.cluster.wire.errors import BadRequest, Forbidden, Overloaded, QuorateError
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, NotResolved, Resolve, connect, join_address, resolve
+from quorate.inputs.addresses import endpoints as read_endpoints
 
 ENDPOINTS_MAX = 64
 """Far above any sensible cluster: a longer list is a mistake."""
@@ -104,10 +105,10 @@ class Network:
         """Called with the time; True while something there waits."""
 
         self._resolve = resolve
-        self._credentials = credentials or Credentials()
+        self.credentials = credentials or Credentials()
         # A file that cannot be used is told now, not as a node that cannot be reached.
-        connector_to("", self._credentials)
-        self._credentials.login()
+        connector_to("", self.credentials)
+        self.credentials.login()
         self._connect_socket = connect
         self._sweep_timer: Cancellable | None = None
         self._sweep_due_ms = 0
@@ -272,7 +273,7 @@ class Network:
     async def _connect_to(self, endpoint: Endpoint, addresses: Sequence[Address]) -> None:
         """With a limit on the time."""
         limit_ms = CONNECT_MS_MAX + round(NEXT_ADDRESS_S * 1000) * (len(addresses) - 1)
-        limit_ms += LOGIN_MS_MAX if self._credentials.authority else 0
+        limit_ms += LOGIN_MS_MAX if self.credentials.authority else 0
         connection = Connection(on_notification=self._on_notification, on_closed=lambda closed, why: self._on_closed(endpoint, closed, why))
         attempt = asyncio.ensure_future(self._establish(endpoint, connection, addresses))
         timer = self.timing.call_later(limit_ms, attempt.cancel)
@@ -297,7 +298,7 @@ class Network:
 
     async def _establish(self, endpoint: Endpoint, connection: Connection, addresses: Sequence[Address]) -> None:
         """Connect, and over TLS log in."""
-        connector = connector_to(endpoint.host, self._credentials)
+        connector = connector_to(endpoint.host, self.credentials)
         if connector is None:
             await self._connect_socket(lambda: connection, addresses)
             return
@@ -305,7 +306,7 @@ class Network:
         if not connection.is_open:
             raise ConnectionLost
         if is_encrypted(connection.transport):
-            await connection.call("login", self._credentials.login(), self.timing.now_ms() + LOGIN_MS_MAX)
+            await connection.call("login", self.credentials.login(), self.timing.now_ms() + LOGIN_MS_MAX)
 
     def _on_connected(self, endpoint: Endpoint, connection: Connection) -> None:
         if self.is_closed or not connection.is_open:
@@ -403,30 +404,22 @@ def _describe(error: OSError) -> str:
     return error.strerror or str(error) or type(error).__name__
 
 
-def parse(endpoints: str | Iterable[str]) -> list[tuple[str, int]]:
-    """(host, port) of "host:port,host:port" or a list of "host:port". BadRequest says which one is wrong, and why."""
-    parts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
-    found = list(dict.fromkeys(_parse(part) for part in parts if not (isinstance(part, str) and not part.strip())))
+def parse(endpoints: str | Iterable[str], credentials: Credentials | None = None) -> list[tuple[str, int]]:
+    """Returns the host and port of each endpoint. Raises BadRequest if one is wrong, or asks for TLS that `credentials` do not enforce."""
+    try:
+        given = read_endpoints(endpoints)
+    except ValueError as error:
+        raise BadRequest(str(error)) from None
+    secure = next((each for each in given if each.needs_tls), None)
+    if secure and (credentials is None or not credentials.authority or credentials.accepts_plain):
+        cure = "leave out accepts_plain" if credentials and credentials.authority else "name the cluster's authority"
+        raise BadRequest(
+            f"endpoint https://{join_address(secure.host, secure.port)} asks for TLS: {cure} (--authority FILE, QUORATE_AUTHORITY or "
+            "Credentials), or leave out the scheme to allow plain text"
+        )
+    found = list(dict.fromkeys((each.host, each.port) for each in given))
     if not found:
         raise BadRequest('no endpoints: give at least one node as "host:port", for example "127.0.0.1:7001"')
     if len(found) > ENDPOINTS_MAX:
         raise BadRequest(f"{len(found)} endpoints: at most {ENDPOINTS_MAX}")
     return found
-
-
-def _parse(text: object) -> tuple[str, int]:
-    if not isinstance(text, str):
-        raise BadRequest(f'an endpoint is a text "host:port", not {text!r:.100}')
-    bare = text.strip()
-    if "://" in bare:
-        raise BadRequest(f'endpoint {bare!r}: leave out the scheme and write "host:port"')
-    host, colon, port = bare.rpartition(":")
-    if not colon or not host:
-        raise BadRequest(f'endpoint {bare!r} lacks a host or a port: write "host:port", for example "127.0.0.1:7001"')
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    elif ":" in host:
-        raise BadRequest(f'endpoint {bare!r}: write an IPv6 address in brackets, "[::1]:7001"')
-    if not (port.isascii() and port.isdigit()) or not 1 <= int(port) <= 65535:
-        raise BadRequest(f"endpoint {bare!r}: the port is a number from 1 to 65535, not {port!r}")
-    return host, int(port)

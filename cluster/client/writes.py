@@ -8,7 +8,10 @@ from quorate.cluster.client.connection import Connection, DeadlinePassed
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.client.sessions import NoSession, Session, SessionKeeper
+from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.errors import BadRequest, Overloaded, QuorateError, SessionExpired, Unavailable, Uncertain
+from quorate.cluster.wire.request_limits import too_large
+from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.protocols.sessions import Status
 
 WINDOW_PAUSE_MS = 5
@@ -28,6 +31,8 @@ class Writes:
 
     async def propose(self, command: bytes, deadline_ms: int) -> bytes:
         """Apply a command once; the machine's result. Errors are definite unless they say otherwise."""
+        if len(command) > CLIENT_FRAME_MAX:  # The node refuses smaller commands that are over the limit.
+            raise too_large(f"a command of {len(command)} bytes", COMMAND_BYTES_MAX)
         session = self._sessions.current
         connection = self._leader.connection
         if session is None or session.is_full or connection is None or connection.is_full:

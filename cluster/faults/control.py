@@ -29,6 +29,8 @@ from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_add
 
 KEEP_ALIVE_S = 15.0
 """A comment is sent this often so that readers and intermediate proxies keep the stream open."""
+DIGITS_MAX = 19
+"""Of a 64-bit number in a query."""
 BODY_BYTES_MAX = 1 << 20
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -107,7 +109,7 @@ class Control:
     async def _events(self, request: web.Request) -> web.StreamResponse:
         """From now on; from an event on with ?since=NUMBER or Last-Event-ID; 0 is all that is kept."""
         asked = request.query.get("since", request.headers.get("Last-Event-ID", ""))
-        if asked and not asked.isdigit():
+        if asked and not (asked.isdecimal() and len(asked) <= DIGITS_MAX):
             raise BadRequest(f"since: the number of an event, not {asked!r:.40}")
         number = int(asked) if asked else self.network.events.count
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
@@ -147,7 +149,7 @@ class Control:
         if tapped is None:
             raise BadRequest("no frames are kept; begin it with PUT /frames")
         bounds = [request.query.get("from_ns", "0"), request.query.get("until_ns", str(self.network.timing.now_ns()))]
-        if not all(bound.isdecimal() for bound in bounds):
+        if not all(bound.isdecimal() and len(bound) <= DIGITS_MAX for bound in bounds):
             raise BadRequest(f"from_ns and until_ns: nanoseconds of this machine's boot clock, not {' and '.join(bounds)!r:.80}")
         records = tapped.records(*map(int, bounds))
         return web.json_response(

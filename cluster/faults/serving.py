@@ -2,23 +2,24 @@
 
 import asyncio
 import signal
-import tomllib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import Field, model_validator
 
 from quorate.cluster.faults.control import Control
 from quorate.cluster.faults.fault import Mode
 from quorate.cluster.faults.listener import PortTaken
 from quorate.cluster.faults.network import CLIENT, ProxyNetwork, Upstream
-from quorate.cluster.faults.payloads import explain
 from quorate.cluster.faults.selectors import WORDS
 from quorate.cluster.faults.timing import LoopTiming
+from quorate.cluster.runtime.address_checks import destination_problems, listener_problems
 from quorate.cluster.runtime.config import Address, ConfigError, Name, Section
+from quorate.cluster.runtime.setting_values import load_values, read_toml
 from quorate.cluster.tls.contexts import TlsFiles
 from quorate.cluster.tls.node import NodeTls
+from quorate.cluster.wire.tcp import join_address
 from quorate.protocols.simulation.shapes import Pair
 
 CONTROL_DEFAULT = "127.0.0.1:8474"
@@ -57,6 +58,20 @@ class ProxyConfig(Section):
                 raise ValueError(f'links: no link {link!r}; write "n1>n2" = "host:port" for nodes of this file, or "client>n1"')
         return self
 
+    @model_validator(mode="after")
+    def _check_addresses(self) -> "ProxyConfig":
+        listeners = {"control": self.control, "host": join_address(self.host, 0)} | {f"links.{link}": at for link, at in self.links.items()}
+        upstreams = {
+            # On Linux, a connection to the wildcard address reaches this machine.
+            f"nodes.{name}.{port}": at.replace("0.0.0.0:", "127.0.0.1:") if at.startswith("0.0.0.0:") else at
+            for name, node in self.nodes.items()
+            for port, at in node
+            if at
+        }
+        if problems := [*listener_problems(listeners), *destination_problems(upstreams)]:
+            raise ValueError("; ".join(problems))
+        return self
+
     def network(self) -> ProxyNetwork:
         """Needs a running loop."""
         listen: dict[Pair, str] = {}
@@ -73,13 +88,11 @@ class ProxyConfig(Section):
 def load(path: Path) -> ProxyConfig:
     """ConfigError names the file and every wrong field."""
     try:
-        return ProxyConfig.model_validate(tomllib.loads(path.read_text("utf-8")))
+        return load_values(ProxyConfig, read_toml(path))
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}; give an existing file") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: not valid TOML: {error}") from None
-    except ValidationError as problem:
-        raise ConfigError(f"{path}: {explain(problem)}") from None
+    except ValueError as error:
+        raise ConfigError(f"{path}: {error}") from None
 
 
 async def serve(config: ProxyConfig, on_listening: Callable[[Control], None]) -> None:

@@ -4,14 +4,14 @@ from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
 
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.runtime.config import checked_dialable, checked_name
+from quorate.cluster.runtime.address_checks import destination_problems
+from quorate.cluster.runtime.config import checked_name
 from quorate.cluster.runtime.engines import ENVELOPED_BYTES_MAX
 from quorate.cluster.runtime.log_needs import LogNeeds
 from quorate.cluster.runtime.services import HostingNode, NoSettings, Service
 from quorate.cluster.wire.errors import BadRequest, QuorateError, TooLarge, Unavailable
 from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
-from quorate.cluster.wire.tcp import split_address
 from quorate.protocols.core import NUMBER_MAX, AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
 
 CONSISTENCIES = tuple(Consistency)
@@ -109,25 +109,27 @@ def decode_change(row: list[object]) -> Change:
         case ["remove", str(name)]:
             return Remove(name)
         case ["move", str(name), str(peer), str(client)]:
-            try:
-                return Move(name, peer and checked_dialable(peer), client and checked_dialable(client))
-            except ValueError as error:
-                raise BadRequest(f"member {name:.64}: {error}") from None
+            _check_addresses(name, {port: at for port, at in (("peer address", peer), ("client address", client)) if at})
+            return Move(name, peer, client)
         case ["promote_by_hand", str(name)]:
             return PromoteByHand(name)
         case _:
             raise BadRequest(f"not a membership change: {row!r:.200}; known: add, promote, remove, move, promote_by_hand")
 
 
+def _check_addresses(name: str, addresses: dict[str, str]) -> None:
+    if problems := "; ".join(destination_problems(addresses)):
+        raise BadRequest(f"member {name:.64}: {problems}")
+
+
 def _check_member(member: Member) -> None:
     """Refused here, because every node would apply it once it is in the log."""
     try:
         checked_name(member.name)
-        split_address(member.peer_address)
-        if member.client_address:
-            split_address(member.client_address)
     except ValueError as error:
         raise BadRequest(f"member {member.name:.64}: {error}") from None
+    client = {"client address": member.client_address} if member.client_address else {}
+    _check_addresses(member.name, {"peer address": member.peer_address, **client})
     if not 1 <= member.number <= NUMBER_MAX:
         raise BadRequest(f"member {member.name}: a number is 1 to {NUMBER_MAX}, not {member.number}")
     if not 1 <= len(member.storage) <= STORAGE_LENGTH_MAX:

@@ -1,16 +1,18 @@
 """The settings of a node, and what makes them valid. config_loading.py reads them."""
 
+from collections import Counter
 from collections.abc import Mapping
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, field_validator, model_validator
-from pydantic_settings import BaseSettings, SettingsConfigDict
+from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.wire.errors import QuorateError
 from quorate.cluster.wire.tcp import checked_host, split_address
+from quorate.inputs.values import split_list
 from quorate.protocols.core import NUMBER_MAX, Configuration, Member
 from quorate.protocols.engines import ENGINES
 
@@ -93,7 +95,7 @@ GroupName = Annotated[str, AfterValidator(checked_group)]
 
 
 class Section(BaseModel):
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, str_strip_whitespace=True)
 
 
 class MemberConfig(Section):
@@ -279,7 +281,12 @@ class NodeConfig(BaseSettings):
     """One node."""
 
     model_config = SettingsConfigDict(
-        extra="forbid", frozen=True, env_prefix=ENVIRONMENT_PREFIX, env_nested_delimiter="__", env_ignore_empty=True
+        extra="forbid",
+        frozen=True,
+        str_strip_whitespace=True,
+        env_prefix=ENVIRONMENT_PREFIX,
+        env_nested_delimiter="__",
+        env_ignore_empty=True,
     )
 
     cluster: Name
@@ -342,9 +349,13 @@ class NodeConfig(BaseSettings):
     @field_validator("groups", mode="before")
     @classmethod
     def _accept_list_of_names(cls, value: object) -> object:
+        if isinstance(value, str):
+            value = split_list(value)
         if not isinstance(value, list):
             return value
-        twice = sorted({name for name in value if isinstance(name, str) and value.count(name) > 1})
+        if not all(isinstance(name, str) for name in value):
+            raise ValueError("a list of groups holds their names as strings")
+        twice = sorted(name for name, count in Counter(value).items() if count > 1)
         if twice:
             raise ValueError(f"named twice: {', '.join(twice)}")
         return {name: {} for name in value}
@@ -402,3 +413,18 @@ class NodeConfig(BaseSettings):
                 for name, member in self.members.items()
             )
         )
+
+
+class ExplicitConfig(NodeConfig):
+    """Takes its settings from its arguments alone, and ignores the QUORATE_* variables."""
+
+    @classmethod
+    def settings_customise_sources(
+        cls,
+        settings_cls: type[BaseSettings],
+        init_settings: PydanticBaseSettingsSource,
+        env_settings: PydanticBaseSettingsSource,
+        dotenv_settings: PydanticBaseSettingsSource,
+        file_secret_settings: PydanticBaseSettingsSource,
+    ) -> tuple[PydanticBaseSettingsSource, ...]:
+        return (init_settings,)

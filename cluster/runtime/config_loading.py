@@ -3,20 +3,24 @@
 Every mistake is an error before anything starts, naming the field and what it accepts.
 """
 
+import json
 import os
 import re
-import tomllib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel, Field, ValidationError, create_model
-from pydantic_core import ErrorDetails
-from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsError
+from pydantic_settings import EnvSettingsSource, SettingsError
 
-from quorate.cluster.runtime.config import ENVIRONMENT_PREFIX, ConfigError, NodeConfig, ServicesConfig, is_loopback
+from quorate.cluster.runtime.address_checks import listener_problems, listeners_of
+from quorate.cluster.runtime.config import ENVIRONMENT_PREFIX, ConfigError, ExplicitConfig, NodeConfig, ServicesConfig
+from quorate.cluster.runtime.data_location import DataLocation, data_path, has_data
+from quorate.cluster.runtime.setting_values import Converter, WrittenFloat, read_toml, trimmed_path
 from quorate.cluster.tls.credentials import VARIABLES
+from quorate.inputs.values import folded
 
 FOR_COMMANDS = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
 """Variables that tell the `quorate` command which cluster is meant, or that it sets for commands under a lock; no settings of a node."""
@@ -24,68 +28,80 @@ SERVICE_LINK = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|
 """What Kubernetes sets in every container for a service whose name begins with "quorate"."""
 
 
-class _FileSource(PydanticBaseSettingsSource):
-    """The values of one parsed TOML file."""
+class Loaded(NamedTuple):
+    """The settings of a node, with what their values no longer show."""
 
-    def __init__(self, settings_cls: type[BaseSettings], values: dict[str, object]) -> None:
-        super().__init__(settings_cls)
-        self._values = values
+    config: NodeConfig
+    location: DataLocation
+    doubts: list[str]
+    """One sentence for each setting that is refused unless the node already has data, which proves that it has run with it."""
 
-    def get_field_value(self, field: object, field_name: str) -> tuple[object, str, bool]:
-        return self._values.get(field_name), field_name, False
 
-    def __call__(self) -> dict[str, object]:
-        return self._values
+class _EnvironmentSource(EnvSettingsSource):
+    """Accepts `a,b` for a list, as well as JSON."""
+
+    def decode_complex_value(self, field_name: str, field: object, value: str) -> object:
+        return json.loads(value, parse_float=WrittenFloat) if value.lstrip().startswith(("[", "{", '"')) or value == "null" else value
 
 
 def load(path: Path | None, flags: Mapping[str, object] | None = None, services: Mapping[str, type[BaseModel]] | None = None) -> NodeConfig:
     """File, then environment, then `flags` (nested as in the file). ConfigError lists every wrong field. `services`: their settings."""
-    where = str(path) if path else "the environment and flags"
-    try:
-        values = tomllib.loads(path.read_text("utf-8")) if path else {}
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}; give an existing file with --config") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: not valid TOML: {error}") from None
+    return load_with_origin(path, flags, services).config
 
-    sections: dict[str, Any] = {name: (settings, ...) for name, settings in (services or {}).items()}
+
+def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, services: Mapping[str, type[BaseModel]] | None) -> Loaded:
+    """Loads the settings like `load`, for a caller that goes on to open or create the data directory."""
+    where = str(path) if path else "the environment and flags"
+    model, converter = _model_with(services or {}), Converter(missing="needed, but neither in the file nor the environment nor the flags")
+    settings: dict[str, Any] = {}
+    written = ""
+    for source in (_read_file(path), _read_environment(model), flags or {}):
+        written = next((str(value) for name, value in source.items() if folded(name) == "data"), written)
+        settings = _merged(settings, converter.convert(model, source))
+    if isinstance(settings.get("data"), str):
+        with suppress(ValueError):  # The converter has reported it.
+            settings["data"] = data_path(written := trimmed_path(written))
+    try:
+        config = model(**settings)
+    except ValidationError as error:
+        raise ConfigError(f"{where}: {converter.explain(error, model)}") from None
+    doubts = [*converter.doubts, *listener_problems(listeners_of(config))]
+    if doubts and not has_data(config.data):
+        raise ConfigError(f"{where}: {'; '.join(doubts)}")
+    return Loaded(config, DataLocation(config, written, path), doubts)
+
+
+def _model_with(services: Mapping[str, type[BaseModel]]) -> type[NodeConfig]:
+    sections: dict[str, Any] = {name: (settings, ...) for name, settings in services.items()}
     known: type[ServicesConfig] = create_model("KnownServices", __base__=ServicesConfig, **sections)
 
-    class FromFile(NodeConfig):
+    class WithServices(ExplicitConfig):
         services: known = Field(default={}, validate_default=True)  # type: ignore[valid-type]  # made above
 
-        @classmethod
-        def settings_customise_sources(
-            cls,
-            settings_cls: type[BaseSettings],
-            init_settings: PydanticBaseSettingsSource,
-            env_settings: PydanticBaseSettingsSource,
-            dotenv_settings: PydanticBaseSettingsSource,
-            file_secret_settings: PydanticBaseSettingsSource,
-        ) -> tuple[PydanticBaseSettingsSource, ...]:
-            return init_settings, env_settings, _FileSource(settings_cls, values)
+    return WithServices
 
+
+def _read_file(path: Path | None) -> Mapping[str, object]:
     try:
-        return FromFile(**dict(flags or {}))  # type: ignore[arg-type]  # checked by pydantic, field by field
+        return read_toml(path) if path else {}
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}; give an existing file with --config") from None
+    except ValueError as error:
+        raise ConfigError(f"{path}: {error}") from None
+
+
+def _read_environment(model: type[NodeConfig]) -> Mapping[str, object]:
+    try:
+        return _EnvironmentSource(model)()
     except SettingsError as error:
-        # A section or a table given as one variable has to be JSON; this is what says that it is none.
         raise ConfigError(f"{ENVIRONMENT_PREFIX}*: {error}: not valid JSON; or give its fields one by one, as SECTION__FIELD") from None
-    except ValidationError as error:
-        raise ConfigError(f"{where}: " + "; ".join(_explain(problem, FromFile) for problem in error.errors())) from None
 
 
-def questionable_settings(config: NodeConfig) -> Iterator[str]:
-    """A sentence for each setting that is accepted, but hardly meant so."""
-    mine = config.members.get(config.node)
-    for section, advertised, listener in (("peer", config.peer_address, config.peer), ("client", config.client_address, config.client)):
-        listed = "" if mine is None else mine.peer if section == "peer" else mine.client
-        if listed and listed != advertised:
-            yield f"members.{config.node}.{section} is {listed}, but {config.node} itself tells others {advertised}: make them the same"
-        elif is_loopback(listener.listen) and not is_loopback(advertised):
-            yield f"{section}.listen = {listener.listen} is reached from this machine only, but others are told {advertised}"
-    others = [member.peer for name, member in config.members.items() if name != config.node]
-    if is_loopback(config.peer_address) and not all(map(is_loopback, others)):
-        yield f"the other members have addresses on other machines, where {config.peer_address} is not {config.node}: set peer.advertise"
+def _merged(earlier: Mapping[str, Any], later: Mapping[str, object]) -> dict[str, Any]:
+    result = dict(earlier)
+    for name, value in later.items():
+        result[name] = _merged(result[name], value) if isinstance(value, dict) and isinstance(result.get(name), dict) else value
+    return result
 
 
 def unknown_variables(environment: Mapping[str, str] = os.environ) -> Iterator[str]:
@@ -108,26 +124,3 @@ def _variables(section: type[BaseModel], prefix: str) -> Iterator[str]:
         yield (variable := f"{prefix}{name.upper()}")
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
             yield from _variables(field.annotation, f"{variable}__")
-
-
-def _explain(problem: ErrorDetails, settings: type[BaseModel]) -> str:
-    """One wrong field: its dotted name, what is wrong, and what it accepts."""
-    place = problem["loc"]
-    name = ".".join(map(str, place))
-    if problem["type"] == "extra_forbidden":
-        return f"{name}: no such setting{_accepted(place, settings)}"
-    message = problem["msg"].removeprefix("Value error, ")
-    if problem["type"] == "missing":
-        return f"{name}: needed, but neither in the file nor the environment nor the flags"
-    return f"{name}: {message} (got {problem['input']!r:.80})" if name else message
-
-
-def _accepted(place: tuple[int | str, ...], settings: type[BaseModel]) -> str:
-    """The settings that exist beside an unknown one."""
-    kind: object = settings
-    for name in place[:-1]:
-        if isinstance(kind, type) and issubclass(kind, BaseModel):
-            kind = kind.model_fields[str(name)].annotation
-        else:  # a table: its values are of one kind, whatever their names
-            kind = get_args(kind)[-1]
-    return f"; accepted: {', '.join(kind.model_fields)}" if isinstance(kind, type) and issubclass(kind, BaseModel) else ""

@@ -5,17 +5,17 @@ each address is asked who is there. Numbers follow from the order of the names, 
 """
 
 import asyncio
-import tomllib
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from pydantic import ValidationError
-
+from quorate.cluster.runtime.address_checks import addresses_of, destination_problems
 from quorate.cluster.runtime.config import DiscoverConfig, MemberConfig, Members, Section, checked_dialable
 from quorate.cluster.runtime.dialling import say_hello
 from quorate.cluster.runtime.handshake import PeerIdentity
 from quorate.cluster.runtime.hello import ANY_NODE, Welcome
 from quorate.cluster.runtime.peers import PeerNetwork
+from quorate.cluster.runtime.setting_values import load_values, read_toml
 from quorate.cluster.wire.errors import QuorateError
 from quorate.cluster.wire.tcp import LOOKUP_S_MAX, Address, Resolve, join_address, split_address
 from quorate.protocols.core import NUMBER_MAX, NodeId
@@ -115,12 +115,19 @@ class MemberDiscovery:
         return welcome
 
 
+def member_file_problems(config: DiscoverConfig) -> list[str]:
+    """Returns one sentence for each mistake in `discover.file`. A file that does not exist is none, because it may appear later."""
+    if config.file is None or not os.path.exists(config.file):
+        return []
+    found = _from_file(config.file)
+    problems = [found.problem] if found.problem else destination_problems(addresses_of(found.members))
+    return [f"discover.file: {config.file}: {problem}" for problem in problems]
+
+
 def _from_file(path: Path) -> Found:
     try:
-        return Found(MembersFile.model_validate(tomllib.loads(path.read_text("utf-8"))).members)
+        return Found(load_values(MembersFile, read_toml(path)).members)
     except OSError as error:
         return Found({}, error.strerror or str(error))
-    except ValidationError as error:
-        return Found({}, "; ".join(f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}" for problem in error.errors()))
     except ValueError as error:
-        return Found({}, f"not valid TOML: {error}")
+        return Found({}, str(error))

@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from threading import Thread
 
@@ -76,8 +76,10 @@ def check_log_file(config: NodeConfig) -> None:
         raise ConfigError(f"logging.file = {file} cannot be written; name a file in an existing directory that this user may write to")
 
 
-def run(config: NodeConfig, environment: Environment | None = None, *, stop_within_s: float = STOP_WITHIN_S) -> int:
-    """Run one node until SIGTERM or SIGINT; the exit code."""
+def run(
+    config: NodeConfig, environment: Environment | None = None, *, stop_within_s: float = STOP_WITHIN_S, warnings: Sequence[str] = ()
+) -> int:
+    """Runs one node until SIGTERM or SIGINT, and returns the exit code. `warnings` about its settings are logged first."""
     # Blocked, they wait for the thread that takes them; new threads inherit this.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     hangup.hold_back()
@@ -89,6 +91,8 @@ def run(config: NodeConfig, environment: Environment | None = None, *, stop_with
     conserve_address_space()
     for what in unknown_variables():
         logs.logger().warning("unknown variable", what=what)
+    for what in warnings:
+        logs.logger().warning("check the settings", what=what)
     resume_garbage_collection()
     gc.set_threshold(YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS)
     sys.setswitchinterval(SWITCH_INTERVAL_S)

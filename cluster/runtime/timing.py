@@ -44,8 +44,11 @@ async def sleep(timing: Timing, delay_ms: int) -> None:
         timer.cancel()
 
 
-def to_ms(seconds: float) -> int:
-    """A time as callers give it, in whole milliseconds. BadRequest unless it is above 0 and sensible."""
-    if not 0 < seconds <= TIMEOUT_S_MAX:
-        raise BadRequest(f"a time is in seconds, above 0 and up to {TIMEOUT_S_MAX:.0f}, not {seconds!r}")
-    return max(1, round(seconds * 1000))
+def to_ms(seconds: float, *, seconds_max: float = TIMEOUT_S_MAX) -> int:
+    """Converts a caller's time to whole milliseconds. Raises BadRequest unless it is a number above 0 and at most `seconds_max`."""
+    try:
+        if seconds is not True and 0 < seconds <= seconds_max:
+            return max(1, round(seconds * 1000))
+    except TypeError:
+        pass
+    raise BadRequest(f"a time is in seconds, above 0 and up to {seconds_max:.0f}, not {seconds!r:.40}")

@@ -19,7 +19,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgpack import Packer, packb, unpackb
 
+from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Refused, TooLarge
+from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 
 Operation = tuple[object, ...]
 """One command or query: its number and its arguments. Only `encode` and the state machine look inside."""
@@ -64,8 +66,16 @@ LOCKED = 8
 CHANGED = 9
 ROLLED_BACK = 10
 
-encode = Packer(autoreset=True, use_bin_type=True).pack
-"""The bytes of an Operation. One Packer for all: it never calls back into Python, so nothing can interleave."""
+_pack: Callable[[object], bytes] = Packer(autoreset=True, use_bin_type=True).pack
+"""One Packer for all: it never calls back into Python, so nothing can interleave."""
+
+
+def encode(operation: object) -> bytes:
+    """Returns the bytes of an Operation. Raises BadRequest if an argument cannot be encoded."""
+    try:
+        return _pack(operation)
+    except UNENCODABLE as error:
+        raise unencodable(error) from None
 
 
 def decode(data: bytes) -> Operation:
@@ -85,12 +95,15 @@ def version_of(command: bytes) -> int | None:
 
 
 def to_bytes(text: Text) -> bytes:
-    """BadRequest for anything but bytes and text."""
-    if isinstance(text, bytes):
-        return text
-    if isinstance(text, str):
-        return text.encode()
-    raise BadRequest(f"keys and values are bytes or str, not {type(text).__name__}")
+    """Raises BadRequest for anything but bytes and text, and TooLarge for what no request can hold."""
+    if not isinstance(text, (bytes, str)):
+        raise BadRequest(f"keys and values are bytes or str, not {type(text).__name__}")
+    if len(text) > COMMAND_BYTES_MAX:
+        raise too_large(f"a request with a key or value of {len(text)} bytes", COMMAND_BYTES_MAX)
+    try:
+        return text.encode() if isinstance(text, str) else text
+    except UnicodeEncodeError as error:
+        raise unencodable(error) from None
 
 
 def prefix(beginning: bytes) -> tuple[bytes, bytes]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from quorate.cluster.tls.connecting import Connector
 from quorate.cluster.tls.contexts import Reloading, TlsFiles
 from quorate.cluster.wire.errors import BadRequest
+from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, expand_path, read_text
 
 TOKEN_PREFIX = "quorate_"
 """So that tools which look for leaked secrets can find it."""
@@ -49,12 +50,17 @@ class Credentials:
             )
         for name in FILES:  # the program may be in another directory when it connects again
             if path := getattr(self, name):
-                object.__setattr__(self, name, type(path)(Path(path).absolute()))
+                try:
+                    object.__setattr__(self, name, type(path)(expand_path(path).absolute()))
+                except ValueError as error:
+                    raise BadRequest(f"{name}: {error}") from None
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] = os.environ) -> "Credentials":
         """Of QUORATE_AUTHORITY, QUORATE_CERTIFICATE, QUORATE_KEY, QUORATE_TOKEN_FILE, QUORATE_USER and QUORATE_PASSWORD_FILE."""
-        return cls(**{name: environment.get(variable) or None for name, variable in VARIABLES.items()}, accepts_plain=False)
+        return cls(
+            **{name: environment.get(variable, "").rstrip("\r\n") or None for name, variable in VARIABLES.items()}, accepts_plain=False
+        )
 
     def as_environment(self) -> dict[str, str]:
         """For another process; without a token or password that is in no file."""
@@ -97,12 +103,14 @@ def _secret_in(path: str | Path | None) -> str:
         return ""
     file = Path(path)
     try:
-        secret = (file.read_bytes() if file.is_file() else _read_once(file, file.stat().st_ino)).decode("utf-8-sig").rstrip("\r\n")
+        secret = (read_text(file, bytes_max=SECRET_BYTES_MAX) if file.is_file() else _read_once(file, file.stat().st_ino)).rstrip("\n")
     except OSError as error:
         if LIKE_A_TOKEN.fullmatch(file.name):
             raise BadRequest("a token was given in place of a file: put it into one, and name that") from None
         raise BadRequest(f"{path}: {error.strerror}") from None
-    except UnicodeDecodeError:
+    except InputTooLarge as error:
+        raise BadRequest(f"{path}: {error}") from None
+    except ValueError:  # Its message would quote a byte of the secret.
         raise BadRequest(f"{path} is no text in UTF-8") from None
     if not secret:
         raise BadRequest(f"{path} is empty; it is to hold a token or a password")
@@ -110,6 +118,6 @@ def _secret_in(path: str | Path | None) -> str:
 
 
 @lru_cache
-def _read_once(pipe: Path, inode: int) -> bytes:
+def _read_once(pipe: Path, inode: int) -> str:
     """Standard input, or the `<(command)` of a shell, has nothing left for a second connection."""
-    return pipe.read_bytes()
+    return read_text(pipe, bytes_max=SECRET_BYTES_MAX)

@@ -96,6 +96,9 @@ def _tokens(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str, str]]:
             for token in line.translate(_APART).split():
                 yield number, _BRACKETS.get(token, "atom"), token
             continue
+        if rest and '"' not in line and len(rest) <= STRING_CHARACTERS_MAX:
+            rest += line  # Matching the string again for each of its lines would take quadratic time.
+            continue
         text, start = (rest + line, first) if rest else (line, number)
         rest, position = "", 0
         while position < len(text):

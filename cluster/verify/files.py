@@ -16,18 +16,21 @@ text, wherever they come from, so that a value has one form. `plain` brings a va
 """
 
 import json
+import re
 from collections.abc import Iterator
-from io import BytesIO
+from itertools import chain
 from pathlib import Path
 from typing import BinaryIO
 
 from quorate.cluster.verify.events import INVOKE, KINDS, Event, assemble, checked_depth, checked_number
 from quorate.cluster.verify.history import NUMBER_BITS_MAX, BadHistory, History
 from quorate.cluster.verify.jepsen import edn_events, log_events
+from quorate.inputs.files import read_lines
 
 VERSION = 1
-BOM = b"\xef\xbb\xbf"
-"""Some editors put it before a file in UTF-8."""
+OWN_START = re.compile(r'\s*\{\s*"')
+LINE_LENGTH_MAX = 64 << 20
+"""A line holds one event, or a whole history that Clojure printed as one vector."""
 FORMATS = "JSON lines of `quorate`, Jepsen's EDN operations ({:process 0, :type :invoke, ...}), or Jepsen's log lines"
 QUOTED_CHARACTERS_MAX = 60
 """So much of a line that cannot be read is repeated to the reader."""
@@ -83,39 +86,35 @@ def read(path: str | Path) -> History:
 
 def read_stream(file: BinaryIO, source: str) -> History:
     """The same of what is open already; `source` is what errors call it."""
-    if not file.seekable():
-        file = BytesIO(file.read())  # a pipe, as `<(zcat run.jsonl.gz)` is
-    start = len(BOM) if file.read(len(BOM)) == BOM else 0
-    file.seek(start)
-    head, number = b"", 0
-    for line in file:
-        number += 1
-        if head := line.strip():
+    lines = _lines(file, source)
+    number, head = 1, ""
+    for number, head in lines:  # noqa: B007
+        if head.strip():
             break
-    file.seek(start)
-    if not head:
-        raise BadHistory(source, number or 1, f"the file is empty; expected {FORMATS}")
-    if head.startswith((b'{"', b'{ "')):
-        return _read_own(file, source)
-    lines = _text(file, source)
-    if head[:1] in b"{[(;#":
-        return assemble(edn_events(lines, source), source=source, facts={"format": "edn"})
-    if b"jepsen" in head:
-        return assemble(log_events(lines, source), source=source, facts={"format": "log"})
+    else:
+        raise BadHistory(source, number, f"the file is empty; expected {FORMATS}")
+    if OWN_START.match(head):
+        facts: dict[str, object] = {"format": "json"} | _header(head, number, source)
+        return assemble(_own_events(lines, facts, source), source=source, facts=facts)
+    text = (_checked_text(number, line, source) for number, line in chain([(number, head)], lines))
+    if head.lstrip()[0] in "{[(;#":
+        return assemble(edn_events(text, source), source=source, facts={"format": "edn"})
+    if "jepsen" in head:
+        return assemble(log_events(text, source), source=source, facts={"format": "log"})
     raise BadHistory(source, number, f"cannot tell what this is: {_quoted(head)}; expected {FORMATS}")
 
 
-def _read_own(file: BinaryIO, source: str) -> History:
-    lines = enumerate(file, 1)
-    facts: dict[str, object] = {"format": "json"}
-    for number, line in lines:
-        if line.strip():
-            facts |= _header(line, number, source)
-            break
-    return assemble(_own_events(lines, facts, source), source=source, facts=facts)
+def _lines(file: BinaryIO, source: str) -> Iterator[tuple[int, str]]:
+    """Bytes that are no text are kept as surrogates, because a crash of the recorder may have cut the last character in half."""
+    number = 0
+    try:
+        for number, line in enumerate(read_lines(file, line_length_max=LINE_LENGTH_MAX, errors="surrogateescape"), 1):
+            yield number, line
+    except ValueError as error:
+        raise BadHistory(source, number + 1, str(error)) from None
 
 
-def _header(line: bytes, number: int, source: str) -> dict[str, object]:
+def _header(line: str, number: int, source: str) -> dict[str, object]:
     expected = 'expected the header {"quorate": "history", "version": 1, ...}'
     header = _object(line, number, source, expected)
     if header.get("quorate") != "history":
@@ -132,7 +131,7 @@ def _header(line: bytes, number: int, source: str) -> dict[str, object]:
         raise BadHistory(source, number, str(error)) from None
 
 
-def _own_events(lines: Iterator[tuple[int, bytes]], facts: dict[str, object], source: str) -> Iterator[Event]:
+def _own_events(lines: Iterator[tuple[int, str]], facts: dict[str, object], source: str) -> Iterator[Event]:
     """The events below the header. A last line without its end is what a crash of the recorder leaves: a fact, no damage."""
     for number, line in lines:
         if not line.strip():
@@ -140,12 +139,12 @@ def _own_events(lines: Iterator[tuple[int, bytes]], facts: dict[str, object], so
         try:
             yield _event(line, number, source)
         except BadHistory:
-            if line.endswith(b"\n"):
+            if line.endswith("\n"):
                 raise
-            facts["cut_off"] = f"line {number}: only its first {len(line)} bytes were written: {_quoted(line)}"
+            facts["cut_off"] = f"line {number}: only its first {len(_bytes_of(line))} bytes were written: {_quoted(line)}"
 
 
-def _event(line: bytes, number: int, source: str) -> Event:
+def _event(line: str, number: int, source: str) -> Event:
     fields = _object(line, number, source, "expected an event, as a JSON object")
     kind, process = fields.get("type"), fields.get("process")
     if kind not in KINDS:
@@ -166,7 +165,8 @@ def _event(line: bytes, number: int, source: str) -> Event:
     return Event(str(kind), process, function, key, value, time_ns, number)
 
 
-def _object(line: bytes, number: int, source: str, expected: str) -> dict[str, object]:
+def _object(line: str, number: int, source: str, expected: str) -> dict[str, object]:
+    _checked_text(number, line, source)
     try:
         fields = json.loads(line)
     except (ValueError, RecursionError) as error:
@@ -176,14 +176,16 @@ def _object(line: bytes, number: int, source: str, expected: str) -> dict[str, o
     return fields
 
 
-def _text(file: BinaryIO, source: str) -> Iterator[tuple[int, str]]:
-    for number, line in enumerate(file, 1):
-        try:
-            yield number, line.decode()
-        except UnicodeDecodeError:
-            raise BadHistory(source, number, f"expected text in UTF-8, not {_quoted(line)}") from None
+def _checked_text(number: int, line: str, source: str) -> tuple[int, str]:
+    if not line.isascii() and re.search("[\udc80-\udcff]", line):
+        raise BadHistory(source, number, f"expected text in UTF-8, not {_quoted(line)}; save the file as UTF-8")
+    return number, line
 
 
-def _quoted(line: bytes) -> str:
-    text = line.decode("utf-8", "backslashreplace").strip()
+def _bytes_of(line: str) -> bytes:
+    return line.encode("utf-8", "surrogateescape")
+
+
+def _quoted(line: str) -> str:
+    text = _bytes_of(line.strip()[: QUOTED_CHARACTERS_MAX + 1]).decode("utf-8", "backslashreplace")
     return repr(text if len(text) <= QUOTED_CHARACTERS_MAX else text[:QUOTED_CHARACTERS_MAX] + "...")

@@ -16,6 +16,7 @@ import msgpack
 
 from quorate.cluster.wire.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, to_wire
 from quorate.cluster.wire.needs import Needs
+from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.tcp import descriptor, end_if_silent, join_address
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
@@ -40,6 +41,10 @@ IN_FLIGHT_MAX = 8192
 """Requests of one connection that may wait for their reply."""
 CLIENT_SILENT_S = 60
 """A client that acknowledges nothing for so long is gone: its place, its watches and its unsent replies are given up."""
+HEAD_BYTES = 16
+"""Enough of a request to read its id."""
+LINGER_S = 0.25
+"""Between the refusal of an oversized request and the end of its connection."""
 TLS_RECORD = b"\x16\x03"
 """With these bytes a TLS handshake begins (RFC 8446, section 5.1), and no frame."""
 UNEXPECTED_TLS = 'it speaks TLS, but tls.mode is "off" here'
@@ -103,6 +108,11 @@ class Stream(asyncio.Protocol):
         self.closed_because = ""
         """Why this side closed the connection; empty if the other side did."""
         self._received_bytes = 0
+        self._frame_begins_at = 0
+        self._frame_head = b""
+        """The first bytes of the frame that is being received."""
+        self._is_refusing = False
+        """True while the rest of an oversized frame is discarded, until the connection closes."""
         self._unfinished_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -148,19 +158,37 @@ class Stream(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         unpacker = self._unpacker
+        if self._is_refusing:
+            return
         self._received_bytes += len(data)
         try:
             unpacker.feed(data)
             for frame in unpacker:
+                self._frame_begins_at = unpacker.tell()
                 self._on_frame(frame)
+            if self._frame_begins_at != self._received_bytes:
+                self._on_unfinished_frame(data)
         except QuorateError as error:
             is_tls = self._received_bytes == len(data) and data.startswith(TLS_RECORD)
             self.close(UNEXPECTED_TLS if is_tls else f"{error.code}: {error.message}")
         except msgpack.exceptions.BufferFull:
-            self.close(f"a frame larger than {self._frame_size_max} bytes")
+            self._on_oversized_frame()
         except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError) as error:
             # msgpack's own format errors are ValueErrors; UnicodeDecodeError is one too.
             self.close(f"not msgpack-RPC: {error!r}")
+
+    def _on_unfinished_frame(self, data: bytes) -> None:
+        size = self._received_bytes - self._frame_begins_at
+        if size <= len(data):
+            self._frame_head = data[len(data) - size :][:HEAD_BYTES]
+        else:
+            self._frame_head += data[: HEAD_BYTES - len(self._frame_head)]
+        # The decoder's own limit applies to each element, so an array of many would grow without bound.
+        if size > self._frame_size_max:
+            self._on_oversized_frame()
+
+    def _on_oversized_frame(self) -> None:
+        self.close(f"a frame larger than {self._frame_size_max} bytes")
 
     def end_if_unfinished(self, within_s: float, unfinished_at: int = -1) -> None:
         """Close once two checks, so far apart, find the same frame unfinished. The decoder would take everything that follows for
@@ -346,6 +374,17 @@ class ServerConnection(Stream):
             method.handler(self, request_id, *params)
         except QuorateError as error:
             self.fail(request_id, error)
+
+    def _on_oversized_frame(self) -> None:
+        """Answers the request with a definite error. The connection closes a moment later: closing it while the client still sends would
+        reset it, and the client would lose the answer."""
+        head = msgpack.Unpacker()
+        head.feed(self._frame_head)
+        with suppress(ValueError, msgpack.exceptions.UnpackException):
+            if head.read_array_header() == 4 and head.unpack() == REQUEST and type(request_id := head.unpack()) is int:
+                self.send(pack((RESPONSE, request_id, to_wire(too_large("a request", self._frame_size_max)), None)))
+        self._is_refusing = True
+        asyncio.get_running_loop().call_later(LINGER_S, super()._on_oversized_frame)
 
     def close(self, because: str) -> None:
         """Tell the client why, write out what is queued, then close."""

@@ -43,7 +43,7 @@ Connect = Callable[[Callable[[], AnyProtocol], Sequence[Address]], Awaitable[tup
 def split_address(address: str) -> tuple[str, int]:
     """ "host:port" or "[v6]:port"; ValueError says what is wrong."""
     host, separator, port = address.rpartition(":")
-    if not separator or not port.isdigit() or not 0 <= int(port) <= 65535:
+    if not separator or not port.isdecimal() or len(port) > 20 or not 0 <= int(port) <= 65535:
         raise ValueError(f"an address is host:port with a port of 0 to 65535, not {address!r}")
     return host.strip("[]") or "0.0.0.0", int(port)
 

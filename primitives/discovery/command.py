@@ -13,6 +13,7 @@ from quorate.cluster.cli.options import TIMEOUT_S, DataOption, EndpointsOption, 
 from quorate.cluster.cli.output import Column, Json, text_of
 from quorate.cluster.runtime.hangup import surviving_hangup
 from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.inputs.values import whole_duration
 from quorate.primitives.commands import Ran
 
 if TYPE_CHECKING:
@@ -184,9 +185,10 @@ def dns(
     ttls: dict[str, int] = {}
     for each in ttl or ():
         name, _, seconds = each.rpartition("=")
-        if not seconds.isdigit():
-            raise UsageError(f"--ttl is a number of seconds, or SERVICE=SECONDS, not {each!r}")
-        ttls[name] = int(seconds)
+        try:
+            ttls[name.strip()] = whole_duration(seconds, "s")
+        except ValueError as error:
+            raise UsageError(f"--ttl takes SECONDS or SERVICE=SECONDS: {error}") from None
     usual = ttls.pop("", 5)
 
     async def work(client: "Client") -> None:

@@ -12,6 +12,8 @@ from quorate.cluster.cli import output
 from quorate.cluster.cli.exits import UsageError
 from quorate.cluster.cli.options import JsonOption
 from quorate.cluster.cli.output import Column, Json, text_of
+from quorate.inputs.addresses import address
+from quorate.inputs.values import split_list
 
 if TYPE_CHECKING:
     from quorate.primitives.gossip.observer import Observer
@@ -43,14 +45,13 @@ def gossip(
     """
     import asyncio
 
-    from quorate.cluster.wire.tcp import split_address
+    from quorate.cluster.wire.tcp import join_address
     from quorate.primitives.gossip.observer import Observer
 
-    for address in join:
-        try:
-            split_address(address)
-        except ValueError as error:
-            raise UsageError(f"--join: {error}") from None
+    try:
+        join = [join_address(*address(each)) for given in join for each in split_list(given) or [given]]
+    except ValueError as error:
+        raise UsageError(f"--join: {error}") from None
 
     async def work() -> None:
         observer = Observer(join, key_file=key_file)

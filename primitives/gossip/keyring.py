@@ -12,6 +12,7 @@ import os
 from base64 import b64decode
 from collections.abc import Callable
 from contextlib import suppress
+from io import BytesIO
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -19,6 +20,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from quorate.cluster.runtime.clock import unix_ms
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import BadRequest
+from quorate.inputs.files import TEXT_BYTES_MAX, expand_path, read_bytes, read_lines
 
 MARK = b"\xc1"
 """No msgpack value begins with this byte, so no unencrypted packet does."""
@@ -96,10 +98,13 @@ def _cipher(key: bytes, salt: bytes) -> AESGCM:
 
 def _read_keys(path: str | os.PathLike[str]) -> list[bytes]:
     try:
-        with open(path, "rb") as file:
+        with open(expand_path(path), "rb") as file:
             if os.fstat(file.fileno()).st_mode & 0o006:
                 raise BadRequest(f"everybody has access to the keys in {path}: run `chmod 600 {path}`")
-            lines = [line.partition(b"#")[0].strip() for line in file]
+            text = read_lines(BytesIO(read_bytes(file, bytes_max=TEXT_BYTES_MAX)), line_length_max=TEXT_BYTES_MAX, errors="replace")
+            lines = [line.partition("#")[0].strip().encode() for line in text]
+    except ValueError as error:
+        raise BadRequest(f"the keys in {path} cannot be read: {error}") from None
     except OSError as error:
         raise BadRequest(f"the keys in {path} cannot be read: {error.strerror}") from None
     keys = [_key(line, f"line {number} of {path}") for number, line in enumerate(lines, 1) if line]

@@ -9,21 +9,10 @@ from dataclasses import dataclass
 from fractions import Fraction
 
 from quorate.cluster.wire.errors import BadRequest
+from quorate.inputs.values import SECONDS
 
 PERIODS_S = {"day": 86_400, "h": 3_600, "min": 60, "s": 1}
 WORDS = {"h": "hour", "min": "minute", "s": "second"}
-UNITS_S = {
-    name: Fraction(seconds)
-    for names, seconds in {
-        "ms msec msecs millisecond milliseconds": "0.001",
-        "s sec secs second seconds": "1",
-        "m min mins minute minutes": "60",
-        "h hr hrs hour hours": "3600",
-        "d day days": "86400",
-        "w wk wks week weeks": "604800",
-    }.items()
-    for name in names.split()
-}
 CALENDAR_DAYS = {**dict.fromkeys(("mo", "mon", "month", "months"), 30), **dict.fromkeys(("y", "yr", "yrs", "year", "years"), 365)}
 """Units without a fixed length. Django REST framework even reads "month" as a minute."""
 NOTATION = re.compile(
@@ -87,9 +76,9 @@ def parse_rate(text: str | Rate) -> Rate:
         days = multiple * CALENDAR_DAYS[unit]
         advice = f'write "{count}/{days}days"' if days * 86_400 <= PERIOD_S_MAX else f"give up to {PERIOD_S_MAX // 86_400} days"
         raise _not_a_rate(text, f"months and years vary in length, so {advice}")
-    if unit not in UNITS_S:
+    if unit not in SECONDS:
         raise _not_a_rate(text, "the unit must be second, minute, hour, day or week")
-    period_s = multiple * UNITS_S[unit]
+    period_s = multiple * SECONDS[unit]
     if period_s.denominator != 1:
         # Converting it silently would let a whole second's requests through at once.
         per_s = count / period_s

@@ -46,7 +46,7 @@ def address(text: str, *, listening: bool = False) -> tuple[str, int]:
         host = host[1:-1]
     elif ":" in host:
         raise ValueError(f'{shown}: write an IPv6 address in brackets, "[::1]:7001"')
-    if host and not _is_host(host):
+    if host and not is_host(host):
         raise ValueError(f"{shown}: {host!r:.80} is neither a host name nor an IP address")
     return host or "0.0.0.0", int(port)
 
@@ -76,7 +76,8 @@ def endpoint(text: str) -> Endpoint:
         raise ValueError(f"endpoint {error}") from None
 
 
-def _is_host(host: str) -> bool:
+def is_host(host: str) -> bool:
+    """Whether the text has the form of a host name or an IP address."""
     # A name never ends in a number (RFC 1123, section 2.1), so "10.0.0.256" is a mistyped address.
     if ":" not in host and not host.rstrip(".").rpartition(".")[2].isdecimal():
         return len(host) <= NAME_LENGTH_MAX and _NAME.fullmatch(host) is not None

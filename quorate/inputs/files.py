@@ -49,10 +49,14 @@ def expand_path(path: str | os.PathLike[str], *, marker: str = "") -> Path:
 
 def read_bytes(stream: IO[bytes], *, bytes_max: int) -> bytes:
     """Reads a stream to its end. Raises InputTooLarge as soon as it has more than `bytes_max` bytes."""
-    data = stream.read(bytes_max + 1)
-    if len(data) > bytes_max:
-        raise InputTooLarge(f"it is larger than the limit of {format_size(bytes_max)}")
-    return data
+    data = bytearray()
+    while chunk := stream.read(CHUNK_BYTES):
+        data += chunk
+        if len(data) > bytes_max:
+            raise InputTooLarge(f"it is larger than the limit of {format_size(bytes_max)}")
+        if len(chunk) < CHUNK_BYTES and stream.isatty():  # Ctrl-D ends one read, not the terminal's input.
+            break
+    return bytes(data)
 
 
 def read_text(path: str | os.PathLike[str], *, bytes_max: int = TEXT_BYTES_MAX) -> str:
@@ -72,7 +76,8 @@ def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict
     encoding = _encoding_of(chunk)
     decoder = codecs.getincrementaldecoder(encoding)(errors)
     newlines = io.IncrementalNewlineDecoder(None, translate=True)
-    number, rest = 1, ""
+    number, length = 1, 0
+    parts: list[str] = []
     while True:
         try:
             text = decoder.decode(chunk, final=not chunk)
@@ -82,17 +87,17 @@ def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict
                 f"line {number} is not valid {encoding.upper()} (byte 0x{error.object[error.start]:02x}); "
                 "the file may be in a legacy code page such as Windows-1252, so save it as UTF-8"
             ) from None
-        *lines, rest = (rest + newlines.decode(text, final=not chunk)).split("\n")
-        for index, line in enumerate((*lines, rest)):
-            if len(line) > line_length_max:
-                raise InputTooLarge(f"line {number + index} is longer than the limit of {format_size(line_length_max)}")
-        # Files that were concatenated have a mark at the start of later lines too.
-        yield from (line.lstrip(_MARK) + "\n" for line in lines)
-        number += len(lines)
+        for part in io.StringIO(newlines.decode(text, final=not chunk), newline="\n"):
+            parts.append(part)
+            if (length := length + len(part)) > line_length_max:
+                raise InputTooLarge(f"line {number} is longer than the limit of {format_size(line_length_max)}")
+            if part.endswith("\n"):
+                yield "".join(parts).lstrip(_MARK)  # Files that were concatenated have a mark on later lines too.
+                number, length, parts = number + 1, 0, []
         if not chunk:
             break
         chunk = stream.read(CHUNK_BYTES)
-    if rest := rest.lstrip(_MARK):
+    if rest := "".join(parts).lstrip(_MARK):
         yield rest
 
 

@@ -113,7 +113,7 @@ def whole_duration(value: object, unit: str) -> int:
 
 def size(value: object, unit: str = "B") -> int:
     """Reads a size such as `1GiB`, `512 MB` or `2Gi`, and returns it rounded to whole `unit`s, which a plain number counts too."""
-    expected = f"a size such as 512MiB or 1GB, or a number of {'bytes' if unit == 'B' else unit}"
+    expected = f"a size such as 512MiB or 1GB, or an integer number of {'bytes' if unit == 'B' else unit}"
     found = quantity(value, {**BYTES, "": BYTES[unit.lower()]}, expected=expected)
     _refuse_separator(str(value), ".")
     if found > INTEGER_MAX:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from quorate.cluster.wire.errors import BadRequest, Refused
+from quorate.cluster.wire.request_limits import exceeds
 
 JSON = "application/json"
 BYTES = "application/octet-stream"
@@ -42,6 +43,8 @@ class OutboxMessage:
 
 def encode(body: object) -> tuple[bytes, str]:
     """A body as bytes, and their content type."""
+    if exceeds(body, SIZE_MAX):
+        raise BadRequest(f"a message's body has at most {SIZE_MAX:,} bytes: send a key to the data")
     if isinstance(body, bytes):
         data, content_type = body, BYTES
     else:

@@ -16,6 +16,7 @@ from quorate.cluster.client import Client, Subscription
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.wire.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
+from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
 from quorate.protocols.sessions import Status
 from quorate.transactions.records import Answer, State
 from quorate.transactions.resources import TOPICS
@@ -167,7 +168,12 @@ class Topics:
     async def write(self, operation: Operation, *arguments: object) -> list[Any]:
         """The answer. BadRequest if the machine refuses."""
         done: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-        self._waiting.append((packb((operation, *arguments)), done))
+        # Checked here, because a refusal by the cluster would fail the other operations of the same batch.
+        check_size(arguments, "a request to topics")
+        try:
+            self._waiting.append((packb((operation, *arguments)), done))
+        except UNENCODABLE as error:
+            raise unencodable(error) from None
         if self._writing_count < COMMANDS_MAX:
             self._writing_count += 1
             self.spawn(self._write())
@@ -233,6 +239,8 @@ class Topics:
 
     def row(self, topic: str, body: object, key: str, id: str) -> tuple[str, str, str, bytes]:
         """Of a message, as operations have it."""
+        if exceeds(body, BODY_BYTES_MAX):
+            raise BadRequest(f"a message is too large: at most {BODY_BYTES_MAX} bytes. Store the data, and send its key")
         try:
             packed: bytes = packb(body)
         except (TypeError, ValueError, OverflowError) as error:

@@ -1,6 +1,5 @@
 """`quorate transactions messages`: topics, who is behind, what waits for its transaction, and dead letters."""
 
-import re
 import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated, TypeVar
@@ -11,6 +10,7 @@ from quorate.cluster.cli import output
 from quorate.cluster.cli.exits import UsageError
 from quorate.cluster.cli.invocation import pass_on, with_client
 from quorate.cluster.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.inputs.values import duration
 
 if TYPE_CHECKING:
     from quorate.transactions.topics.administration import Survey, TopicsAdministration
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-UNITS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 SHOWN_LENGTH = 60
 """Of a body, in a table."""
 
@@ -36,7 +35,7 @@ messages_app = typer.Typer(invoke_without_command=True, help=HELP, rich_markup_m
 TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", show_default=False, help="The topic.")]
 GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", show_default=False, help="The group of consumers.")]
 SequencesArgument = Annotated[
-    list[int] | None, typer.Argument(metavar="[NUMBER]...", show_default=False, help="Sequence numbers of messages. [default: all]")
+    list[int] | None, typer.Argument(metavar="[NUMBER]...", min=0, show_default=False, help="Sequence numbers of messages. [default: all]")
 ]
 
 
@@ -63,7 +62,7 @@ def dead(
     context: typer.Context,
     topic: TopicArgument,
     group: GroupArgument,
-    after: Annotated[int, typer.Option("--after", metavar="NUMBER", help="Only those after this one.")] = 0,
+    after: Annotated[int, typer.Option("--after", metavar="NUMBER", min=0, help="Only those after this one.")] = 0,
     endpoints: EndpointsOption = None,
     data: DataOption = None,
     timeout: TimeoutOption = TIMEOUT_S,
@@ -131,7 +130,7 @@ def drop(
 def resolve(
     context: typer.Context,
     transaction: Annotated[str, typer.Argument(metavar="TRANSACTION", show_default=False, help="As the list shows it.")],
-    outcome: Annotated[str, typer.Argument(metavar="OUTCOME", show_default=False, help="`publish` or `drop`.")],
+    outcome: Annotated[str, typer.Argument(metavar="OUTCOME", case_sensitive=False, show_default=False, help="`publish` or `drop`.")],
     endpoints: EndpointsOption = None,
     data: DataOption = None,
     timeout: TimeoutOption = TIMEOUT_S,
@@ -158,7 +157,7 @@ def replay(
     topic: TopicArgument,
     group: GroupArgument,
     start: Annotated[
-        int | None, typer.Option("--from", metavar="NUMBER", help="From this sequence number on, also if that skips some.")
+        int | None, typer.Option("--from", metavar="NUMBER", min=0, help="From this sequence number on, also if that skips some.")
     ] = None,
     since: Annotated[str | None, typer.Option("--since", metavar="TIME", help='Published in the last "30m", "2h" or "1d".')] = None,
     endpoints: EndpointsOption = None,
@@ -174,7 +173,7 @@ def replay(
     """
     if (start is None) == (since is None):
         raise UsageError("say where to begin: --from NUMBER, or --since TIME")
-    since_ms = None if since is None else int(time.time() * 1000) - _parsed_ms(since)
+    since_ms = None if since is None else int(time.time() * 1000) - _parsed_ms("--since", since)
     first = _with_topics(
         context, endpoints, data, timeout, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms)
     )
@@ -190,7 +189,7 @@ def keep(
     topic: TopicArgument,
     period: Annotated[str, typer.Option("--for", metavar="TIME", help='Such as "30m", "12h" or "7d".')] = "1d",
     count: Annotated[int, typer.Option("--count", metavar="N", min=0, help="While the topic has no more messages than this.")] = 100_000,
-    mib: Annotated[int, typer.Option("--mib", metavar="N", min=0, help="While they take no more memory than this.")] = 32,
+    mib: Annotated[int, typer.Option("--mib", metavar="MIB", min=0, help="While they take no more memory than this.")] = 32,
     endpoints: EndpointsOption = None,
     data: DataOption = None,
     timeout: TimeoutOption = TIMEOUT_S,
@@ -202,7 +201,7 @@ def keep(
 
     - `quorate transactions messages keep orders --for 2h`
     """
-    ms = _parsed_ms(period)
+    ms = _parsed_ms("--for", period)
     _with_topics(context, endpoints, data, timeout, lambda topics: topics.keep(topic, ms=ms, count=count, size=mib << 20))
     if json:
         output.document({"topic": topic, "ms": ms, "count": count, "bytes": mib << 20})
@@ -243,11 +242,11 @@ def _with_topics(
     return with_client(context, endpoints, data, timeout, lambda client: work(TopicsAdministration(client, "", token_hex)))
 
 
-def _parsed_ms(text: str) -> int:
-    found = re.fullmatch(r"(\d{1,6})([smhd])", text)
-    if found is None:
-        raise UsageError(f'a time looks like "30m", "2h" or "1d", not {text!r}')
-    return int(found[1]) * UNITS_MS[found[2]]
+def _parsed_ms(option: str, text: str) -> int:
+    try:
+        return round(duration(text) * 1000)
+    except ValueError as error:
+        raise UsageError(f"{option}: {error}") from None
 
 
 def _tell_count(count: int, done: str, *, json: bool) -> None:

@@ -279,7 +279,7 @@ async def test_a_closed_client_says_so(cluster: FakeCluster) -> None:
         ("localhost:65536", "the port is a number"),
         ("localhost:-1", "the port is a number"),
         ("localhost:٣", "the port is a number"),
-        ("http://localhost:7001", "leave out the scheme"),
+        ("redis://localhost:7001", "leave out the scheme"),
         ("::1:7001", "in brackets"),
         ([7001], "an endpoint is a text"),
         (",".join(f"h:{port}" for port in range(1, 100)), "at most 64"),

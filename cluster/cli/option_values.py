@@ -1,0 +1,99 @@
+"""Reads the values of all options and arguments with the readers of quorate.inputs, before Typer checks their ranges.
+
+The declaration of a parameter selects its reader, so a new command needs no code for this:
+
+    float with the metavar SECONDS     a duration: 30, 30s, 1m30s
+    int with the metavar BYTES or MIB  a size: 512, 1GiB
+    any other int or float             a finite number of at most 64 bits
+    Path, or the metavar FILE or OUT   a path, in which `~` is expanded
+    Enum, Literal, or a metavar a|b|c  a choice in any letter case
+    str with case_sensitive=False      a keyword, which is put into lower case
+"""
+
+import re
+from collections.abc import Callable
+from enum import Enum
+from functools import partial
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+
+import typer
+from typer.core import TyperGroup
+from typer.models import ParameterInfo
+
+from quorate.inputs import values
+from quorate.inputs.files import expand_path
+
+Command = TypeVar("Command")
+Reader = Callable[[str], object]
+
+SIZE_UNITS = {"BYTES": "B", "MIB": "MiB"}
+
+
+class RootGroup(TyperGroup):
+    """The group of `quorate` itself, which installs the readers in all commands below it."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        with_readers(self)
+
+
+def with_readers(command: Command) -> Command:
+    """Installs the readers in a command that Typer has built, and in its sub-commands. Returns the command."""
+    built: Any = command
+    for parameter in built.params:
+        parameter.process_value = partial(_process, parameter, parameter.process_value, built.callback)
+    built.get_params = partial(_without_types_of_flags, built.get_params)
+    for below in getattr(built, "commands", {}).values():
+        with_readers(below)
+    return command
+
+
+def _without_types_of_flags(get_params: Callable[[typer.Context], list[Any]], context: typer.Context) -> list[Any]:
+    """Typer's help shows `<bool>` beside a flag without a metavar, as if it took a value. `--help` exists only in this list."""
+    parameters = get_params(context)
+    for parameter in parameters:
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    return parameters
+
+
+def _process(parameter: Any, process: Callable[..., object], function: object, context: typer.Context, value: object) -> object:
+    is_list = isinstance(value, list | tuple)
+    given = value if isinstance(value, list | tuple) else [value]
+    if any(isinstance(each, str) for each in given) and (read := _reader_of(function, parameter)):
+        try:
+            converted = [read(each) if isinstance(each, str) else each for each in given]
+        except ValueError as error:
+            raise typer.BadParameter(str(error), ctx=context, param=parameter) from None
+        value = converted if is_list else converted[0]
+    return process(context, value)
+
+
+def _reader_of(function: object, parameter: Any) -> Reader | None:
+    kind = get_type_hints(function, include_extras=True).get(parameter.name)
+    declaration = next((each for each in get_args(kind) if isinstance(each, ParameterInfo)), None)
+    if declaration is not None and declaration.parser is not None:
+        return None
+    while get_origin(kind) in (Annotated, Union, UnionType, list):
+        kind = next(each for each in get_args(kind) if each is not NoneType)
+    metavar = (parameter.metavar or "").strip("[].")
+    if kind is float:
+        return values.duration if metavar == "SECONDS" else values.number
+    if kind is int:
+        return partial(values.size, unit=SIZE_UNITS[metavar]) if metavar in SIZE_UNITS else values.whole_number
+    if kind is Path or metavar in ("FILE", "OUT"):
+        return _path
+    choices = [member.value for member in kind] if isinstance(kind, type) and issubclass(kind, Enum) else []
+    choices += get_args(kind) if get_origin(kind) is Literal else ()
+    choices += metavar.split("|") if re.fullmatch(r"[a-z-]+(\|[a-z-]+)+", metavar) else ()
+    if choices and all(isinstance(each, str) for each in choices):
+        return partial(values.choice, choices=dict.fromkeys(choices))
+    if kind is str and declaration is not None and not declaration.case_sensitive:
+        return lambda text: text.strip().lower()
+    return None
+
+
+def _path(text: str) -> str:
+    return str(expand_path(text)) if text.startswith("~") else text

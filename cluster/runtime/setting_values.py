@@ -1,0 +1,216 @@
+"""Converts settings as people write them into the values that a pydantic model declares.
+
+The conversion follows the type and the name of each field, so it covers every setting, including those of services, without a list:
+a choice may have any letter case, a number whose name ends in a unit may have any unit, and `~` in a path is expanded.
+"""
+
+import os
+import tomllib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from enum import Enum
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Annotated, Literal, TypeVar, Union, get_args, get_origin
+
+from pydantic import BaseModel, ValidationError
+from pydantic_core import ErrorDetails
+
+from quorate.inputs import values
+from quorate.inputs.files import expand_path, read_text
+
+TIME_UNITS = {"us": "us", "ms": "ms", "s": "s", "seconds": "s", "minutes": "min", "hours": "h", "days": "d"}
+SIZE_UNITS = {"bytes": "B", "kib": "KiB", "mib": "MiB", "gib": "GiB"}
+"""The last words of a setting's name, with the unit of each."""
+
+Model = TypeVar("Model", bound=BaseModel)
+Location = tuple[int | str, ...]
+
+
+class WrittenFloat(float):
+    """A float that keeps its text, because `1.000` may have been meant as a thousand."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __repr__(self) -> str:
+        return str(self._text)
+
+
+def parse_toml(text: str) -> dict[str, object]:
+    """Raises ValueError, which quotes no value, if the text is not TOML."""
+    try:
+        return tomllib.loads(text, parse_float=WrittenFloat)
+    except RecursionError:
+        raise ValueError("not valid TOML: it is nested too deeply") from None
+    except ValueError as error:
+        raise ValueError(f"not valid TOML: {error}{_advice(text, str(error))}") from None
+
+
+def read_toml(path: Path) -> dict[str, object]:
+    """Raises OSError, or ValueError if the file is too large, is not text, or is not TOML."""
+    text = read_text(path)
+    if not text and path.stat().st_size:
+        raise ValueError("not valid TOML: the file holds nothing but a byte order mark")
+    return parse_toml(text)
+
+
+def _advice(text: str, problem: str) -> str:
+    number = problem.rpartition("at line ")[2].partition(",")[0]
+    line = text.split("\n")[int(number) - 1] if number.isdecimal() else ""
+    if any(quote in line for quote in "“”„‘’"):
+        return '; replace the typographic quotes with straight ones (")'
+    if any(letter.isspace() and letter not in " \t" for letter in line):
+        return "; replace the non-breaking space with an ordinary one"
+    if "\\" in line:
+        return "; put a path with backslashes in single quotes"
+    if "=" in line and problem.startswith(("Invalid value", "Expected newline", "Unclosed inline")):
+        return '; write true and false in lower case, and put text and values with a unit in quotes, as in "30s"'
+    return ""
+
+
+def load_values(model: type[Model], given: Mapping[str, object]) -> Model:
+    """Converts and validates the settings of one source. Raises ValueError that names every wrong setting."""
+    converter = Converter()
+    try:
+        loaded = model.model_validate(converter.convert(model, given))
+    except ValidationError as error:
+        raise ValueError(converter.explain(error, model)) from None
+    if converter.doubts:
+        raise ValueError("; ".join(converter.doubts))
+    return loaded
+
+
+class Converter:
+    """Converts the settings of one or more sources, of which the later wins. A value that it cannot read is left to pydantic."""
+
+    def __init__(self, *, missing: str = "Field required") -> None:
+        self._missing = missing
+        """What `explain` says of a required setting that was not given."""
+        self._problems: dict[Location, tuple[object, str]] = {}
+
+    @property
+    def doubts(self) -> list[str]:
+        """One sentence for each unreadable value that pydantic takes for a number or a path all the same, such as `true` or `1.000`."""
+        return [f"{_dotted(place)}: {problem}" for place, (value, problem) in self._problems.items() if _passes_pydantic(value)]
+
+    def convert(self, model: type[BaseModel], given: Mapping[str, object], place: Location = ()) -> dict[str, object]:
+        """Returns the settings under the model's own spelling of their names."""
+        names = {values.folded(name): name for name in model.model_fields}
+        result: dict[str, object] = {}
+        for written, value in given.items():
+            name = names.get(values.folded(written), written)
+            if name != written and (name in given or name in result or written in model.model_fields):
+                name = written  # Pydantic reports the second spelling, so that neither silently wins.
+            field = model.model_fields.get(name)
+            if field is None:
+                result[name] = value
+                continue
+            has_lower_bound = any(hasattr(rule, "ge") or hasattr(rule, "gt") for rule in field.metadata)
+            is_bounded_number = has_lower_bound and type(value) is int and -values.INTEGER_MAX <= value < 0
+            result[name] = value if is_bounded_number else self._value(field.annotation, value, (*place, name))
+        return result
+
+    def explain(self, error: ValidationError, model: type[BaseModel]) -> str:
+        """Names each wrong setting, what is wrong with it, and what it accepts."""
+        return "; ".join(self._explain(problem, model) for problem in error.errors())
+
+    def _value(self, annotation: object, value: object, place: Location) -> object:
+        kind = _bare(annotation)
+        origin, arguments = get_origin(kind), get_args(kind)
+        self._problems.pop(place, None)
+        if isinstance(value, Mapping) and isinstance(kind, type) and issubclass(kind, BaseModel):
+            return self.convert(kind, value, place)
+        if isinstance(value, Mapping) and origin in (dict, Mapping) and arguments:
+            return {key: self._value(arguments[1], each, (*place, key)) for key, each in value.items()}
+        if isinstance(value, str | list) and origin in (list, set, frozenset, tuple) and arguments[1:] in ((), (...,)) and arguments:
+            items = values.split_list(value) if isinstance(value, str) else value
+            return [self._value(arguments[0], each, (*place, index)) for index, each in enumerate(items)]
+        try:
+            return value if value is None else _scalar(kind, value, place)
+        except ValueError as error:
+            self._problems[place] = value, str(error)
+            return value
+
+    def _explain(self, problem: ErrorDetails, model: type[BaseModel]) -> str:
+        place = problem["loc"]
+        name = _dotted(place)
+        if place in self._problems:
+            return f"{name}: {self._problems[place][1]}"
+        if problem["type"] == "extra_forbidden":
+            return f"{name}: no such setting{_accepted(place, model)}"
+        if problem["type"] == "missing":
+            return f"{name}: {self._missing}"
+        message = problem["msg"].removeprefix("Value error, ")
+        return f"{name}: {message} (got {problem['input']!r:.80})" if name else message
+
+
+def _scalar(kind: object, value: object, place: Location) -> object:
+    if kind is bool:
+        return values.boolean(value)
+    if kind is int or kind is float:
+        return _number(value, str(place[-1]), is_whole=kind is int)
+    if kind is str and (type(value) is int or isinstance(value, WrittenFloat)):
+        return str(value)
+    if kind is Path and isinstance(value, str):
+        return str(expand_path(trimmed_path(value)))
+    with suppress(ValueError):  # Pydantic names the choices.
+        return values.choice(value, _choices(kind))
+    return value
+
+
+def trimmed_path(text: str) -> str:
+    """Removes surrounding spaces and the CR of a Windows environment file, unless a file really has that name."""
+    return text if os.path.exists(text) else text.strip()
+
+
+def _number(value: object, name: str, *, is_whole: bool) -> float:
+    unit = "" if "_per_" in name else name.removesuffix("_max").removesuffix("_min").rpartition("_")[2]
+    if unit in TIME_UNITS:
+        return values.whole_duration(value, TIME_UNITS[unit]) if is_whole else values.duration(value, TIME_UNITS[unit])
+    if unit in SIZE_UNITS and is_whole:
+        return values.size(value, SIZE_UNITS[unit])
+    if unit in SIZE_UNITS and isinstance(value, str) and value.rstrip()[-1:].isalpha():
+        return float(values.size(value) / values.BYTES[SIZE_UNITS[unit].lower()])
+    return values.whole_number(value) if is_whole else values.number(value)
+
+
+def _choices(kind: object) -> list[str]:
+    found: Iterable[object] = get_args(kind) if get_origin(kind) is Literal else ()
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        found = (member.value for member in kind)
+    return [each for each in found if isinstance(each, str)]
+
+
+def _passes_pydantic(value: object) -> bool:
+    """False for text such as "auto", which only the validator of a service can have accepted, and on purpose."""
+    try:
+        float(value)  # type: ignore[arg-type]
+    except OverflowError:
+        return True
+    except (TypeError, ValueError):
+        return str(value).startswith("~")
+    return True
+
+
+def _bare(annotation: object) -> object:
+    """Removes `Annotated` and `| None`."""
+    origin, arguments = get_origin(annotation), [each for each in get_args(annotation) if each is not NoneType]
+    if origin is Annotated or (origin in (Union, UnionType) and len(arguments) == 1):
+        return _bare(arguments[0])
+    return annotation
+
+
+def _dotted(place: Location) -> str:
+    return ".".join(map(str, place))
+
+
+def _accepted(place: Location, model: type[BaseModel]) -> str:
+    """The settings that exist beside an unknown one."""
+    kind: object = model
+    for name in place[:-1]:
+        if isinstance(kind, type) and issubclass(kind, BaseModel):
+            kind = _bare(kind.model_fields[str(name)].annotation) if name in kind.model_fields else None
+        else:  # The values of a table have one type, whatever their names.
+            kind = next((each for each in reversed(get_args(kind)) if each is not ...), None)
+    return f"; accepted: {', '.join(kind.model_fields)}" if isinstance(kind, type) and issubclass(kind, BaseModel) else ""

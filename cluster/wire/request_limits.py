@@ -1,0 +1,39 @@
+"""Refuses a request that is too large, or cannot be encoded, before it is copied or sent. Such an error is always definite."""
+
+from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
+from quorate.cluster.wire.errors import BadRequest, TooLarge
+from quorate.inputs.values import format_size
+
+UNENCODABLE = (OverflowError, TypeError, ValueError)
+"""What msgpack raises for an integer beyond 64 bits, an unknown type, invalid Unicode or too deep a nesting."""
+
+
+def exceeds(value: object, bytes_max: int) -> bool:
+    """Whether a value certainly encodes to more than `bytes_max` bytes. It copies nothing, and stops at the limit."""
+    left, waiting = bytes_max, [value]
+    while waiting and left >= 0:
+        each = waiting.pop()
+        if isinstance(each, (bytes, str, bytearray, memoryview)):
+            left -= len(each)
+        elif isinstance(each, (tuple, list, dict)):
+            left -= len(each)
+            if left >= 0:
+                waiting += (*each, *each.values()) if isinstance(each, dict) else each
+    return left < 0
+
+
+def check_size(value: object, what: str, bytes_max: int = COMMAND_BYTES_MAX) -> None:
+    """Raises TooLarge if `exceeds` holds. `what` names the value in the error."""
+    if exceeds(value, bytes_max):
+        raise too_large(what, bytes_max)
+
+
+def too_large(what: str, bytes_max: int) -> TooLarge:
+    return TooLarge(f"{what} is larger than the limit of {format_size(bytes_max)} ({bytes_max} bytes)")
+
+
+def unencodable(error: Exception) -> BadRequest:
+    """Returns the caller's error for one of UNENCODABLE."""
+    if isinstance(error, OverflowError):
+        return BadRequest("a number in the request is out of range: ids, revisions and counts are integers from 0 to 2**63 - 1")
+    return BadRequest(f"the request cannot be encoded: {error!s:.200}")
