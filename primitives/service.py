@@ -4,21 +4,24 @@ holder of a lock. All other state is stored in the keys of the key-value service
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from quorate.cluster.admin.caller import CALLER
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.runtime.services import Fact, HostingNode, Service
 from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.wire.needs import ANY_USER, Need
 from quorate.cluster.wire.rpc import Method
 from quorate.primitives.limiting.owner import METHOD, OwnedLimits
 from quorate.primitives.lock_methods import LockMethods
 
 if TYPE_CHECKING:
+    from aiohttp.web import RouteDef
     from pydantic import BaseModel
     from typer import Typer
 
 
 class PrimitivesService(Service):
     name = "primitives"
-    http_modules = ("quorate.primitives.survey",)
+    http_modules = ("quorate.primitives.lock_page",)
 
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
@@ -28,12 +31,21 @@ class PrimitivesService(Service):
     def methods(self) -> Mapping[str, Method]:
         return {METHOD: self._limits.method(), **self._locks.methods()}
 
+    def routes(self) -> "Iterable[RouteDef]":
+        from quorate.primitives.lock_page import route
+
+        return [route(self.node)]
+
+    def needs_of_route(self, method: str, path: str) -> Iterable[Need]:
+        """The page checks the right to read the keys of each lock that it shows."""
+        return ANY_USER
+
     def facts(self) -> Iterable[Fact]:
-        from quorate.primitives.survey import fact
+        from quorate.primitives.lock_page import fact
 
         for replica in self.node.replicas:
             if replica.group == DEFAULT_GROUP and isinstance(replica.machine, KeyValueMachine):
-                yield fact(replica.machine, with_names=not self.node.requires_users)
+                yield fact(replica.machine, CALLER.get())
 
     @classmethod
     def add_commands(cls, app: "Typer") -> None:

@@ -5,10 +5,8 @@ from dataclasses import dataclass
 from itertools import groupby
 
 from quorate.cluster.client.transaction import create_revision
-from quorate.cluster.runtime.services import Fact
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import KeyValue, RangeResult
-from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.primitives.places.keys import ahead, queue_of
 from quorate.primitives.places.place import PREFIX, Contender
 from quorate.primitives.places.store import Store
@@ -16,8 +14,6 @@ from quorate.primitives.places.store import Store
 KINDS = ("lock", "semaphore", "election")
 LISTED_MAX = 20_000
 """Contenders: more are not read."""
-GLANCED_MAX = 1_000
-"""The same where a node looks at them each second: that takes it some milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,26 +56,11 @@ async def survey(store: Store) -> tuple[list[Line], bool]:
                 break
             start = found.items[-1].key + b"\0"
         else:
-            return _lines(items), True
-    return _lines(items), False
+            return lines_of(items), True
+    return lines_of(items), False
 
 
-def fact(machine: KeyValueMachine, *, with_names: bool = True) -> Fact:
-    """Summarizes the locks that one replica knows. `with_names` adds the most contended lock and its holder."""
-    start, end = commands.prefix(f"{PREFIX}lock/".encode())
-    found = commands.decode_range(machine.query(commands.encode(commands.range(start, end, limit=GLANCED_MAX))))
-    lines = _lines(found.items)
-    waiting_count = sum(len(line.waiting) for line in lines)
-    how = f"{len(lines):,}{' or more' if found.more else ''} held" if lines else "none is held"
-    if waiting_count:
-        how += f", {waiting_count:,} waiting"
-    if waiting_count and with_names:
-        longest = max(lines, key=lambda line: len(line.waiting))
-        how += f", most for {longest.name}, held by {longest.holders[0].who}"
-    return Fact("Locks", how)
-
-
-def _lines(items: Sequence[KeyValue]) -> list[Line]:
+def lines_of(items: Sequence[KeyValue]) -> list[Line]:
     found = []
     for name, of_name in groupby(items, key=lambda item: item.key.rpartition(b"\0")[0]):
         if queue := queue_of(RangeResult(0, 0, False, tuple(of_name))):
@@ -89,9 +70,13 @@ def _lines(items: Sequence[KeyValue]) -> list[Line]:
 
 
 def line(kind: str, name: str, queue: Sequence[tuple[bytes, Contender]]) -> Line:
-    """Behind the first that has to wait everybody has to."""
-    holder_count = next((place for place, (_, each) in enumerate(queue) if ahead(queue[:place], each)), len(queue))
-    return Line(kind, name, queue, holder_count)
+    """Divides a queue into holders and waiters. Everybody behind the first waiter waits too."""
+    has_exclusive = False
+    for position, (_, each) in enumerate(queue):
+        if has_exclusive if each.is_shared else position >= max(1, each.permits):
+            return Line(kind, name, queue, position)
+        has_exclusive |= not each.is_shared
+    return Line(kind, name, queue, len(queue))
 
 
 async def take_away(store: Store, line: Line) -> None:

@@ -59,5 +59,9 @@ class Rights:
         after = bisect_right(starts, key)
         return (after > 0 and not b"" < ends[after - 1] <= key) or self._allows_all
 
+    def ranges(self, verb: Verb, group: str) -> list[tuple[bytes, bytes]]:
+        """Returns the granted ranges of keys, merged and in order."""
+        return list(zip(*self._ranges.get((verb, group), ((), ()))))
+
     def include(self, other: "Rights") -> bool:
         return all(self.allow(Need(*grant)) for grant in other._grants)

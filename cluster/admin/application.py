@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from aiohttp import web
 
+from quorate.cluster.admin.caller import CALLER
 from quorate.cluster.admin.exposition import METRICS_TYPE, exposition
 from quorate.cluster.admin.guard import METRICS, PROBES, HttpGuard, NotAllowed
 from quorate.cluster.admin.samples import Sample
@@ -29,18 +30,21 @@ def make_application(
         """Errors become JSON: with 400 where the caller has to ask otherwise, 503 where another node or time may do."""
         try:
             resource = request.match_info.route.resource
-            await guard.check(request, None if resource is None else paths[resource])
+            CALLER.set(await guard.check(request, None if resource is None else paths[resource]))
             return await handler(request)
         except NotAllowed as refusal:
             return error_response(refusal.status, "NotAllowed", str(refusal))
         except QuorateError as error:
-            status = 400 if isinstance(error, BadRequest | TooLarge) else 403 if isinstance(error, Forbidden) else 503
-            return error_response(status, error.code, error.message, definite=error.definite)
+            return error_response(status_of(error), error.code, error.message, definite=error.definite)
 
     application = web.Application(middlewares=[guarded])
     own = [*(web.get(path, serve_probe) for path in PROBES), web.get(METRICS, serve_metrics)]
     paths = {added.resource: route.path for route in (*own, *routes) for added in route.register(application.router)}
     return application
+
+
+def status_of(error: QuorateError) -> int:
+    return 400 if isinstance(error, BadRequest | TooLarge) else 403 if isinstance(error, Forbidden) else 503
 
 
 def error_response(status: int, code: str, message: str, *, definite: bool = True) -> web.Response:

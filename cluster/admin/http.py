@@ -29,6 +29,8 @@ PATHS = (*PROBES, METRICS)
 NOT_LOADED = "the HTTP routes cannot be loaded"
 IDLE_S_MAX = 75.0
 """Of a connection, which anybody can open. Load balancers commonly keep theirs for 60 s, and should be the first to close them."""
+LINE_BYTES_MAX = 16_384
+"""The limit of a request line. The key browser's addresses hold a key of up to 4 KiB, with three characters for each byte."""
 PLAIN_PROBE = re.compile(rb"GET (?P<path>/health|/ready) HTTP/1\.[01]\r\n(?:[^\r\n]+\r\n)*(?P<end>\r\n)?")
 """Matches a probe's request up to the end of any of its lines."""
 PLAIN_PROBE_BYTES_MAX = 4_096
@@ -91,7 +93,7 @@ class AdminServer:
         from quorate.cluster.admin.application import make_application
 
         application = make_application(self._probe, self._samples, self._routes(), self._guard)
-        runner = AppRunner(application, access_log=None, handle_signals=False, keepalive_timeout=IDLE_S_MAX)
+        runner = AppRunner(application, access_log=None, handle_signals=False, keepalive_timeout=IDLE_S_MAX, max_line_size=LINE_BYTES_MAX)
         await runner.setup()
         self._runner = runner
 

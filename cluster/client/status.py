@@ -98,6 +98,8 @@ class NodeStatus:
     """The node whose quota is in force."""
     is_over_quota: bool = False
     """True while writes that add data are refused."""
+    disk_size_bytes: int = 0
+    """The size of the file system that holds its data directory."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,1 +1,1 @@
-"""The page at a glance: `GET /` at the HTTP port of any node."""
+"""The dashboard: the web pages at the HTTP port of every node. See docs/dashboard.md."""

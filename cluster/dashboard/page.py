@@ -1,109 +1,183 @@
-"""Renders the page: can the cluster write, how many more nodes may fail, and what an operator should look at."""
+"""The pages about the whole cluster: the overview and the groups. Every node is asked for its status, as `quorate status` does it.
 
-from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime
+The answers are the same for all operators and name no key, so they may be shared between users. The rendered pages may not.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import NamedTuple
 
-from markupsafe import Markup
-
 from quorate.cluster.cli.output import duration
-from quorate.cluster.cli.overview import NodeView, View, low_disks, other_groups, sentence, spare
+from quorate.cluster.cli.overview import NodeView, View, sentence, spare, view_endpoints
+from quorate.cluster.dashboard import alarms, layout
+from quorate.cluster.dashboard.alarms import Alarm, Group
+from quorate.cluster.dashboard.charts import Histories
+from quorate.cluster.local.probe import call
+from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.runtime.activity import METHOD, Activity
 from quorate.cluster.runtime.services import Fact
-from quorate.cluster.verify.report import templating
+from quorate.cluster.tls.credentials import Credentials
+from quorate.cluster.wire.errors import QuorateError
 
-PACKAGE = "quorate.cluster.dashboard"
-DISK_FREE_MIN = 1 << 30
 BACKUP_AGE_MS_MAX = 26 * 3_600_000
-"""A daily backup is overdue then."""
-SYNC_US_MAX = 100_000
-"""A sync that takes so long delays every write; a little more, and leaders change."""
+"""A daily backup is overdue after this time."""
+FIRST_BACKUP_MS = 600_000
+"""A new cluster has this long to take its first backup, as in deploy/alerts.yaml."""
+OVERVIEW_GROUPS_MAX, PAGE_GROUPS_MAX = 6, 100
+
+
+class Details(NamedTuple):
+    """What is derived from the nodes' answers once, however many users look at it."""
+
+    groups: Sequence[Group]
+    """Groups with a problem come first, and those of services last."""
+    alarms: Sequence[Alarm]
+    charts: Sequence[tuple[str, str, str]]
+    """The title, the caption and the JSON data of each chart."""
+    without_history: Sequence[str]
 
 
 class Row(NamedTuple):
-    """One node, in words."""
+    """One node in the table of nodes."""
 
     name: str
     role: str
     kind: str
-    """"leader", "wrong" or empty: its colour."""
-    lag: str
-    disk: str
-    sync: str
-    uptime: str
-    release: str
+    """The CSS class of its role: "leader", "wrong" or empty."""
     client: str
+    lag: str = ""
+    store: str = ""
+    disk: str = ""
+    sync: str = ""
+    uptime: str = ""
+    release: str = ""
 
 
-def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice: str = "") -> str:
-    """`node` tells it, at that time. `notice`: why it knows no other."""
-    style = templating.source("style.css") + templating.source("dashboard.css", PACKAGE)
-    script = templating.source("dashboard.js", PACKAGE)
-    left = spare(view)
-    leader = view.leader
-    since_ms = leader.group.leadership_ms if leader is not None and leader.group is not None else 0
-    return (
-        templating.environment(PACKAGE)
-        .get_template("dashboard.html")
-        .render(
-            style=Markup(style),
-            script=Markup(script),
-            policy=f"{templating.policy(style, script)}; connect-src 'self'",
-            cluster=next((each.reported.cluster for each in view.nodes if each.reported), ""),
-            node=node,
-            notice=notice,
-            can_write=left is not None and left >= 0 and not view.refuses_writes,
-            spare=left,
-            leader=leader.name if leader is not None else "",
-            since=duration(since_ms),
-            state=sentence(view) if view.nodes else "",
-            groups=other_groups(view),
-            rows=[_row(view, each) for each in view.nodes],
-            alarms=list(_alarms(view)),
-            facts=_by_subject(view, [_last_backup(view, unix_ms), *facts]),
-            now=datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
-        )
+def survey(addresses: Sequence[str], credentials: Credentials, histories: Histories, unix_ms: Callable[[], int]) -> tuple[View, Details]:
+    """Asks all nodes, and blocks until they have answered or timed out."""
+
+    def ask(node: NodeView) -> Activity | None:
+        try:
+            return Activity.decode(call(node.client, METHOD, credentials=credentials))
+        except (QuorateError, TypeError, ValueError):  # An older release lacks the method.
+            return None
+
+    view = view_endpoints(addresses, credentials)
+    answering = [node for node in view.nodes if node.reported]
+    asked_ms = unix_ms()
+    with ThreadPoolExecutor(max(1, len(answering))) as pool:
+        activities = {node.name: activity for node, activity in zip(answering, pool.map(ask, answering)) if activity is not None}
+    return view, details_of(view, activities, histories, asked_ms)
+
+
+def details_of(view: View, activities: Mapping[str, Activity], histories: Histories, unix_ms: int) -> Details:
+    statuses = [node.reported for node in view.nodes if node.reported]
+    groups = [_group(view, name) for name in {name for status in statuses for name in status.groups}]
+    groups.sort(
+        key=lambda each: (each.is_available, not each.behind, each.name != DEFAULT_GROUP, each.name.startswith(OWN_GROUP), each.name)
+    )
+    silent = {node.client if node.name == "?" else node.name: node.problem for node in view.nodes if node.reported is None}
+    histories.update([node.name for node in view.nodes], activities, unix_ms)
+    charts = histories.charts(min((status.quota_bytes for status in statuses if status.quota_bytes), default=0))
+    return Details(
+        groups,
+        [*alarms.of_groups(groups), *alarms.of_nodes(statuses, silent), *alarms.of_activities(activities)],
+        [(chart.title, chart.caption, json.dumps(chart.data(), separators=(",", ":"))) for chart in charts],
+        [node.name for node in view.nodes if node.name not in activities],
     )
 
 
-def _by_subject(view: View, own: Iterable[Fact]) -> dict[str, list[Fact]]:
-    """With those that each node tells of itself; what several say stands once."""
-    told = (Fact(fact.what, fact.how, fact.is_alarming) for node in view.nodes if node.reported for fact in node.reported.facts)
+def _group(whole: View, name: str) -> Group:
+    view = View([replace(node, group_name=name) for node in whole.nodes], is_local=False)
+    replicas, leader = [node.group for node in view.nodes if node.group], view.leader
+    return Group(
+        name=name,
+        leader=leader.name if leader is not None else "",
+        term=max(replica.term for replica in replicas),
+        spare=spare(view),
+        commit=view.commit,
+        lag=max(map(view.lag, view.nodes)),
+        behind=view.behind,
+        failed=[node.name for node in view.nodes if node.role == "failed"],
+        key_count=max(replica.keys for replica in replicas),
+        is_low_on_disk=leader is not None and leader.group is not None and leader.group.refuses_writes,
+    )
+
+
+def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice: str = "", details: Details | None = None) -> str:
+    """Renders the overview as `node` sees it at that time. `notice` says why the node knows no other."""
+    details = details or details_of(view, {}, Histories(), unix_ms)
+    left, leader = spare(view), view.leader
+    reported = (Fact(fact.what, fact.how, fact.is_alarming) for each in view.nodes if each.reported for fact in each.reported.facts)
+    facts = list(dict.fromkeys([_last_backup(view, unix_ms), *facts, *reported]))
     subjects: dict[str, list[Fact]] = {}
-    for fact in dict.fromkeys([*own, *told]):
+    for fact in facts:
         subjects.setdefault(fact.what, []).append(fact)
-    return subjects
+    is_full = leader is not None and leader.reported is not None and leader.reported.is_over_quota
+    return layout.render(
+        "overview.html",
+        tab=layout.OVERVIEW,
+        node=node,
+        cluster=next((each.reported.cluster for each in view.nodes if each.reported), node),
+        notice=notice,
+        can_write=left is not None and left >= 0 and not view.refuses_writes and not is_full,
+        spare=left,
+        leader=leader.name if leader is not None else "",
+        since=duration(leader.group.leadership_ms if leader is not None and leader.group is not None else 0),
+        state=sentence(view) if view.nodes else "",
+        rows=[_row(view, each) for each in view.nodes],
+        alarms=sorted([*details.alarms, *alarms.of_facts(facts)], key=lambda alarm: not alarm.is_critical),
+        details=details,
+        groups=details.groups[:OVERVIEW_GROUPS_MAX],
+        facts=subjects,
+    )
+
+
+def render_groups(view: View, details: Details, query: layout.Query, *, node: str, notice: str) -> str:
+    """Renders the groups whose name contains the parameter `name`, beginning with the position `start`."""
+    name, start = query.get("name", b"").decode("utf-8", "replace").strip(), query.get("start", b"")[:9]
+    first = int(start) if start.isdigit() else 0
+    matching = [group for group in details.groups if name.lower() in group.name.lower()]
+    return layout.render(
+        "groups.html",
+        tab=layout.GROUPS,
+        node=node,
+        notice=notice,
+        name=name,
+        leaders=sorted(Counter(group.leader for group in details.groups).items()),
+        unknown={each.name: each.reported.unknown_groups for each in view.nodes if each.reported and each.reported.unknown_groups},
+        groups=matching[first : first + PAGE_GROUPS_MAX],
+        total=len(matching),
+        previous=max(0, first - PAGE_GROUPS_MAX) if first else None,
+        following=first + PAGE_GROUPS_MAX if first + PAGE_GROUPS_MAX < len(matching) else None,
+    )
 
 
 def _last_backup(view: View, unix_ms: int) -> Fact:
     if not view.last_backup_unix_ms:
-        return Fact("Last backup", "none is known", is_alarming=True)
+        is_due = any(node.reported and node.reported.uptime_ms > FIRST_BACKUP_MS for node in view.nodes)
+        return Fact("Last backup", "none is known", is_alarming=is_due)
     age_ms = max(0, unix_ms - view.last_backup_unix_ms)
     return Fact("Last backup", f"{duration(age_ms)} ago", is_alarming=age_ms > BACKUP_AGE_MS_MAX)
 
 
 def _row(view: View, node: NodeView) -> Row:
-    role, reported = view.role(node), node.reported
-    if reported is None:
-        return Row(node.name, role, "wrong", "", "", "", "", "", node.client)
-    kind = "leader" if node is view.leader else "" if role in ("follower", "learner") else "wrong"
-    sync = f"≤ {reported.sync_p99_us / 1_000:g} ms" if reported.sync_p99_us else ""
-    disk = f"{reported.disk_free_bytes / (1 << 30):,.1f} GiB" if reported.disk_free_bytes else ""
-    return Row(node.name, role, kind, f"{view.lag(node):,}", disk, sync, duration(reported.uptime_ms), reported.version, node.client)
-
-
-def _alarms(view: View) -> Iterator[str]:
-    """What one node says, and the sentence about the whole does not."""
-    yield from low_disks(view)
-    for node in view.nodes:
-        reported = node.reported
-        if reported is None:
-            continue
-        if reported.ready_detail:
-            yield f"{node.name} is not ready: {reported.ready_detail}"
-        if 0 < reported.disk_free_bytes < DISK_FREE_MIN and not reported.is_low_on_disk:
-            yield f"{node.name} has {reported.disk_free_bytes >> 20:,} MiB left on its disk"
-        if reported.sync_p99_us > SYNC_US_MAX:
-            yield f"the disk of {node.name} is slow: one write in a hundred took over {SYNC_US_MAX // 1_000} ms in the last minute"
-    releases = {node.reported.version for node in view.nodes if node.reported}
-    if len(releases) > 1:
-        yield f"the nodes run different releases: {', '.join(sorted(releases))}"
+    role, status = view.role(node), node.reported
+    if status is None:
+        return Row(node.name, role, "wrong", node.client)
+    share = f" ({status.store_bytes / status.quota_bytes:.0%})" if status.quota_bytes else ""
+    return Row(
+        node.name,
+        role,
+        "leader" if node is view.leader else "" if role in ("follower", "learner") else "wrong",
+        node.client,
+        lag=f"{view.lag(node):,}",
+        store=layout.size(status.store_bytes) + share if status.store_bytes or share else "",
+        disk=layout.size(status.disk_free_bytes) if status.disk_free_bytes else "",
+        sync=f"≤ {status.sync_p99_us / 1_000:g} ms" if status.sync_p99_us else "",
+        uptime=duration(status.uptime_ms),
+        release=status.version,
+    )

@@ -1,61 +1,111 @@
-"""Serves the page. Every node is asked for its status at that moment, as `quorate status` does it."""
+"""The routes of the dashboard. A page's modules are imported when it is first opened, so that other nodes do not carry them."""
 
 import asyncio
 from collections.abc import Iterable
-from importlib import import_module
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
+from quorate.cluster.admin.caller import current_caller
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.runtime.services import HostingNode, Service
 from quorate.cluster.wire.errors import QuorateError
+from quorate.cluster.wire.needs import ANY_USER, OPERATOR, Need
 
 if TYPE_CHECKING:
-    from aiohttp.web import Request, Response, RouteDef
+    from aiohttp.web import Response, RouteDef
     from pydantic import BaseModel
 
     from quorate.cluster.cli.overview import View
+    from quorate.cluster.dashboard.charts import Histories
+    from quorate.cluster.dashboard.layout import Query
+    from quorate.cluster.dashboard.page import Details
 
-KEPT_S = 1.0
-"""A page is shown again for so long, however many look at it."""
+KEPT_S, KEPT_S_PER_GROUP = 1.0, 0.005
+"""How long the nodes' answers are reused, however many users look at them. The cost of a status grows with the number of groups."""
+
+
+class _Survey(NamedTuple):
+    view: "View"
+    details: "Details"
+    notice: str
+    expires_s: float
 
 
 class DashboardService(Service):
     name = "dashboard"
-    http_modules = ("aiohttp.web",)
+    http_modules = ("quorate.cluster.dashboard.keys",)
 
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
-        self._making: asyncio.Task[str] | None = None
-        self._made_at = 0.0
+        self._asking: asyncio.Task[_Survey] | None = None
+        self._histories: Histories | None = None
 
     def routes(self) -> "Iterable[RouteDef]":
+        from quorate.cluster.dashboard import keys, layout
+
+        route = partial(layout.route, node=self.node.name)
+        return [
+            route(layout.OVERVIEW, self._overview, module="quorate.cluster.dashboard.page"),
+            route(layout.GROUPS, self._groups, module="quorate.cluster.dashboard.page"),
+            route(layout.KEYS, partial(keys.browse, self.node)),
+            route(layout.VALUE, partial(keys.download, self.node)),
+            route(layout.RUNBOOKS, self._runbooks, module="quorate.cluster.dashboard.runbooks"),
+            route(layout.LOGIN, self._log_in),
+        ]
+
+    def needs_of_route(self, method: str, path: str) -> Iterable[Need]:
+        """Each page checks its further rights itself, so that a refusal is a page that leads to those that the user may see."""
+        return ANY_USER
+
+    async def _overview(self, query: "Query") -> "Response":
+        from quorate.cluster.dashboard import layout, page
+
+        view, details, notice, _ = await self._survey()
+        node = self.node
+        return layout.respond(page.render(view, node.facts(), node=node.name, unix_ms=node.unix_ms(), notice=notice, details=details))
+
+    async def _groups(self, query: "Query") -> "Response":
+        from quorate.cluster.dashboard import layout, page
+
+        view, details, notice, _ = await self._survey()
+        return layout.respond(page.render_groups(view, details, query, node=self.node.name, notice=notice))
+
+    async def _runbooks(self, query: "Query") -> "Response":
+        from quorate.cluster.dashboard import layout, runbooks
+
+        return layout.respond(runbooks.render(self.node.name))
+
+    async def _log_in(self, query: "Query") -> "Response":
+        """Rejects the user `instead_of`. That is the only way to make a browser forget a password and ask for another."""
         from aiohttp import web
 
-        return [web.get("/", self._show)]
+        from quorate.cluster.admin.application import CHALLENGE
+        from quorate.cluster.dashboard import layout
 
-    async def _show(self, request: "Request") -> "Response":
-        from aiohttp import web
+        caller = current_caller()
+        if caller.has_secret and caller.request.user.encode() == query.get("instead_of"):
+            response = layout.respond(
+                layout.render("layout.html", tab="", node=self.node.name, problem="no other user logged in"), status=401
+            )
+            response.headers.update(CHALLENGE)
+            return response
+        return web.Response(status=303, headers={"Location": layout.OVERVIEW if all(map(caller.may, OPERATOR)) else layout.KEYS})
 
-        now = asyncio.get_running_loop().time()
-        if self._making is None or (self._making.done() and now - self._made_at > KEPT_S):
-            self._making = asyncio.create_task(self._make())
-        text = await asyncio.shield(self._making)
-        return web.Response(text=text, content_type="text/html", headers={"Cache-Control": "no-store"})
+    async def _survey(self) -> _Survey:
+        current_caller().check(OPERATOR)
+        asking, now_s = self._asking, asyncio.get_running_loop().time()
+        if asking is None or (asking.done() and (asking.exception() is not None or asking.result().expires_s < now_s)):
+            asking = self._asking = asyncio.create_task(self._ask())
+        return await asyncio.shield(asking)
 
-    async def _make(self) -> str:
-        # The page needs Typer and Jinja, which a node whose page nobody opens does without.
-        await asyncio.to_thread(import_module, "quorate.cluster.dashboard.page")
-        from quorate.cluster.cli.overview import View, view_endpoints
+    async def _ask(self) -> _Survey:
+        from quorate.cluster.dashboard import charts, page
 
+        addresses, notice = [], ""
         try:
-            members = self.node.replica(DEFAULT_GROUP).core.configuration.members
+            addresses = [member.client_address for member in self.node.replica(DEFAULT_GROUP).core.configuration.members]
         except QuorateError as error:
-            return self._render(View([], is_local=False), notice=error.message)
-        view = await asyncio.to_thread(view_endpoints, [member.client_address for member in members], self.node.credentials)
-        self._made_at = asyncio.get_running_loop().time()
-        return self._render(view)
-
-    def _render(self, view: "View", *, notice: str = "") -> str:
-        from quorate.cluster.dashboard.page import render
-
-        return render(view, self.node.facts(), node=self.node.name, unix_ms=self.node.unix_ms(), notice=notice)
+            notice = error.message
+        self._histories = self._histories or charts.Histories()
+        view, details = await asyncio.to_thread(page.survey, addresses, self.node.credentials, self._histories, self.node.unix_ms)
+        return _Survey(view, details, notice, asyncio.get_running_loop().time() + KEPT_S + KEPT_S_PER_GROUP * len(details.groups))

@@ -161,6 +161,7 @@ class HttpConfig(Section):
     listen: Address = "127.0.0.1:0"
     enabled: bool = True
     hosts: tuple[Host, ...] = Field(default=(), description="further names under which it is asked: those of a load balancer, say")
+    show_keys: Literal["auto", "always", "never"] = Field(default="auto", description="to whom the dashboard shows keys and locks")
 
 
 class TlsConfig(Section):

@@ -5,6 +5,7 @@ are written out. A name of the release before stands beside the one that replace
 """
 
 import os
+import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +15,7 @@ from quorate.cluster.admin.samples import Distribution, Sample
 from quorate.cluster.runtime.peers import PeerNetwork
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.storage.commit import SYNC_NS_BOUNDS, Counters
+from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS, RequestMeters
 from quorate.protocols.core import Status
 
 PREFIX = "quorate_"
@@ -24,6 +26,9 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "up": ("gauge", "1 while the process runs; labels say what runs"),
     "client_connections": ("gauge", "open client connections"),
     "connections_refused": ("counter", "connections refused for want of open files"),
+    "requests": ("counter", "client requests by kind (write, read, other), without pings, logins and status requests"),
+    "requests_failed": ("counter", "client requests that were answered with an error, redirections to the leader included"),
+    "request_duration_seconds": ("histogram", "time from the arrival of a write or read to its reply, estimated from a sample under load"),
     "certificate_expiry_timestamp_seconds": ("gauge", "when each part of the node's certificate chain expires"),
     "tls_files_unusable": ("gauge", "1 while the newest certificate files cannot be used"),
     "tls_handshakes_failed": ("counter", "connections that ended at the TLS handshake"),
@@ -117,6 +122,23 @@ def of_disk(data: Path) -> Iterator[Reading]:
         found = os.statvfs(data)
         yield "disk_free_bytes", {}, found.f_bavail * found.f_frsize
         yield "disk_size_bytes", {}, found.f_blocks * found.f_frsize
+
+
+def disk_size_bytes(data: Path) -> int:
+    """Returns 0 if the directory is gone."""
+    try:
+        return shutil.disk_usage(data).total
+    except OSError:
+        return 0
+
+
+def of_requests(meters: RequestMeters) -> Iterator[Reading]:
+    bounds = [bound / NS_PER_S for bound in LATENCY_NS_BOUNDS]
+    for kind, meter in (("write", meters.writes), ("read", meters.reads)):
+        yield "requests", {"kind": kind}, meter.count
+        yield "request_duration_seconds", {"kind": kind}, Distribution(bounds, list(meter.bucket_counts), meter.sum_ns / NS_PER_S)
+    yield "requests", {"kind": "other"}, meters.others.count
+    yield "requests_failed", {}, meters.failed_count
 
 
 class RecentSyncs:

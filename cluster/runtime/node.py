@@ -13,6 +13,7 @@ from functools import partial
 from quorate.cluster.admin.samples import Sample
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDER_OWN_GROUPS
 from quorate.cluster.runtime import engines, logs, metrics
+from quorate.cluster.runtime.activity import ActivityRecorder, Readings
 from quorate.cluster.runtime.addresses import AddressRecorder, announces_addresses
 from quorate.cluster.runtime.alignment import MemberAlignment
 from quorate.cluster.runtime.backup_rpc import BackupService
@@ -82,6 +83,7 @@ class Node(ServingNode):
         self._started: set[asyncio.Task[None]] = set()
         """What services have started and has not ended."""
         self._ports = Ports(self, self._environment, self._security, self._services, self._outbox)
+        self._activity = ActivityRecorder(self, self._ports.meters, self._activity_readings)
         self._reserve = DiskReserve(self, config, partial(self._environment.free_bytes, config.data))
         self._tasks: asyncio.TaskGroup
         self._detail = "starting"
@@ -108,10 +110,6 @@ class Node(ServingNode):
     @property
     def credentials(self) -> Credentials:
         return self._security.credentials
-
-    @property
-    def requires_users(self) -> bool:
-        return self.config.access.mode == "required"
 
     def service_of(self, group: str) -> Service:
         machine = self.config.of_group(group).machine
@@ -202,6 +200,7 @@ class Node(ServingNode):
             "ready_detail": detail,
             "http_address": self._ports.http_address,
             "disk_free_bytes": self._environment.free_bytes(self.config.data),
+            "disk_size_bytes": metrics.disk_size_bytes(self.config.data),
             "facts": [{"what": fact.what, "how": fact.how, "is_alarming": fact.is_alarming} for fact in self._security.facts()],
             "data_directory": self._directory.path,
             "is_low_on_disk": self._reserve.is_low,
@@ -280,6 +279,7 @@ class Node(ServingNode):
         yield "up", {"node": self.config.node, "version": VERSION}, 1
         yield "client_connections", {}, len(self._ports.connections)
         yield "connections_refused", {}, self._ports.limit.refused_count
+        yield from metrics.of_requests(self._ports.meters)
         yield "last_backup_timestamp_seconds", {}, self._directory.last_backup_unix_ms / 1000
         yield "disk_low", {}, self._reserve.is_low
         yield from self.quota.readings()
@@ -289,6 +289,15 @@ class Node(ServingNode):
         yield from metrics.of_log(self._journal.counters)
         for replica in self.groups.values():
             yield from metrics.of_group(replica)
+
+    def _activity_readings(self) -> Readings:
+        access = self._security.access
+        return Readings(
+            corrupt_frame_count=self._network.corrupt_count,
+            failed_handshake_count=self._security.failed_handshakes.count,
+            refusal_count=access.audit.refusal_count if access is not None else 0,
+            store_bytes=self.quota.used_bytes,
+        )
 
     # Life.
 
@@ -345,6 +354,9 @@ class Node(ServingNode):
         self._ports.methods = self._methods()
         if self._environment.has_ports:
             await self._ports.listen(self._network)
+            if self._environment.records_activity:
+                self._ports.meters.measure(self._ports.methods)
+                self.start(self._activity.keep_recording())
         serving = asyncio.create_task(self._host())
         stopping = asyncio.create_task(self._stopping.wait())
         try:
@@ -477,6 +489,7 @@ class Node(ServingNode):
         methods = ClientService(self).methods() | DigestService(self).methods() | backups.methods()
         methods |= self._security.methods()
         methods |= self._upgrade.methods()
+        methods |= self._activity.methods()
         if self.config.faults.admin:
             methods |= FaultService(self.clock, self.faulty_files).methods()
         for service in self._services:

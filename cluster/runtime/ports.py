@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from quorate.cluster.admin.guard import HttpGuard
 from quorate.cluster.admin.http import PATHS, AdminServer
 from quorate.cluster.runtime import logs
+from quorate.cluster.runtime.clock import boot_ns
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.open_files import ConnectionLimit
 from quorate.cluster.runtime.peers import PeerNetwork
@@ -18,6 +19,7 @@ from quorate.cluster.runtime.services import Service
 from quorate.cluster.tls.listening import Port, TlsListener
 from quorate.cluster.tls.node import Listening, listen
 from quorate.cluster.wire.errors import BadRequest, Forbidden, Unavailable
+from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
 from quorate.cluster.wire.tcp import hosts_to_listen_on, split_address
 
@@ -38,6 +40,7 @@ class Ports:
         """What clients may call; set before the first of them comes."""
         self.connections: dict[ServerConnection, None] = {}
         self.limit = ConnectionLimit(group_count=1 + len(node.config.groups))
+        self.meters = RequestMeters(boot_ns)
         self.http_address = ""
         self._node = node
         self._config = node.config
@@ -98,6 +101,8 @@ class Ports:
             self._security.tls,
             self._security.access,
             lambda method, path: owners[path].needs_of_route(method, path),
+            self._config.http.show_keys,
+            lambda: [each.getsockname()[0] for each in self._clients.sockets] if self._clients is not None else [],
         )
         node = self._node
         modules = [module for service in self._services for module in service.http_modules]
@@ -108,7 +113,9 @@ class Ports:
         host, port = split_address(self._config.client.listen)
         hosts = await hosts_to_listen_on(host, self._resolve)
         served = Port(
-            lambda: ServerConnection(self.methods, outbox=self._outbox, on_open=self._on_open, on_closed=self._on_closed),
+            lambda: ServerConnection(
+                self.methods, outbox=self._outbox, on_open=self._on_open, on_closed=self._on_closed, meters=self.meters
+            ),
             self._refusal_of_client,
             closing_frame(Forbidden(f"{self._config.node} speaks TLS on this port: give --authority FILE, or set QUORATE_AUTHORITY")),
         )

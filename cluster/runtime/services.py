@@ -62,11 +62,6 @@ class HostingNode(ABC):
         """BadRequest names the groups there are; Unavailable while the node is not part of a cluster yet."""
 
     @property
-    def requires_users(self) -> bool:
-        """Whether access is controlled. Facts must then name no key, because every operator sees them."""
-        return False
-
-    @property
     def credentials(self) -> Credentials:
         """With which it is a client of the other nodes, with all rights."""
         return Credentials()
@@ -184,7 +179,7 @@ class Service:
         return ()
 
     def facts(self) -> Iterable[Fact]:
-        """What people want to know of it at a glance."""
+        """Returns lines for the dashboard. Every operator sees them, so they must not name keys that the viewer may not read."""
         return ()
 
     def status(self, replica: "Replica") -> Mapping[str, object]:

@@ -138,6 +138,7 @@ class Host:
             in_background=lambda work: work(),
             steps_journal=self._steps.put,
             make_core=self._make_core,
+            records_activity=False,
             on_hosting=lambda: None,
         )
         self.node = Node(self.config, around)

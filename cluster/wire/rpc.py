@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol, cast
 import msgpack
 
 from quorate.cluster.wire.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, to_wire
+from quorate.cluster.wire.meters import RequestMeters, Timing
 from quorate.cluster.wire.needs import Needs
 from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.tcp import descriptor, end_if_silent, join_address
@@ -325,11 +326,16 @@ class ServerConnection(Stream):
         outbox: Outbox | None = None,
         on_open: Callable[["ServerConnection"], None] | None = None,
         on_closed: Callable[["ServerConnection"], None] | None = None,
+        meters: RequestMeters | None = None,
     ) -> None:
         super().__init__(frame_size_max=frame_size_max, elements_max=CLIENT_ELEMENTS_MAX, outbox=outbox)
         self._methods = methods
         self._opened = on_open
         self._ended = on_closed
+        self._meters = meters
+        self._meter_of = (meters.by_method if meters is not None else {}).get
+        self._timings: dict[int, Timing] = {}
+        """The requests in flight that are being timed, by id."""
         self.caller: Caller | None = None
         self.in_flight = 0
         """Requests read and not yet answered."""
@@ -364,6 +370,10 @@ class ServerConnection(Stream):
         if method is None:
             self.fail(request_id, BadRequest(f"unknown method {name!r:.100}; known: {', '.join(sorted(self._methods))}"))
             return
+        if (meter := self._meter_of(name)) is not None:
+            meter.count += 1
+            if meter.count >= meter.next_timed_count:
+                self._timings[request_id] = meter.start()
         if tuple(map(type, params)) != method.types:
             want, got = (", ".join(kind.__name__ for kind in kinds) for kinds in (method.types, map(type, params)))
             self.fail(request_id, BadRequest(f"{name} takes ({want}), not ({got})"))
@@ -396,11 +406,21 @@ class ServerConnection(Stream):
         # Packed first: a result that cannot be packed has not been answered yet, and whoever made it may say so.
         frame = pack((RESPONSE, request_id, None, result))
         self.in_flight -= 1
+        if request_id in self._timings:
+            self._stop_timing(request_id)
         self.send(frame)
 
     def fail(self, request_id: int, error: QuorateError) -> None:
         self.in_flight -= 1
+        if request_id in self._timings:
+            self._stop_timing(request_id)
+        if self._meters is not None:
+            self._meters.failed_count += 1
         self.send(pack((RESPONSE, request_id, to_wire(error), None)))
+
+    def _stop_timing(self, request_id: int) -> None:
+        timing = self._timings.pop(request_id)
+        timing.meter.stop(timing)
 
     def notify(self, method: str, params: list[object]) -> None:
         self.send(pack((NOTIFICATION, method, params)))

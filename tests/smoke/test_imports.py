@@ -108,7 +108,11 @@ def test_a_node_imports_no_command_and_aiohttp_only_for_a_request_that_is_not_a_
     assert "quorate.protocols.raft" in imported
     assert [] == among(imported, NOT_FOR_NODES)
 
-    assert [200, 200] == [http_status(cluster, path) for path in ("/metrics", "/")]
+    assert 200 == http_status(cluster, "/metrics")
+    for_pages = ("jinja2", "markdown_it", "quorate.cluster.dashboard.page", "typer")
+    assert [] == among(modules_in(cluster.log_path("n1").read_text()), for_pages)
+
+    assert 200 == http_status(cluster, "/")
     assert "aiohttp" in modules_in(cluster.log_path("n1").read_text())
 
 

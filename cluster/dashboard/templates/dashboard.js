@@ -1,21 +1,208 @@
 "use strict";
-// The server renders the whole page anew; its main part takes the place of the old one.
+// Keeps the page current and draws its charts. The node renders all text, and this script never builds markup from a string.
 const PERIOD_MS = 2000;
+const TIMEOUT_MS = 10000;
 
-async function refresh() {
-  try {
-    if (document.hidden) return;
-    const answer = await fetch("/", {signal: AbortSignal.timeout(5 * PERIOD_MS)});
-    if (!answer.ok) throw new Error(answer.statusText);
-    const page = new DOMParser().parseFromString(await answer.text(), "text/html");
-    document.title = page.title;
-    document.querySelector("main").replaceWith(page.querySelector("main"));
-  } catch {
-    document.title = "no answer - quorate";
-    document.querySelector(".lost").hidden = false;
-  } finally {
-    setTimeout(refresh, PERIOD_MS);
+// Refreshing
+
+// Changes `old` to look like `fresh`. Nodes that stay are not replaced, so focus, scroll position and open details survive.
+function morph(old, fresh) {
+  if (old.nodeType !== Node.ELEMENT_NODE) {
+    if (old.data !== fresh.data && !isSelected(old)) old.data = fresh.data;
+    return;
+  }
+  if (old.matches("form")) return;
+  for (const name of old.getAttributeNames()) if (name !== "open" && !fresh.hasAttribute(name)) old.removeAttribute(name);
+  for (const {name, value} of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  if (old.matches(".chart")) return;
+  const [before, after] = [identified(old), identified(fresh)];
+  for (const [identity, child] of before) if (!after.has(identity)) child.remove();
+  let position = old.firstChild;
+  for (const [identity, child] of after) {
+    const kept = before.get(identity);
+    if (kept) morph(kept, child);
+    if (kept && kept === position) position = position.nextSibling;
+    else old.insertBefore(kept ?? child, position);
   }
 }
 
-setTimeout(refresh, PERIOD_MS);
+// Identifies each child by its data-key, or else by its position among the children of its kind since the last child with a key.
+function identified(parent) {
+  const children = new Map();
+  let lastKey = "";
+  for (const child of parent.childNodes) {
+    lastKey = child.dataset?.key ?? lastKey;
+    let number = 0;
+    while (children.has(`${child.nodeName} ${number} ${lastKey}`)) number += 1;
+    children.set(`${child.nodeName} ${number} ${lastKey}`, child);
+  }
+  return children;
+}
+
+function isSelected(node) {
+  const selection = getSelection();
+  return !selection.isCollapsed && selection.containsNode(node, true);
+}
+
+const policyOf = (page) => page.querySelector("meta[http-equiv]").content;
+let answeredAt = new Date();
+
+async function refresh() {
+  const [main, lost] = [document.querySelector("main"), document.querySelector(".lost")];
+  try {
+    if (document.hidden) return;
+    // An address that was typed with a user and password cannot be fetched.
+    const answer = await fetch(location.origin + location.pathname + location.search, {signal: AbortSignal.timeout(TIMEOUT_MS)});
+    if (answer.status >= 500) throw new Error(answer.statusText);
+    const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+    // The login has ended, or the node was upgraded and has another script.
+    if (!page.querySelector("main") || policyOf(page) !== policyOf(document)) {
+      main.removeAttribute("data-live");
+      location.reload();
+      return;
+    }
+    document.title = page.title;
+    morph(main, page.querySelector("main"));
+    drawCharts();
+    answeredAt = new Date();
+    lost.hidden = true;
+  } catch {
+    document.title = "no answer - quorate";
+    lost.querySelector("time").textContent = timeOfDay(answeredAt);
+    lost.hidden = false;
+  } finally {
+    if (main.hasAttribute("data-live")) setTimeout(refresh, PERIOD_MS);
+  }
+}
+
+// Charts
+
+const HEIGHT = 150, TOP = 8, BOTTOM = 20, LEFT = 58, RIGHT = 6, LETTER_WIDTH = 6.5;
+const COLOR_COUNT = 6;
+const BYTE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
+const digits = (value) => value.toLocaleString("en-US", value >= 1000 ? {maximumFractionDigits: 0} : {maximumSignificantDigits: 3});
+const compact = (value) => value.toLocaleString("en-US", {notation: "compact", maximumSignificantDigits: 3});
+const bytePower = (value) => Math.min(Math.floor(Math.log2(Math.max(value, 1)) / 10), BYTE_UNITS.length - 1);
+const timeOfDay = (time) => new Date(time).toLocaleTimeString("en-GB");
+const FORMATS = {
+  rate: (value, number) => `${number(value)}/s`,
+  ms: (value) => value >= 1000 ? `${digits(value / 1000)} s` : `${digits(value)} ms`,
+  count: (value, number) => number(value),
+  bytes: (value) => `${digits(value / 1024 ** bytePower(value))} ${BYTE_UNITS[bytePower(value)]}`,
+};
+// The distance of the cursor from the newest point, in slots. All charts share it, and it is null while there is no cursor.
+let cursor = null;
+
+function add(parent, name, attributes = {}, text = "") {
+  const isDrawing = name === "svg" || parent instanceof SVGElement;
+  const child = isDrawing ? document.createElementNS("http://www.w3.org/2000/svg", name) : document.createElement(name);
+  for (const [attribute, value] of Object.entries(attributes)) child.setAttribute(attribute, value);
+  child.textContent = text;
+  return parent.appendChild(child);
+}
+
+// Returns a round distance between grid lines, of which at most four reach `largest`.
+function gridStep(largest, unit) {
+  const scale = unit === "bytes" ? 1024 ** bytePower(largest / 4) : 1;
+  const least = largest / 4 / scale;
+  const steps = unit === "bytes" ? [2 ** Math.ceil(Math.log2(least))] : [1, 2, 5, 10].map((each) => each * 10 ** Math.floor(Math.log10(least)));
+  return steps.find((each) => each >= least) * scale;
+}
+
+function drawChart(element) {
+  const chart = JSON.parse(element.dataset.chart);
+  const format = FORMATS[chart.unit];
+  const width = element.clientWidth;
+  const last = chart.series[0].values.length - 1;
+  const largest = Math.max(chart.unit === "ms" ? 1 : 4, chart.limit, ...chart.series.flatMap((series) => series.values));
+  const step = gridStep(largest, chart.unit);
+  const lineCount = Math.ceil(largest / step);
+  const x = (index) => LEFT + (width - LEFT - RIGHT) * index / last;
+  const y = (value) => HEIGHT - BOTTOM - (HEIGHT - BOTTOM - TOP) * value / (lineCount * step);
+  const timeAt = (index) => chart.end_ms - (last - index) * chart.step_ms;
+  const shown = last - (cursor ?? 0);
+
+  // The drawing itself stays, because a touch ends when its target is removed.
+  const svg = element.querySelector("svg") ?? add(element, "svg", {"aria-hidden": "true"});
+  svg.replaceChildren();
+  for (const [nodes, from, to] of chart.outages) {
+    const label = `no data: ${nodes.join(", ")}`;
+    add(svg, "rect", {class: "outage", x: x(from), y: TOP, width: x(to) - x(from), height: y(0) - TOP});
+    if (x(to) - x(from) > label.length * LETTER_WIDTH) add(svg, "text", {x: x(to) - 4, y: TOP + 26, "text-anchor": "end"}, label);
+  }
+  const rule = (name, value) => add(svg, "line", {class: name, x1: LEFT, x2: width - RIGHT, y1: y(value), y2: y(value)});
+  for (let line = 0; line <= lineCount; line += 1) {
+    rule("grid", line * step);
+    add(svg, "text", {x: LEFT - 6, y: y(line * step) + 4, "text-anchor": "end"}, format(line * step, compact));
+  }
+  const labelMs = width < 420 ? 180000 : 120000;
+  for (let index = 0; index <= last; index += 1) {
+    if (timeAt(index) % labelMs || x(index) > width - 18) continue;
+    add(svg, "line", {class: "grid", x1: x(index), x2: x(index), y1: TOP, y2: y(0) + 4});
+    add(svg, "text", {x: x(index), y: HEIGHT - 3, "text-anchor": "middle"}, timeOfDay(timeAt(index)).slice(0, 5));
+  }
+  if (chart.limit) {
+    rule("limit", chart.limit);
+    add(svg, "text", {class: "quota", x: LEFT + 4, y: y(chart.limit) + 13}, `quota ${format(chart.limit)}`);
+  }
+  if (cursor !== null) add(svg, "line", {class: "cursor", x1: x(shown), x2: x(shown), y1: TOP, y2: y(0)});
+
+  const legend = element.querySelector(".legend") ?? add(element, "div", {class: "legend"});
+  const fresh = legend.cloneNode();
+  for (const {name, color, values, is_dashed} of chart.series) {
+    const style = `color-${color % COLOR_COUNT}${is_dashed ? " dashed" : ""}`;
+    // After a gap the line starts again, with a stroke of no length so that a single point is visible.
+    const stroke = (value, index) => {
+      const point = `${x(index).toFixed(1)} ${y(value).toFixed(1)}`;
+      return (values[index - 1] ?? null) === null ? `M${point}h0` : `L${point}`;
+    };
+    const path = add(svg, "path", {class: style, d: values.map((value, index) => value === null ? "" : stroke(value, index)).join("")});
+    svg.insertBefore(path, svg.querySelector("path")); // The first series is drawn on top.
+    const value = values[shown];
+    if (cursor !== null && value !== null) add(svg, "circle", {class: style, cx: x(shown), cy: y(value), r: 3.5});
+    add(add(fresh, "span", {class: style}, `${name} `), "b", {}, value === null ? "–" : format(value, digits));
+  }
+  if (cursor !== null) {
+    const isLeft = shown < last / 2;
+    add(svg, "text", {class: "time", x: x(shown) + (isLeft ? 5 : -5), y: TOP + 12, "text-anchor": isLeft ? "start" : "end"}, timeOfDay(timeAt(shown)));
+  }
+  morph(legend, fresh);
+}
+
+function drawCharts() {
+  document.querySelectorAll(".chart").forEach(drawChart);
+}
+
+function moveCursor(element, distanceOf) {
+  const last = JSON.parse(element.dataset.chart).series[0].values.length - 1;
+  const distance = distanceOf(last);
+  cursor = distance === null ? null : Math.min(Math.max(Math.round(distance), 0), last);
+  drawCharts();
+}
+
+function onPointer(event) {
+  const element = event.target.closest?.(".chart");
+  if (element) {
+    const box = element.getBoundingClientRect();
+    moveCursor(element, (last) => last * (box.right - RIGHT - event.clientX) / (box.width - LEFT - RIGHT));
+  } else if (cursor !== null) {
+    cursor = null;
+    drawCharts();
+  }
+}
+
+function onKey(event) {
+  if (!event.target.matches(".chart") || event.altKey || event.ctrlKey || event.metaKey) return;
+  const [from, by] = [cursor ?? 0, event.shiftKey ? 15 : 1];
+  const distance = {ArrowLeft: from + by, ArrowRight: from - by, Home: Infinity, End: 0, Escape: null}[event.key];
+  if (distance === undefined) return;
+  event.preventDefault();
+  moveCursor(event.target, () => distance);
+}
+
+addEventListener("pointermove", onPointer);
+addEventListener("pointerdown", onPointer);
+addEventListener("keydown", onKey);
+addEventListener("resize", drawCharts);
+drawCharts();
+if (document.querySelector("main[data-live]")) setTimeout(refresh, PERIOD_MS);

@@ -136,7 +136,7 @@ class Phone:
         """Errors of scripts, violations of the policy, and the elements that are wider than the screen or scroll sideways."""
         found: list[str] = self.evaluate(f"""[...probe.errors, ...probe.violations, ...[...document.querySelectorAll("html, body *")]
           .filter((each) => each.getBoundingClientRect().right > {PHONE["width"]} + {TOUCH_PX}
-            || each.clientWidth && each.scrollWidth > each.clientWidth + {TOUCH_PX})
+            || !each.matches("input") && each.clientWidth && each.scrollWidth > each.clientWidth + {TOUCH_PX})
           .map((each) => `too wide: ${{each.cloneNode().outerHTML}}`)]""")
         return found
 

@@ -1,17 +1,20 @@
-"""The page at a glance in a real browser: it is live, fits a phone, fetches nothing from elsewhere, and says if the cluster can write."""
+"""The dashboard in a real browser: it is live, fits a phone, fetches nothing from elsewhere, and shows users' text as text."""
 
+import asyncio
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from quorate import Lock, connect
 from quorate.cluster.cli.overview import NodeView, View
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 from quorate.cluster.dashboard.page import render
 from quorate.cluster.runtime.services import Fact
 from tests.full.browser.chromium import Phone, missing, opened, phone
-from tests.support.cluster.processes import running_cluster
-from tests.support.waiting import until
+from tests.support.cluster.processes import STEADY, follower, running_cluster
+from tests.support.waiting import PATIENCE_S, until
 
 reason = missing()
 pytestmark = pytest.mark.skipif(bool(reason), reason=f"browser: {reason}")
@@ -105,3 +108,109 @@ async def test_the_page_of_a_real_node_changes_by_itself_and_says_when_that_node
         await shows("No answer from n1", answers=False)
 
     assert "no answer - quorate" == tab.evaluate("document.title")
+
+
+def legends(tab: Phone) -> list[str]:
+    found: list[str] = tab.evaluate('[...document.querySelectorAll(".legend")].map((each) => each.textContent)')
+    return found
+
+
+def chart(tab: Phone, title: str) -> dict[str, list[float | None]]:
+    charts = map(json.loads, tab.evaluate('[...document.querySelectorAll(".chart")].map((each) => each.dataset.chart)'))
+    return {series["name"]: series["values"] for each in charts if each["title"] == title for series in each["series"]}
+
+
+def follow(tab: Phone, text: str) -> None:
+    tab.open(tab.evaluate(f"[...document.links].find((each) => each.textContent.startsWith({json.dumps(text)})).href"))
+
+
+async def test_a_follower_charts_the_load_from_before_the_page_was_opened_and_an_outage_leads_to_its_runbook(
+    tmp_path: Path, tab: Phone
+) -> None:
+    with running_cluster(tmp_path / "cluster", settings=STEADY) as cluster:
+        leader, here = cluster.wait_leader(), follower(cluster)
+        [other] = set(cluster.names) - {leader, here}
+        async with connect(cluster.client_address(leader), timeout=PATIENCE_S) as client:
+            await asyncio.gather(*(client.put(f"key/{number}", "value") for number in range(200)))
+
+        def is_recorded() -> bool:
+            return sum(point[2][0] for point in cluster.call(leader, "dashboard_activity")[1]) >= 200
+
+        await until(is_recorded, "the leader has recorded the writes", blocking=True)
+        tab.open(f"http://{cluster.http_address(here)}/")
+        await until(lambda: any(chart(tab, "Latency")["Write p99"]) and chart(tab, "Store size")[other][-1], "charts", blocking=True)
+        assert any(chart(tab, "Requests")["Writes"])
+        assert "quota" in tab.text()
+
+        box = tab.evaluate('document.querySelector(".chart svg").getBoundingClientRect().toJSON()')
+        tab.call("Input.dispatchTouchEvent", type="touchStart", touchPoints=[{"x": box["x"] + 70, "y": box["y"] + 50}])
+        tab.call("Input.dispatchTouchEvent", type="touchEnd", touchPoints=[])
+        await until(lambda: legends(tab)[0].startswith("Writes –"), "a touch selects a time before the start", blocking=True)
+        tab.evaluate('document.querySelector(".chart").focus()')
+        tab.call("Input.dispatchKeyEvent", type="keyDown", key="End")
+        await until(lambda: "/s" in legends(tab)[0], "the End key selects the newest time", blocking=True)
+
+        cluster.kill(other)
+        await until(lambda: chart(tab, "Replication lag")[other][-2:] == [None, None], "the line has a gap", blocking=True)
+        assert any(chart(tab, "Store size")[other])
+        assert tab.evaluate('document.querySelectorAll(".outage").length')
+        assert f"{other} does not answer" in tab.text()
+        assert [] == tab.problems()
+        tab.open(tab.evaluate('document.querySelector(".alarms a").href'))
+
+        assert "A node is down" == tab.evaluate('document.querySelector(":target").textContent')
+        assert [] == tab.problems()
+
+
+async def test_keys_values_locks_and_holders_that_look_like_html_stay_text(
+    tmp_path: Path, tab: Phone, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    markup = """'"><img src=x onerror="probe.errors.push('ran')">&amp;"""
+    monkeypatch.setattr("quorate.primitives.places.waiter.this_process", lambda: f"<i>holder{markup}")
+
+    def check(*texts: str) -> None:
+        assert ([], 0) == (tab.problems(), tab.evaluate('document.querySelectorAll("img, i, main script").length'))
+        assert [] == [text for text in texts if text not in tab.text()]
+
+    with running_cluster(tmp_path / "cluster", nodes=1) as cluster:
+        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
+            await client.put(f"{markup}/{'long' * 900}", f"</code></pre><script>{markup}</script>" + "x" * 100_000)
+            await client.put("binary", bytes(range(256)))
+            tab.open(f"http://{cluster.http_address('n1')}/dashboard/locks")
+            async with Lock(f"name{markup}", on=client, ttl=300):
+                await until(lambda: "holder" in tab.text(), "a refresh brings the lock", blocking=True)
+                check(f"name{markup}", f"<i>holder{markup}")
+            follow(tab, "Keys")
+            check(f"{markup}/")
+            follow(tab, markup)
+            check("</code></pre><script>")
+            assert f"{markup}/" == tab.evaluate('document.querySelector("input").value')
+            follow(tab, "long")
+            check(f"</code></pre><script>{markup}</script>")
+            for text in ("default", "binary", "Groups"):
+                follow(tab, text)
+                check()
+
+
+async def test_a_refresh_keeps_scroll_position_focus_selection_and_typed_text(tmp_path: Path, tab: Phone) -> None:
+    with running_cluster(tmp_path / "cluster", nodes=1) as cluster:
+        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
+            await asyncio.gather(*(client.put(f"key-{number}", f"value-{number}") for number in range(10, 50)))
+            tab.open(f"http://{cluster.http_address('n1')}/dashboard/keys")
+            tab.evaluate("""
+              document.querySelector("input").value = "typed";
+              const row = document.querySelectorAll("tbody tr")[20];
+              row.querySelector("a").focus();
+              getSelection().selectAllChildren(row.querySelector(".preview"));""")
+            state = """[document.activeElement.textContent, String(getSelection()), document.querySelector("input").value,
+              Math.round(document.activeElement.getBoundingClientRect().top / 10), scrollY > 0]"""
+            before = tab.evaluate(state)
+            await client.put("key-30", "changed")
+            await client.delete("key-11")
+            await client.put("key-10+", "inserted above")
+            await until(lambda: "inserted above" in tab.text(), "the page has refreshed", blocking=True)
+
+            assert ["key-30", "value-30", "typed"] == before[:3] and before[-1]
+            assert before == tab.evaluate(state)
+            tab.evaluate("getSelection().removeAllRanges()")
+            await until(lambda: "changed" in tab.text(), "the text changes once it is no longer selected", blocking=True)

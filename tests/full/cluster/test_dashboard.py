@@ -1,4 +1,4 @@
-"""The page at a glance of a real node: while others of its cluster die, and while locks and transactions are in use."""
+"""The dashboard of a real node: while others die, while locks and transactions are in use, and beside nodes of the latest release."""
 
 import asyncio
 import re
@@ -10,7 +10,8 @@ from quorate.cluster.local import LocalCluster
 from quorate.primitives.survey import survey
 from quorate.transactions import Coordinator
 from tests.support.cluster.pages import fetch
-from tests.support.cluster.processes import running_cluster
+from tests.support.cluster.processes import running_cluster, wait_complete
+from tests.support.older_release import LATEST_RELEASE, install_older_release
 from tests.support.waiting import until
 
 
@@ -67,3 +68,16 @@ async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_tra
 
     assert f"2 held, 1 waiting, most for invoice/42, held by {invoice.holders[0].who}" == locks
     assert re.fullmatch(r"1 unfinished, the oldest since \d[\d.]* (ms|s|min)", transactions), transactions
+
+
+async def test_nodes_of_this_and_the_latest_release_show_each_other(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "cluster") as cluster:
+        cluster.start("n2", "n3", environment=install_older_release(tmp_path / "release", LATEST_RELEASE))
+        cluster.start("n1")
+        wait_complete(cluster)
+        async with connect(cluster.endpoints, timeout=60) as client:
+            await client.put("greeting", "hello")
+
+        await until(lambda: all("<b>1</b> more may fail" in fetch(cluster, name) for name in cluster.names), "all are shown", blocking=True)
+        await until(lambda: "No current history from n2, n3:" in fetch(cluster, "n1"), "the older nodes are named", blocking=True)
+        await until(lambda: "hello" in fetch(cluster, "n1", "/dashboard/keys"), "the key is listed", blocking=True)

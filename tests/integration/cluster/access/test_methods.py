@@ -59,6 +59,7 @@ TABLE = [
     *((OPERATOR, (method,)) for method in ("status", "security", "access_refused", "backup_piece", "fault_status", "finish_upgrade")),
     *((OPERATOR, (method, "none")) for method in ("snapshot", "digest", "backup")),
     (OPERATOR, ("backup_done",)),
+    (OPERATOR, ("dashboard_activity",)),
     (OPERATOR, ("reconfigure", "default", ["remove", "n9"])),
     (OPERATOR, ("transfer", "default", "n9")),
     (OPERATOR, ("fault_disk", {}, 1, "")),
@@ -179,6 +180,7 @@ async def test_no_odd_form_of_an_operation_reads_or_writes_a_key_beyond_the_righ
 async def test_each_route_lets_in_those_who_have_its_rights_and_nobody_else(tmp_path):
     one = "/transactions/" + "x" * 32
     routes = [("GET", "/", "operator"), ("GET", "/transactions", "operator"), ("GET", one, "participant")]
+    routes += [("GET", "/dashboard/groups", "operator")]
     routes += [("POST", path, "participant") for path in ("/transactions", f"{one}/branches", f"{one}/commit", f"{one}/rollback")]
     async with secured(tmp_path) as n1:
         users = {name: await n1.add(name, ROLES[name]) for name in ("operator", "participant", "both")}

@@ -42,7 +42,7 @@ def test_the_page_lists_every_metric() -> None:
     )
     assert [written(new) for new in OLD_NAMES] == re.findall(r"^\| `\w+` \| `(\w+)` \|$", page, re.MULTILINE)
     assert all(
-        name in {*map(written, METRICS), *GAUGES, f"{PREFIX}log_sync_duration_seconds_bucket"}
+        name in {*map(written, METRICS), *GAUGES, *(f"{PREFIX}{name}_bucket" for name in METRICS if METRICS[name][0] == "histogram")}
         for name in re.findall(r"quorate_\w+(?=[\[) ])", page)
     )
 
@@ -83,6 +83,7 @@ async def test_a_node_gives_them_all_in_base_units(tmp_path: Path) -> None:
     for name, (kind, _) in METRICS.items():
         assert (name in OF_PEERS) != (f"{written(name)}{'_count' if kind == 'histogram' else ''}" in values), name
     assert [1, 1, 1, 1, 1] == [values[PREFIX + name] for name in ("has_leader", "keys", "leases", "watches", "sessions")]
+    assert 'quorate_requests_total{kind="write"} 3.0' in text  # the session, the put and the lease
     assert 0 < values["quorate_disk_free_bytes"]
     assert values["quorate_log_syncs_total"] == values["quorate_log_sync_duration_seconds_count"] == values["quorate_log_sync_count_total"]
     assert 0 < values["quorate_log_sync_seconds_total"]

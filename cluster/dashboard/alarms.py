@@ -1,0 +1,168 @@
+"""Derives the active alarms from what the nodes report. Thresholds are those of deploy/alerts.yaml, and each alarm has a runbook."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from enum import Enum
+from typing import NamedTuple
+
+from quorate.cluster.client.status import NodeStatus
+from quorate.cluster.dashboard.layout import RUNBOOKS, size
+from quorate.cluster.runtime.activity import LEADER_CHANGES_COUNT, SLOT_MS, Activity, Totals
+from quorate.cluster.runtime.services import Fact
+
+DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN = 1 << 30, 0.2
+QUOTA_FRACTION_MAX = 0.8
+SYNC_US_MAX = 100_000
+"""A sync that takes this long delays every write, and a slightly longer one causes elections."""
+RATE_MINUTES, RATE_COUNT_MAX = 5, 30
+"""More failed handshakes or refused requests than this within these minutes are an alarm."""
+NAMES_SHOWN = 5
+
+
+class Runbook(Enum):
+    """The anchors of the sections of docs/runbooks.md."""
+
+    NO_LEADER = "no-leader"
+    NODE_DOWN = "a-node-is-down"
+    MANY_LEADERS = "leaders-change-often"
+    SLOW_DISK = "a-slow-disk"
+    BEHIND = "a-node-is-behind"
+    LOW_DISK = "low-on-disk"
+    QUOTA = "the-storage-quota-is-exceeded"
+    CORRUPT_FRAMES = "corrupt-frames"
+    NO_BACKUP = "no-recent-backup"
+    CERTIFICATE = "a-certificate-ends"
+    TLS_FILES = "tls-files-are-unusable"
+    HANDSHAKES = "handshakes-fail"
+    REFUSALS = "requests-are-refused"
+    TRANSACTIONS = "transactions-do-not-finish"
+    UNPROTECTED = "the-cluster-is-not-protected"
+    MIXED_RELEASES = "nodes-run-different-releases"
+    OTHER = "alarms"
+
+    @property
+    def link(self) -> str:
+        return f"{RUNBOOKS}#{self.value}"
+
+
+RUNBOOKS_OF_FACTS = {
+    "Last backup": Runbook.NO_BACKUP,
+    "Transactions": Runbook.TRANSACTIONS,
+    "certificates": Runbook.CERTIFICATE,
+    "new certificates": Runbook.TLS_FILES,
+    "security": Runbook.UNPROTECTED,
+}
+
+
+class Alarm(NamedTuple):
+    """A critical alarm means that writes are refused, or will be after the next failure."""
+
+    runbook: Runbook
+    text: str
+    is_critical: bool = False
+
+
+class Group(NamedTuple):
+    """One group across all nodes."""
+
+    name: str
+    leader: str
+    """Empty if no node leads the group."""
+    term: int
+    spare: int | None
+    """How many more voters may fail. It is negative if the leader cannot commit, and None without a leader."""
+    commit: int
+    lag: int
+    """The most entries that any node has not applied."""
+    behind: Mapping[str, int]
+    """The voters that are too far behind to count, with their lag."""
+    failed: Sequence[str]
+    """The nodes whose replica has stopped."""
+    key_count: int
+    is_low_on_disk: bool
+
+    @property
+    def is_available(self) -> bool:
+        return self.spare is not None and self.spare >= 0
+
+
+def of_groups(groups: Sequence[Group]) -> Iterator[Alarm]:
+    """Yields one alarm for all groups with the same problem."""
+    if names := [group.name for group in groups if not group.is_available]:
+        yield Alarm(Runbook.NO_LEADER, f"No leader with a quorum in {_groups(names)}.", is_critical=True)
+    if names := [group.name for group in groups if group.spare == 0]:
+        yield Alarm(Runbook.NODE_DOWN, f"The next failure of a voter stops {_groups(names)}.", is_critical=True)
+    if names := [group.name for group in groups if group.is_low_on_disk]:
+        text = f"A majority is low on disk, so new data is refused in {_groups(names)}. Reads and deletes continue."
+        yield Alarm(Runbook.LOW_DISK, text, is_critical=True)
+    for node in sorted({node for group in groups for node in group.failed}):
+        yield Alarm(
+            Runbook.NODE_DOWN, f"{node} has stopped its replica of {_groups([each.name for each in groups if node in each.failed])}."
+        )
+    for node in sorted({node for group in groups for node in group.behind}):
+        lags = {group.name: group.behind[node] for group in groups if node in group.behind}
+        yield Alarm(Runbook.BEHIND, f"{node} is {sum(lags.values()):,} entries behind in {_groups(list(lags))}.")
+
+
+def of_nodes(statuses: Sequence[NodeStatus], silent: Mapping[str, str]) -> Iterator[Alarm]:
+    """`silent` has the reason for each node that gave no status."""
+    for name, problem in silent.items():
+        yield Alarm(Runbook.NODE_DOWN, f"{name} does not answer ({problem}).")
+    for status in statuses:
+        yield from _of_node(status)
+    if with_quota := [status for status in statuses if status.quota_bytes]:
+        yield from _of_quota(max(with_quota, key=lambda status: (status.is_over_quota, status.store_bytes / status.quota_bytes)))
+    if len(releases := {status.version for status in statuses}) > 1:
+        yield Alarm(Runbook.MIXED_RELEASES, f"The nodes run different releases: {', '.join(sorted(releases))}.")
+
+
+def _of_node(status: NodeStatus) -> Iterator[Alarm]:
+    name, free_bytes = status.node, status.disk_free_bytes
+    if detail := status.ready_detail:
+        runbook = Runbook.NO_LEADER if "no leader" in detail else Runbook.BEHIND if "behind" in detail else Runbook.NODE_DOWN
+        yield Alarm(runbook, f"{name} is not ready: {detail}")
+    if status.is_low_on_disk:
+        yield Alarm(Runbook.LOW_DISK, f"{name} is low on disk: {free_bytes >> 20:,} MiB are free for {status.data_directory}.")
+    elif 0 < free_bytes < max(DISK_FREE_BYTES_MIN, status.disk_size_bytes * DISK_FREE_FRACTION_MIN):
+        of_all = f" of {size(status.disk_size_bytes)}" if status.disk_size_bytes else ""
+        yield Alarm(Runbook.LOW_DISK, f"{name} has {free_bytes >> 20:,} MiB left on its disk{of_all}.")
+    if status.sync_p99_us > SYNC_US_MAX:
+        text = f"The disk of {name} is slow: 1 % of its recent syncs took more than {SYNC_US_MAX // 1_000} ms."
+        yield Alarm(Runbook.SLOW_DISK, text)
+
+
+def _of_quota(status: NodeStatus) -> Iterator[Alarm]:
+    usage = f"{size(status.store_bytes)} of {size(status.quota_bytes)}"
+    if status.is_over_quota:
+        yield Alarm(Runbook.QUOTA, f"The storage quota is exceeded ({usage}): writes that add data are refused.", is_critical=True)
+    elif status.store_bytes > status.quota_bytes * QUOTA_FRACTION_MAX:
+        yield Alarm(Runbook.QUOTA, f"The store takes {status.store_bytes / status.quota_bytes:.0%} of the storage quota ({usage}).")
+
+
+def of_activities(activities: Mapping[str, Activity]) -> Iterator[Alarm]:
+    if names := sorted({group for activity in activities.values() for group in activity.unstable_groups}):
+        yield Alarm(Runbook.MANY_LEADERS, f"The leader of {_groups(names)} changed {LEADER_CHANGES_COUNT} times or more within an hour.")
+    refusal_count = 0
+    for node, activity in activities.items():
+        if count := _increase(activity, 10, lambda totals: totals.corrupt_frame_count):
+            yield Alarm(Runbook.CORRUPT_FRAMES, f"Damaged messages reached {node}: {count:,} in the last 10 minutes.")
+        if (count := _increase(activity, RATE_MINUTES, lambda totals: totals.failed_handshake_count)) > RATE_COUNT_MAX:
+            yield Alarm(Runbook.HANDSHAKES, f"{count:,} TLS handshakes failed at {node} in the last {RATE_MINUTES} minutes.")
+        refusal_count += _increase(activity, RATE_MINUTES, lambda totals: totals.refusal_count)
+    if refusal_count > RATE_COUNT_MAX:
+        yield Alarm(Runbook.REFUSALS, f"{refusal_count:,} requests lacked the necessary rights in the last {RATE_MINUTES} minutes.")
+
+
+def of_facts(facts: Iterable[Fact]) -> Iterator[Alarm]:
+    for fact in facts:
+        if fact.is_alarming:
+            yield Alarm(RUNBOOKS_OF_FACTS.get(fact.what, Runbook.OTHER), f"{fact.what[:1].upper()}{fact.what[1:]}: {fact.how}.")
+
+
+def _increase(activity: Activity, minutes: int, count_of: Callable[[Totals], int]) -> int:
+    since_ms = activity.unix_ms - minutes * 60_000
+    return sum(count_of(point.increase) for point in activity.points if point.slot * SLOT_MS > since_ms)
+
+
+def _groups(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
+    return f"{'group' if len(names) == 1 else 'groups'} {', '.join(names[:NAMES_SHOWN])}{more}"

@@ -1,0 +1,125 @@
+"""Combines the histories of all nodes into the series of the four charts, which dashboard.js draws. None is a gap in a series."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from quorate.cluster.runtime.activity import SLOT_COUNT, SLOT_MS, Activity, Point
+from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS
+
+LATE_SLOTS_MAX = 2
+"""The charts end at the last slot that all running nodes have recorded, but wait no longer than this for one of them."""
+
+
+class Series(NamedTuple):
+    """One line of a chart, with one value for each slot."""
+
+    name: str
+    color: int
+    values: list[float | None]
+    is_dashed: bool = False
+
+
+class Outage(NamedTuple):
+    """Consecutive slots in which nothing is known of some nodes while others were running, by their positions in a series."""
+
+    nodes: list[str]
+    first_index: int
+    last_index: int
+
+
+class Chart(NamedTuple):
+    """`unit` selects the format of values in dashboard.js. `limit` is drawn as a line unless it is 0."""
+
+    title: str
+    caption: str
+    unit: str
+    end_ms: int
+    outages: list[Outage]
+    series: list[Series]
+    limit: int = 0
+
+    def data(self) -> dict[str, object]:
+        return self._asdict() | {"step_ms": SLOT_MS, "series": [each._asdict() for each in self.series]}
+
+
+class Histories:
+    """The points that each node has reported. They are kept when a node stops or restarts, until they are ten minutes old."""
+
+    def __init__(self) -> None:
+        self._points: dict[str, dict[int, Point]] = {}
+        self._last_slot = 0
+
+    def update(self, nodes: Iterable[str], activities: Mapping[str, Activity], unix_ms: int) -> None:
+        now = unix_ms // SLOT_MS
+        self._points = {node: self._points.get(node, {}) for node in nodes}
+        newest = [now]
+        for node, activity in activities.items():
+            shift = int((unix_ms - activity.unix_ms) / SLOT_MS)  # The node's clock may be wrong.
+            self._points[node] |= {point.slot + shift: point for point in activity.points}
+            newest += [point.slot + shift for point in activity.points[-1:]]
+        self._last_slot = max(min(newest), now - LATE_SLOTS_MAX)
+        for node, points in self._points.items():
+            self._points[node] = {slot: points[slot] for slot in self._slots() if slot in points}
+
+    def _slots(self) -> range:
+        return range(self._last_slot - SLOT_COUNT + 1, self._last_slot + 1)
+
+    def charts(self, quota_bytes: int) -> list[Chart]:
+        slots, end_ms = self._slots(), self._last_slot * SLOT_MS
+        by_slot = [[points[slot] for points in self._points.values() if slot in points] for slot in slots]
+
+        def rates(name: str, color: int, count_of: Callable[[Point], int]) -> Series:
+            values = [round(sum(count_of(each) * 1000 / each.duration_ms for each in points), 1) if points else None for points in by_slot]
+            return Series(name, color, values)
+
+        def latencies(name: str, color: int, buckets_of: Callable[[Point], Sequence[Sequence[int]]]) -> list[Series]:
+            merged = [[bucket for point in points for bucket in buckets_of(point)] for points in by_slot]
+            return [
+                Series(f"{name} p99", color, [quantile_ms(buckets, 0.99) for buckets in merged]),
+                Series(f"{name} p50", color, [quantile_ms(buckets, 0.5) for buckets in merged], is_dashed=True),
+            ]
+
+        requests = [
+            rates("Writes", 0, lambda point: point.increase.write_count),
+            rates("Reads", 1, lambda point: point.increase.read_count),
+            rates("Other", 2, lambda point: point.increase.other_count),
+            rates("Errors", -1, lambda point: point.increase.failed_count),
+        ]
+        latency = [*latencies("Write", 0, lambda point: point.write_latencies), *latencies("Read", 1, lambda point: point.read_latencies)]
+        lags, sizes = [], []
+        for color, (node, own) in enumerate(self._points.items()):
+            reported = ([point.lags[node] for point in points if node in point.lags] for points in by_slot)
+            lags.append(Series(node, color, [sum(parts) if parts else None for parts in reported]))
+            sizes.append(Series(node, color, [own[slot].store_bytes if slot in own else None for slot in slots]))
+        outages = list(_outages(lags))
+        return [
+            Chart("Requests", "per second, at all nodes", "rate", end_ms, outages, requests),
+            Chart("Latency", "from arrival to reply", "ms", end_ms, outages, latency),
+            Chart("Replication lag", "committed entries that a node lacks", "count", end_ms, outages, lags),
+            Chart("Store size", "against the quota" if quota_bytes else "no quota is set", "bytes", end_ms, outages, sizes, quota_bytes),
+        ]
+
+
+def _outages(by_node: Sequence[Series]) -> Iterator[Outage]:
+    """The lines of healthy nodes coincide and would hide each other's gaps. A single slot is only a late timer."""
+    missing = [[each.name for each in by_node if each.values[index] is None] for index in range(SLOT_COUNT)]
+    for nodes, run in groupby(range(SLOT_COUNT), missing.__getitem__):
+        first, *rest = run
+        if rest and 0 < len(nodes) < len(by_node):
+            yield Outage(nodes, first, rest[-1])
+
+
+def quantile_ms(buckets: Iterable[Sequence[int]], fraction: float) -> float | None:
+    """Interpolates within the bucket that holds the quantile, as Prometheus does. Returns None if there was no request."""
+    counts: Counter[int] = Counter()
+    for index, count in buckets:
+        counts[min(index, len(LATENCY_NS_BOUNDS) - 1)] += count
+    rank = counts.total() * fraction
+    for index, count in sorted(counts.items()):
+        if rank <= count:
+            lower = LATENCY_NS_BOUNDS[index - 1] if index else 0
+            return round((lower + (LATENCY_NS_BOUNDS[index] - lower) * rank / count) / 1e6, 3)
+        rank -= count
+    return None

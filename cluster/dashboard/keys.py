@@ -1,0 +1,158 @@
+"""The key browser: the keys and folders under a prefix, and one key with its value. It never writes.
+
+A folder is a common prefix that ends with "/". A listing skips over each folder's keys, so its cost does not depend on their number.
+"""
+
+import re
+from codecs import getincrementaldecoder
+from itertools import accumulate
+from typing import NamedTuple
+
+from aiohttp import web
+
+from quorate.cluster.admin.application import status_of
+from quorate.cluster.dashboard import layout
+from quorate.cluster.dashboard.layout import Query
+from quorate.cluster.dashboard.reading import KeyReader
+from quorate.cluster.runtime.services import HostingNode
+from quorate.cluster.service import commands
+from quorate.cluster.service.commands import KeyValue
+from quorate.cluster.wire.errors import Forbidden
+from quorate.cluster.wire.needs import describe_range
+
+SEPARATOR = b"/"
+ROWS_MAX = 50
+CRUMBS_MAX = 16
+"""A key may consist of 4,096 separators, and each crumb's link repeats the key."""
+PREVIEW_BYTES_MAX = 80
+TEXT_BYTES_MAX, HEX_BYTES_MAX = 65_536, 4_096
+"""The parts of a value that its page shows. The download has all of it."""
+HEX_LINE_BYTES = 16
+CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
+
+
+class Row(NamedTuple):
+    """A key without its value, or a folder if `item` is None."""
+
+    path: bytes
+    item: KeyValue | None = None
+    size: int = 0
+    """The bytes of a key's value, or the number of keys in a folder."""
+    preview: str | None = None
+    """The beginning of the value, or None if the value is binary."""
+
+
+class DumpLine(NamedTuple):
+    """One line of a hexadecimal dump."""
+
+    offset: str
+    digits: str
+    letters: str
+
+
+class Value(NamedTuple):
+    """The beginning of a value, as text or as the lines of a hexadecimal dump."""
+
+    shown_bytes: int
+    text: str | None = None
+    lines: tuple[DumpLine, ...] = ()
+
+
+class StartingPoint(NamedTuple):
+    """A range that the user may read, with a link if it is a prefix or one key."""
+
+    description: str
+    link: str
+
+
+async def browse(node: HostingNode, query: Query) -> web.Response:
+    """Shows the key `key`, or lists `prefix` beginning at the name `start`."""
+    reader = KeyReader(node, query)
+    key, prefix = query.get("key"), query.get("prefix", b"")
+    readable = reader.readable()
+
+    def page(template: str, *, status: int = 200, problem: str = "", **values: object) -> web.Response:
+        crumbs = _crumbs(prefix if key is None else key)
+        values |= {"reader": reader, "prefix": key or prefix, "crumbs": crumbs}
+        text = layout.render(template, tab=layout.KEYS, node=node.name, package=layout.PACKAGE, problem=problem, **values)
+        return layout.respond(text, status=status)
+
+    starting_points = [_starting_point(reader.group, *bounds) for bounds in readable]
+    if key is None and not prefix and readable and readable != [(b"", b"")]:
+        return page("readable.html", starting_points=starting_points)
+    try:
+        await reader.admit(*(commands.prefix(prefix) if key is None else commands.single(key)))
+    except Forbidden as error:
+        return page("readable.html", status=status_of(error), problem=error.message, starting_points=starting_points)
+    if key is not None:
+        item = await _get(reader, key)
+        return page("key.html", status=200 if item else 404, item=item, value=item and _value(item.value))
+    start = query.get("start", b"")
+    rows, following = await list_prefix(reader, prefix, start)
+    total = (await reader.range(*commands.prefix(prefix), count_only=True)).total
+    return page("keys.html", rows=rows, total=total, start=start, following=following, hidden_bytes=prefix.rfind(SEPARATOR) + 1)
+
+
+async def download(node: HostingNode, query: Query) -> web.Response:
+    """Returns the value of `key` as a file, which a browser never displays."""
+    reader, key = KeyReader(node, query), query.get("key", b"")
+    await reader.admit(*commands.single(key))
+    if (item := await _get(reader, key)) is None:
+        return layout.respond(layout.render("layout.html", tab=layout.KEYS, node=node.name, problem="there is no such key"), status=404)
+    headers = layout.HEADERS | {"Content-Disposition": 'attachment; filename="value.bin"'}
+    return web.Response(body=item.value, content_type="application/octet-stream", headers=headers)
+
+
+async def list_prefix(reader: KeyReader, prefix: bytes, start: bytes) -> tuple[list[Row], bytes | None]:
+    """Returns one page of rows, and the `start` of the next page if there is one."""
+    position, end = prefix + start, commands.prefix(prefix)[1]
+    rows: list[Row] = []
+    while items := (await reader.range(position, end, limit=1)).items:
+        [item] = items
+        name, separator, _ = item.key[len(prefix) :].partition(SEPARATOR)
+        if len(rows) == ROWS_MAX:
+            return rows, name + separator
+        if separator:
+            folder, position = commands.prefix(prefix + name + separator)
+            rows.append(Row(folder, size=(await reader.range(folder, position, count_only=True)).total))
+        else:
+            position = item.key + b"\0"
+            rows.append(Row(item.key, item._replace(value=b""), len(item.value), _text(item.value, PREVIEW_BYTES_MAX)))
+    return rows, None
+
+
+async def _get(reader: KeyReader, key: bytes) -> KeyValue | None:
+    return next(iter((await reader.range(*commands.single(key))).items), None)
+
+
+def _text(value: bytes, bytes_max: int) -> str | None:
+    """Returns the beginning of a value, or None unless that is UTF-8 without control characters other than tabs and line ends."""
+    try:
+        text = getincrementaldecoder("utf-8")().decode(value[:bytes_max], final=len(value) <= bytes_max)
+    except UnicodeDecodeError:
+        return None
+    return None if CONTROL.search(text) else text
+
+
+def _value(value: bytes) -> Value:
+    if (text := _text(value, TEXT_BYTES_MAX)) is not None:
+        return Value(min(len(value), TEXT_BYTES_MAX), text)
+    shown = value[:HEX_BYTES_MAX]
+    parts = ((offset, shown[offset : offset + HEX_LINE_BYTES]) for offset in range(0, len(shown), HEX_LINE_BYTES))
+    lines = (DumpLine(f"{offset:04x}", part.hex(" "), re.sub(rb"[^ -~]", b".", part).decode()) for offset, part in parts)
+    return Value(len(shown), lines=tuple(lines))
+
+
+def _crumbs(path: bytes) -> list[tuple[bytes, bytes]]:
+    """Returns the name and the whole prefix of each folder on the way to `path`, and then those of the rest."""
+    *folders, rest = path.split(SEPARATOR, CRUMBS_MAX)
+    names = [*(folder + SEPARATOR for folder in folders), *([rest] if rest else [])]
+    return list(zip(names, accumulate(names)))
+
+
+def _starting_point(group: str, start: bytes, end: bytes) -> StartingPoint:
+    if (start, end) == commands.single(start):
+        link = layout.link(layout.KEYS, group=group, key=start)
+    else:
+        link = layout.link(layout.KEYS, group=group, prefix=start) if (start, end) == commands.prefix(start) else ""
+    return StartingPoint(describe_range(start, end), link)

@@ -1,0 +1,109 @@
+"""What all pages of the dashboard share: the frame, the security headers, query parameters and error pages.
+
+Pages are rendered on the node for each request, with everything escaped, and are never cached, because they differ from user to user.
+This module is also imported for /metrics, so Jinja is loaded only when a page is requested.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from importlib import import_module
+from urllib.parse import parse_qsl, urlencode
+
+from aiohttp import web
+
+from quorate.cluster.admin.application import status_of
+from quorate.cluster.admin.caller import CALLER
+from quorate.cluster.wire.errors import QuorateError
+from quorate.cluster.wire.needs import OPERATOR
+
+PACKAGE = "quorate.cluster.dashboard"
+OVERVIEW = "/"
+GROUPS = "/dashboard/groups"
+LOCKS = "/dashboard/locks"
+KEYS = "/dashboard/keys"
+VALUE = "/dashboard/value"
+RUNBOOKS = "/dashboard/runbooks"
+LOGIN = "/dashboard/login"
+TABS = {OVERVIEW: "Overview", GROUPS: "Groups", LOCKS: "Locks", KEYS: "Keys", RUNBOOKS: "Runbooks"}
+HEADERS = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "frame-ancestors 'none'",  # The rest of the policy is in the page, where this directive has no effect.
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+UNITS = ("bytes", "KiB", "MiB", "GiB", "TiB")
+
+Query = dict[str, bytes]
+"""The parameters of a request. They are bytes, because keys are."""
+_loaded: set[str] = set()
+
+
+def route(path: str, handler: Callable[[Query], Awaitable[web.Response]], *, node: str, module: str = "") -> web.RouteDef:
+    """Returns the route of a page. A thread imports `module` before the first call of `handler`, whose QuorateError becomes a page."""
+
+    async def serve(request: web.Request) -> web.Response:
+        for name in {"quorate.cluster.verify.report.templating", module} - _loaded - {""}:
+            await asyncio.to_thread(import_module, name)
+            _loaded.add(name)
+        pairs = parse_qsl(request.rel_url.raw_query_string, keep_blank_values=True, encoding="latin-1")
+        try:
+            return await handler({name: value.encode("latin-1", "replace") for name, value in pairs})
+        except QuorateError as error:
+            return respond(render("layout.html", tab=path, node=node, problem=error.message), status=status_of(error))
+
+    return web.get(path, serve)
+
+
+def respond(page: str, *, status: int = 200) -> web.Response:
+    return web.Response(text=page, status=status, content_type="text/html", headers=HEADERS)
+
+
+def render(template: str, *, tab: str, node: str, package: str = PACKAGE, problem: str = "", **values: object) -> str:
+    """Renders a template of `package` for the current caller. A page with a `problem` shows it, and does not refresh itself."""
+    from markupsafe import Markup
+
+    from quorate.cluster.verify.report import templating
+
+    style, script = (templating.source(name, PACKAGE) for name in ("dashboard.css", "dashboard.js"))
+    caller = CALLER.get()
+    is_operator = caller is None or all(map(caller.may, OPERATOR))
+    return (
+        templating.environment(package, PACKAGE)
+        .get_template(template)
+        .render(
+            style=Markup(style),
+            script=Markup(script),
+            policy=f"{templating.policy(style, script)}; connect-src 'self'; img-src data:; form-action 'self'; base-uri 'none'",
+            tabs={path: name for path, name in TABS.items() if is_operator or path not in (OVERVIEW, GROUPS)},
+            tab=tab,
+            title=TABS.get(tab, ""),
+            node=node,
+            problem=problem,
+            user=caller.request.user if caller is not None else "",
+            switch_user=link(LOGIN, instead_of=caller.request.user) if caller is not None and caller.has_secret else "",
+            link=link,
+            visible=visible,
+            size=size,
+            **values,
+        )
+    )
+
+
+def link(path: str, **parameters: str | bytes | int | None) -> str:
+    query = urlencode({name: value for name, value in parameters.items() if value is not None}, safe="/")
+    return f"{path}?{query}" if query else path
+
+
+def visible(text: str | bytes) -> str:
+    """Escapes invalid UTF-8, control characters and those that change the direction of text."""
+    from quorate.cluster.verify.report import formatting
+
+    return formatting.visible(text.decode("utf-8", "backslashreplace") if isinstance(text, bytes) else text)
+
+
+def size(byte_count: int) -> str:
+    power = min(max(byte_count.bit_length() - 1, 0) // 10, len(UNITS) - 1)
+    if not power:
+        return f"{byte_count:,} {'byte' if byte_count == 1 else 'bytes'}"
+    return f"{byte_count / 1024**power:,.1f} {UNITS[power]}"

@@ -1,0 +1,63 @@
+"""Reads keys from this node's replica for the caller of an HTTP request.
+
+No read uses the node's own credentials. A range is read only after the group's service and the access control have admitted the query
+for it, exactly as they would at the client port.
+"""
+
+import asyncio
+
+from quorate.cluster.admin.caller import current_caller
+from quorate.cluster.dashboard.layout import Query
+from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
+from quorate.cluster.runtime.client_rpc import ServingNode
+from quorate.cluster.runtime.services import HostingNode
+from quorate.cluster.service import commands
+from quorate.cluster.service.commands import RangeResult
+from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError
+from quorate.cluster.wire.needs import Need, Verb
+
+BARRIER_S = 1.0
+"""Without a leader's confirmation in this time, the page shows the local replica and says that it may be out of date."""
+READ_S = 5.0
+
+
+class KeyReader:
+    """Reads the group that the parameter `group` names, or else the first that the caller may read."""
+
+    def __init__(self, node: HostingNode, query: Query) -> None:
+        assert isinstance(node, ServingNode), node
+        self._caller = current_caller()
+        if self._caller.why_keys_hidden:
+            raise Forbidden(self._caller.why_keys_hidden)
+        with_keys = [replica.group for replica in node.replicas if isinstance(replica.machine, KeyValueMachine)]
+        self.groups = [group for group in with_keys if self._caller.may(Need(Verb.READ, group, None))]
+        """The groups in which the caller may read any key."""
+        self.group = query.get("group", b"").decode("utf-8", "replace") or next(iter(self.groups), DEFAULT_GROUP)
+        self._replica = node.replica(self.group)
+        if self.group not in with_keys:
+            raise BadRequest(f"group {self.group!r} holds no keys; choose a group whose machine is keyvalue")
+        self._service = node.service_of(self.group)
+        self._admitted: list[tuple[bytes, bytes]] = []
+        self.is_stale = False
+        """True if no leader has confirmed that this node's replica is up to date."""
+
+    def readable(self) -> list[tuple[bytes, bytes]]:
+        return self._caller.readable(self.group)
+
+    async def admit(self, start: bytes, end: bytes) -> None:
+        """Checks the right to read a range, and waits for this node to catch up. Raises Forbidden."""
+        self._caller.check(self._service.needs_to_query(self._replica, commands.encode(commands.range(start, end))))
+        if not self._admitted:
+            try:
+                await self._replica.barrier(timeout=BARRIER_S)
+            except QuorateError:
+                self.is_stale = True
+        self._admitted.append((start, end))
+
+    async def range(self, start: bytes, end: bytes, *, limit: int = 0, count_only: bool = False) -> RangeResult:
+        """Reads part of a range that has been admitted."""
+        assert any(first <= start and (not last or b"" < end <= last) for first, last in self._admitted), (start, end)
+        await asyncio.sleep(0)  # A page makes many reads, between which clients are served.
+        query = commands.encode(commands.range(start, end, limit=limit, count_only=count_only))
+        return commands.decode_range(await self._replica.query(query, timeout=READ_S, consistency=Consistency.LOCAL))

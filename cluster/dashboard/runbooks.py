@@ -1,0 +1,33 @@
+"""Serves docs/runbooks.md as a page. templates/runbooks.md is a symbolic link to that file, and a copy of it in a wheel."""
+
+import re
+from functools import cache
+from itertools import pairwise
+
+from markdown_it import MarkdownIt
+from markupsafe import Markup
+
+from quorate.cluster.dashboard import layout
+from quorate.cluster.verify.report import templating
+
+LINK_TO_OTHER_PAGE = re.compile(r"\[([^\]]+)\]\(([\w-]+\.md)[^)]*\)")
+
+
+def render(node: str) -> str:
+    content, sections = _converted()
+    return layout.render("runbooks.html", tab=layout.RUNBOOKS, node=node, content=content, sections=sections)
+
+
+@cache
+def _converted() -> tuple[Markup, dict[str, str]]:
+    """Returns the HTML, and the title of each runbook by its anchor. The node lacks the manual's other pages, so links name their file."""
+    markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
+    tokens = markdown.parse(LINK_TO_OTHER_PAGE.sub(r"\1 (*docs/\2*)", templating.source("runbooks.md", layout.PACKAGE)))
+    sections = {}
+    for token, following in pairwise(tokens):
+        if token.type == "heading_open":
+            anchor = re.sub(r"[^\w -]", "", following.content).lower().replace(" ", "-")  # as GitHub makes it
+            token.attrSet("id", anchor)
+            if token.tag == "h3":
+                sections[anchor] = following.content
+    return Markup(markdown.renderer.render(tokens, markdown.options, {})), sections

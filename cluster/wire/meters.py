@@ -1,0 +1,78 @@
+"""Counts the requests that a node serves, and times a sample of them.
+
+Every request is counted, but only every `stride`-th one reads the clock. A timed request stands for all since the previous timed one, so
+the histogram keeps the proportions of the real load while its cost does not grow with the load.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+LATENCY_NS_BOUNDS = (*(step * 10**power for power in range(4, 9) for step in (10, 15, 20, 30, 50, 70)), 10**10)
+"""The upper bounds of the histogram's buckets, from 0.1 ms to 10 s."""
+TIMED_COUNT = 500
+"""About this many requests are timed between two calls of `adapt`, which is enough for a 99th percentile."""
+NEVER = 1 << 62
+
+WRITE_METHODS = ("propose", "transactions_write", "topics_write")
+READ_METHODS = ("query",)
+MONITORING_METHODS = ("ping", "identity", "status", "status_of", "login", "dashboard_activity")
+"""These are not counted, so that an idle cluster looks idle while somebody watches it."""
+
+
+class Meter:
+    """The count and the latency histogram of one kind of request."""
+
+    __slots__ = ("_adapted_count", "_now_ns", "_stride", "_timed_count", "bucket_counts", "count", "next_timed_count", "sum_ns")
+
+    def __init__(self, now_ns: Callable[[], int], *, is_timed: bool = True) -> None:
+        self.count = 0
+        self.next_timed_count = 1 if is_timed else NEVER
+        """The caller increments `count`, and calls `start` once it has reached this."""
+        self.bucket_counts = [0] * (len(LATENCY_NS_BOUNDS) + 1)
+        self.sum_ns = 0
+        self._now_ns = now_ns
+        self._stride = 1
+        self._timed_count = 0
+        self._adapted_count = 0
+
+    def start(self) -> "Timing":
+        """Starts timing the request that has just been counted."""
+        weight, self._timed_count = self.count - self._timed_count, self.count
+        self.next_timed_count = self.count + self._stride
+        return Timing(self, self._now_ns(), weight)
+
+    def stop(self, timing: "Timing") -> None:
+        elapsed_ns = self._now_ns() - timing.started_ns
+        self.bucket_counts[bisect_left(LATENCY_NS_BOUNDS, elapsed_ns)] += timing.weight
+        self.sum_ns += elapsed_ns * timing.weight
+
+    def adapt(self) -> None:
+        """Sets the stride by the load since the last call. It is odd, so that it does not always hit the same position of a batch."""
+        self._stride = (self.count - self._adapted_count) // TIMED_COUNT | 1
+        self._adapted_count = self.count
+        self.next_timed_count = self._timed_count + self._stride
+
+
+class Timing(NamedTuple):
+    """A request that is being timed, and that stands for `weight` requests."""
+
+    meter: Meter
+    started_ns: int
+    weight: int
+
+
+class RequestMeters:
+    """The meters of one node. Requests other than reads and writes are not timed, because some of them wait on purpose."""
+
+    def __init__(self, now_ns: Callable[[], int]) -> None:
+        self.writes = Meter(now_ns)
+        self.reads = Meter(now_ns)
+        self.others = Meter(now_ns, is_timed=False)
+        self.failed_count = 0
+        self.by_method: dict[str, Meter] = {}
+
+    def measure(self, methods: Iterable[str]) -> None:
+        """Assigns a meter to each of these methods."""
+        timed = dict.fromkeys(WRITE_METHODS, self.writes) | dict.fromkeys(READ_METHODS, self.reads)
+        self.by_method.update({name: timed.get(name, self.others) for name in methods if name not in MONITORING_METHODS})

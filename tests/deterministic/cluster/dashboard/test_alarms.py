@@ -1,0 +1,110 @@
+"""Each alert of deploy/alerts.yaml is an alarm on the overview, and each alarm links to a runbook that the node serves."""
+
+import re
+from dataclasses import replace
+
+import pytest
+import yaml
+
+from quorate.cluster.cli.overview import NodeView, View
+from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeFact, NodeStatus
+from quorate.cluster.dashboard import page, runbooks
+from quorate.cluster.dashboard.alarms import Runbook
+from quorate.cluster.dashboard.charts import Histories
+from quorate.cluster.runtime.activity import SLOT_MS, Activity, Point, Totals
+from tests.support.paths import ROOT
+
+NOW_MS = 1_800_000_000_000
+NAMES = ("n1", "n2", "n3")
+MEMBERS = tuple(MemberStatus(name=name) for name in NAMES)
+RULES = {rule["alert"]: rule for rule in yaml.safe_load((ROOT / "deploy/alerts.yaml").read_text("utf-8"))["groups"][0]["rules"]}
+
+
+def cluster(*, down=(), groups=("default",), leader=None, follower=None, **status):
+    """n1 leads. `leader` and `follower` change the status of the last group, and `status` that of every node."""
+    healthy = GroupStatus(role="follower", commit=5_000, applied=5_000, members=MEMBERS)
+    nodes = []
+    for name in NAMES:
+        own = dict.fromkeys(groups, replace(healthy, role="leader") if name == "n1" else healthy)
+        own[groups[-1]] = replace(own[groups[-1]], **((leader if name == "n1" else follower) or {}))
+        fields = {"last_backup_unix_ms": NOW_MS, "quota_bytes": 100, "store_bytes": 80, "disk_free_bytes": 20 << 30} | status
+        reported = NodeStatus(node=name, groups=own, disk_size_bytes=100 << 30, **fields)
+        nodes.append(NodeView(name, f"{name}:7001", None if name in down else reported, "down" if name in down else ""))
+    return View(nodes, is_local=False)
+
+
+def counted(age_ms=0, **totals):
+    return {"n1": Activity(NOW_MS, [Point((NOW_MS - age_ms) // SLOT_MS, increase=Totals(**totals))])}
+
+
+def alarming(what):
+    return cluster(facts=(NodeFact(what, "<i>", is_alarming=True),))
+
+
+CASES = {
+    "QuorateNoLeader": (cluster(groups=("default", "orders"), leader={"role": "candidate"}), {}, "No leader with a quorum in group orders"),
+    "QuorateNodeDown": (cluster(down=["n3"]), {}, "n3 does not answer"),
+    "QuorateNoneMayFail": (cluster(down=["n3"]), {}, "The next failure of a voter stops group default"),
+    "QuorateManyLeaders": (cluster(), {"n2": Activity(NOW_MS, [], ["orders"])}, "The leader of group orders changed"),
+    "QuorateSlowDisk": (cluster(sync_p99_us=250_000), {}, "The disk of n2 is slow"),
+    "QuorateBehind": (cluster(groups=("default", "orders"), follower={"applied": 1}), {}, "n2 is 4,999 entries behind in group orders"),
+    "QuorateDiskFull": (cluster(disk_free_bytes=19 << 30), {}, "n1 has 19,456 MiB left"),
+    "QuorateCorruptFrames": (cluster(), counted(corrupt_frame_count=1), "Damaged messages reached n1"),
+    "QuorateLowOnDisk": (cluster(is_low_on_disk=True), {}, "n3 is low on disk"),
+    "QuorateWritesRefused": (cluster(leader={"refuses_writes": True}), {}, "A majority is low on disk"),
+    "QuorateStoreNearQuota": (cluster(store_bytes=81), {}, "The store takes 81%"),
+    "QuorateQuotaExceeded": (cluster(is_over_quota=True), {}, "The storage quota is exceeded"),
+    "QuorateNoBackup": (cluster(last_backup_unix_ms=0, uptime_ms=601_000), {}, "Last backup: none is known"),
+    "QuorateCertificateEnds": (alarming("certificates"), {}, "Certificates: &lt;i&gt;"),
+    "QuorateTlsFilesUnusable": (alarming("new certificates"), {}, "New certificates"),
+    "QuorateHandshakesFail": (cluster(), counted(failed_handshake_count=31), "31 TLS handshakes failed at n1"),
+    "QuorateRequestsRefused": (cluster(), counted(refusal_count=31), "31 requests lacked"),
+    "QuorateTransactionsStuck": (alarming("Transactions"), {}, "Transactions"),
+}
+
+
+def alarms(view, activities):
+    """Returns the text and the link of each alarm on the overview."""
+    details = page.details_of(view, activities, Histories(), NOW_MS)
+    text = page.render(view, (), node="n1", unix_ms=NOW_MS, details=details)
+    return re.findall(r'<span>([^<]*)</span> <a href="([^"]*)">Runbook', text)
+
+
+def test_every_alert_has_a_case_unless_no_node_is_left_to_know_it():
+    assert RULES.keys() - {"QuorateAllNodesDown"} == CASES.keys()
+
+
+@pytest.mark.parametrize("alert", CASES)
+def test_an_alert_is_an_alarm_with_the_same_runbook(alert):
+    view, activities, beginning = CASES[alert]
+    link = RULES[alert]["annotations"]["runbook"].replace("docs/runbooks.md", "/dashboard/runbooks")
+
+    assert [link] == [found for text, found in alarms(view, activities) if text.startswith(beginning)]
+
+
+def test_there_is_no_alarm_up_to_the_thresholds_or_for_what_is_long_past():
+    assert [] == alarms(cluster(), counted(failed_handshake_count=30, refusal_count=30))
+    assert [] == alarms(cluster(last_backup_unix_ms=0), counted(300_000, failed_handshake_count=99, refusal_count=99))
+
+
+def test_a_thousand_groups_make_one_short_alarm_and_pages_of_a_hundred():
+    view = cluster(down=["n1"], groups=[f"g{number:03}" for number in range(1_000)])
+    details = page.details_of(view, {}, Histories(), NOW_MS)
+    second = page.render_groups(view, details, {"start": b"100"}, node="n2", notice="")
+
+    assert "No leader with a quorum in groups g000, g001, g002, g003, g004 and 995 more." == details.alarms[0].text
+    assert [f"g{number}" for number in range(100, 200)] == re.findall(r'<th scope="row">(\w+)', second)
+
+
+def test_the_link_of_every_alarm_and_every_link_in_the_runbooks_resolves():
+    text = runbooks.render("n1")
+    anchors = {f"#{anchor}" for anchor in re.findall(r'<h\d id="([^"]*)"', text)}
+
+    assert {runbook.link for runbook in Runbook} <= {f"/dashboard/runbooks{anchor}" for anchor in anchors}
+    assert set(re.findall(r'href="([^"]*)"', text[text.index("<main") :])) <= anchors
+
+
+def test_the_container_image_is_built_with_the_runbooks():
+    served = (ROOT / "cluster/dashboard/templates/runbooks.md").resolve()
+
+    assert f"!{served.relative_to(ROOT.resolve())}" in (ROOT / ".dockerignore").read_text("utf-8").splitlines()

@@ -1,0 +1,110 @@
+"""From what the nodes record to the series that the page draws."""
+
+import asyncio
+from types import SimpleNamespace
+
+from msgpack import packb, unpackb
+
+from quorate.cluster.dashboard.charts import Histories, Outage, quantile_ms
+from quorate.cluster.runtime.activity import LEADER_CHANGES_MS, SLOT_COUNT, SLOT_MS, Activity, ActivityRecorder, Point, Readings, Totals
+from quorate.cluster.runtime.clock import ManualClock
+from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS, RequestMeters
+from quorate.protocols.core import Progress
+
+NOW = 900_000_000
+"""A slot."""
+
+
+def activity(node, slots, *, writes=0, clock_ahead=0, lags=None):
+    points = [Point(slot + clock_ahead, increase=Totals(writes), store_bytes=7, lags={node: 0, **(lags or {})}) for slot in slots]
+    return Activity((NOW + clock_ahead) * SLOT_MS, points)
+
+
+def series(histories):
+    return {(chart.title, each.name): each.values for chart in histories.charts(0) for each in chart.series}
+
+
+def test_the_load_of_all_nodes_is_added_up_even_if_a_clock_is_wrong():
+    histories, slots = Histories(), range(NOW - 1, NOW + 1)
+    activities = {"n1": activity("n1", slots, writes=10), "n2": activity("n2", slots, writes=30, clock_ahead=1_800)}
+    histories.update(activities, activities, NOW * SLOT_MS)
+
+    assert [None] * (SLOT_COUNT - 2) + [20, 20] == series(histories)["Requests", "Writes"]
+
+
+def test_the_charts_end_where_all_running_nodes_have_recorded():
+    histories = Histories()
+    activities = {"n1": activity("n1", [NOW - 1, NOW], writes=2), "n2": activity("n2", [NOW - 1], writes=200)}
+    histories.update(activities, activities, NOW * SLOT_MS)
+
+    assert 101 == series(histories)["Requests", "Writes"][-1]
+
+
+def test_a_node_that_restarts_keeps_what_was_seen_of_it_and_has_a_gap():
+    histories, n1 = Histories(), activity("n1", range(NOW - 4, NOW + 1))
+    histories.update(["n1", "n2"], {"n1": n1, "n2": activity("n2", [NOW - 4, NOW - 3])}, NOW * SLOT_MS)
+    histories.update(["n1", "n2"], {"n1": n1, "n2": activity("n2", [NOW])}, NOW * SLOT_MS)
+
+    assert [7, 7, None, None, 7] == series(histories)["Store size", "n2"][-5:]
+    assert [Outage(["n2"], SLOT_COUNT - 3, SLOT_COUNT - 2)] == histories.charts(0)[0].outages
+
+
+def test_the_lag_of_a_node_without_history_is_what_its_leader_saw():
+    histories = Histories()
+    histories.update(["n1", "n2"], {"n1": activity("n1", [NOW], lags={"n2": 40})}, NOW * SLOT_MS)
+
+    assert [None, 40] == series(histories)["Replication lag", "n2"][-2:]
+
+
+def test_quantiles_are_interpolated_within_their_bucket():
+    fast, slow = LATENCY_NS_BOUNDS.index(2_000_000), LATENCY_NS_BOUNDS.index(100_000_000)
+    buckets = [(fast, 40), (slow, 20), (fast, 40)]
+
+    assert [1.75, 98.5] == [quantile_ms(buckets, fraction) for fraction in (0.4, 0.99)]
+    assert quantile_ms([], 0.5) is None
+
+
+def recorded_node():
+    clock = ManualClock(NOW * SLOT_MS)
+    progress = {"n1": Progress(100, ""), "n2": Progress(60, ""), "n3": Progress(0, "", recently_active=False)}
+    core = SimpleNamespace(leader="n1", status=SimpleNamespace(commit=100, progress=progress))
+    replica = SimpleNamespace(group="default", node="n1", core=core, applier=SimpleNamespace(backlog=3), is_leader=True)
+    node, meters = SimpleNamespace(clock=clock, unix_ms=clock.now_ms, replicas=[replica]), RequestMeters(lambda: 0)
+    return node, meters, ActivityRecorder(node, meters, lambda: Readings(store_bytes=7))
+
+
+async def test_a_node_keeps_one_point_for_each_slot_of_the_last_ten_minutes():
+    node, _, recorder = recorded_node()
+    node.unix_ms = lambda: int(asyncio.get_running_loop().time() * 1000) + 700
+    recording = asyncio.create_task(recorder.keep_recording())
+    await asyncio.sleep(700)
+    recording.cancel()
+    slots = [point.slot for point in recorder.activity().points]
+
+    assert list(range(slots[0], slots[0] + SLOT_COUNT)) == slots
+
+
+def test_a_point_has_the_increase_and_the_lags_and_survives_fields_of_a_later_release():
+    node, meters, recorder = recorded_node()
+    for count in (5, 8):
+        meters.writes.count = meters.writes.bucket_counts[2] = count
+        node.clock.advance(SLOT_MS)
+        recorder.record()
+    reply = unpackb(packb(recorder.activity()))
+    for row in (reply, reply[1][-1], reply[1][-1][2]):
+        row.append("new")
+
+    assert Point(NOW + 2, SLOT_MS, Totals(3), [[2, 3]], [], 7, {"n1": 3, "n2": 40}) == Activity.decode(reply).points[-1]
+
+
+def test_a_group_is_unstable_for_an_hour_after_three_changes_of_its_leader():
+    node, _, recorder = recorded_node()
+    seen = []
+    for leader in ("n1", None, "n1", "n2", "n3", "n1"):
+        node.replicas[0].core.leader = leader
+        recorder.record()
+        seen.append(recorder.activity().unstable_groups)
+    node.clock.advance(LEADER_CHANGES_MS)
+
+    assert [[]] * 5 + [["default"]] == seen
+    assert [] == recorder.activity().unstable_groups
