@@ -5,6 +5,7 @@ Sources: cgroups(7), the kernel's Documentation/admin-guide/cgroup-v2.rst, proc_
 
 import os
 import resource
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
@@ -14,6 +15,7 @@ LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limi
 """By file system type. Above memory.high the kernel throttles a process so much that its peers consider it down."""
 M_ARENA_MAX = -8
 """The parameter of mallopt(3) that limits the number of arenas."""
+THREAD_STACK_BYTES = 2 << 20
 
 
 class MemoryLimit(NamedTuple):
@@ -32,12 +34,13 @@ def memory_limits(root: Path = Path("/")) -> list[MemoryLimit]:
 
 
 def conserve_address_space() -> None:
-    """Makes all threads share one malloc arena if the address space is limited.
+    """Gives new threads small stacks and one shared malloc arena if the address space is limited.
 
-    glibc otherwise reserves 64 MiB of address space for each thread, and the quota would count on memory that the node cannot have."""
+    glibc otherwise reserves 72 MiB of address space for each thread, and the quota would count on memory that the node cannot have."""
     if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         import ctypes
 
+        threading.stack_size(THREAD_STACK_BYTES)
         with suppress(AttributeError):  # Other C libraries have no mallopt.
             ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 

@@ -42,8 +42,8 @@ HISTORY_SHARE = 1 / 4
 TRIMMED_SHARE = 3 / 4
 """History is trimmed to this fraction of its budget, so that the next trim is not due at once."""
 
-IN_FLIGHT_SHARE, SNAPSHOT_SHARE, KEPT_LOG_SHARE = 1 / 16, 1 / 2, 1 / 4
-"""Fractions of the working memory: for proposals in flight, for the log that starts a snapshot, and for the log kept below snapshots."""
+IN_FLIGHT_SHARE, SNAPSHOT_SHARE, KEPT_LOG_SHARE, SEGMENT_SHARE = 1 / 16, 1 / 2, 1 / 4, 1 / 8
+"""Fractions of the working memory: for proposals in flight, the log that starts a snapshot, the log kept below snapshots, a segment."""
 WORKING_BYTES_MIN = 32 * MIB
 """The working memory equals the quota, but a tiny quota must not throttle the cluster."""
 
@@ -83,11 +83,15 @@ def _machine(address: str) -> str:
 
 
 def with_bounded_log(config: NodeConfig, limit: Limit) -> NodeConfig:
-    """Lowers `log.keep_mib` if all groups together would otherwise keep too much log in memory."""
+    """Lowers the log's settings to what a small quota leaves room for. Recovery and the rewriting of idle groups read whole segments."""
     if not limit.size_bytes:
         return config
-    share_mib = int(max(limit.size_bytes, WORKING_BYTES_MIN) * KEPT_LOG_SHARE / (1 + len(config.groups)) / MIB)
-    return config.model_copy(update={"log": config.log.model_copy(update={"keep_mib": min(config.log.keep_mib, share_mib)})})
+    working_mib = max(limit.size_bytes, WORKING_BYTES_MIN) // MIB
+    bounded = {
+        "keep_mib": min(config.log.keep_mib, int(working_mib * KEPT_LOG_SHARE / (1 + len(config.groups)))),
+        "segment_mib": min(config.log.segment_mib, int(working_mib * SEGMENT_SHARE)),
+    }
+    return config.model_copy(update={"log": config.log.model_copy(update=bounded)})
 
 
 @dataclass(slots=True)
@@ -203,6 +207,7 @@ class Quota(Admission):
         voters = self._node.replica(DEFAULT_GROUP).core.configuration.voters
         limits = [(self.own.size_bytes, self._node.name), *((size, peer) for peer, size in self._peer_limits().items() if peer in voters)]
         self.limit_bytes, self.limiting_node = min((each for each in limits if each[0]), key=lambda each: each[0], default=limits[0])
+        self.log_bytes_max = self._working_bytes * SNAPSHOT_SHARE if self.limit_bytes else float("inf")
 
     def _measure(self) -> bool:
         """Brings the totals up to date, and returns whether they have changed."""
@@ -225,7 +230,7 @@ class Quota(Admission):
         if not self.limit_bytes:
             return
         groups = self._groups.values()
-        if self._log_bytes > self._working_bytes * SNAPSHOT_SHARE:
+        if self._log_bytes > self.log_bytes_max:
             for group in groups:
                 if group.log_bytes * len(groups) >= self._log_bytes:
                     group.replica.snapshots.take_soon()
