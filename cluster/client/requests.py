@@ -65,10 +65,13 @@ class Requests:
                 connection = self.leader.connection or await self.leader.wait(deadline_ms)
                 return await self.send(connection, method, params, deadline_ms)
             except QuorateError as error:
-                if is_uncertain and isinstance(error, Forbidden):  # connections are closed when their user loses a right
-                    raise Uncertain(f"{method} may have been carried out before this: {error.message}") from None
                 is_uncertain = is_uncertain or not error.definite
-                await self.prepare_retry(error, connection, attempt, deadline_ms)
+                try:
+                    await self.prepare_retry(error, connection, attempt, deadline_ms)
+                except (Forbidden, Overloaded):  # These refuse only this attempt: the right or the space may have been lost since.
+                    if is_uncertain:
+                        raise Uncertain(f"{method} may have been carried out before this: {error.message}") from None
+                    raise
             attempt += 1
 
     async def to_leader_once(self, method: str, params: tuple[object, ...], deadline_ms: int, *, first: str) -> object:

@@ -88,7 +88,9 @@ class Admission:
     """Decides whether there is memory for a proposal. This base class admits everything; see quota.py."""
 
     in_flight_bytes = 0
-    """The memory of the node's proposals that are not applied yet. Replicas add to it, and each measurement corrects it."""
+    """The memory of the node's proposals that are not applied yet, as of the last measurement.
+
+    Replicas add what they propose and what is committed, so that growth through other leaders also leads to a new measurement."""
     in_flight_bytes_max = float("inf")
     """Replicas propose without calling `admit` up to this amount."""
     log_bytes_max = float("inf")
@@ -303,6 +305,7 @@ class RequestHandler:
             self.snapshots.begin_after(effects.snapshot)
         if effects.committed:
             self.applier.enqueue(effects.committed)
+            self.admission.in_flight_bytes += sum([len(entry.data) for entry in effects.committed]) + ENTRY_BYTES * len(effects.committed)
         for ready in effects.reads:
             reads = self._reading.pop(ready.token)
             self._read_count -= len(reads)

@@ -42,6 +42,8 @@ IN_FLIGHT_MAX = 8192
 """Requests of one connection that may wait for their reply."""
 CLIENT_SILENT_S = 60
 """A client that acknowledges nothing for so long is gone: its place, its watches and its unsent replies are given up."""
+FEED_BYTES_MAX = 1 << 20
+"""The decoder gets no more at once, or it would take many frames that arrive together for one that is too large."""
 HEAD_BYTES = 16
 """Enough of a request to read its id."""
 LINGER_S = 0.25
@@ -160,6 +162,11 @@ class Stream(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         unpacker = self._unpacker
         if self._is_refusing:
+            return
+        if len(data) > FEED_BYTES_MAX:
+            for start in range(0, len(data), FEED_BYTES_MAX):
+                if not self.closed_because:
+                    self.data_received(data[start : start + FEED_BYTES_MAX])
             return
         self._received_bytes += len(data)
         try:

@@ -190,6 +190,7 @@ class Log:
         del self._blocks[:count]
         if position := (index + 1) & _POSITION:
             # The dropped entries of the first block may hold a megabyte each.
+            self._dropped.append(self._blocks[0][:position])
             self._blocks[0][:position] = [_ABSENT] * position
         self._first_block = first
         self.base, self.base_term = index, term

@@ -22,7 +22,7 @@ from quorate.transactions.records import Answer, State
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.delivery import GONE
 from quorate.transactions.topics.machine import BODY_BYTES_MAX
-from quorate.transactions.topics.records import Operation, Query
+from quorate.transactions.topics.records import ADDING, Operation, Query
 from quorate.transactions.topics.topic import FAILURES_MAX
 
 CALL_S = 5.0
@@ -220,9 +220,15 @@ class Topics:
                     done.set_result(answer)
 
     async def _send_allowed(self, operations: list[bytes]) -> list[Any]:
-        """An answer or an error for each: one that is forbidden says nothing about the others."""
+        """An answer or an error for each: one that is forbidden, or refused for lack of space, says nothing about the others."""
         try:
             return await self._send(operations)
+        except Overloaded as error:
+            is_adding = [unpackb(operation)[0] in ADDING for operation in operations]
+            if len(set(is_adding)) == 1:
+                raise
+            others = iter(await self._send_allowed([operation for operation, adds in zip(operations, is_adding) if not adds]))
+            return [error if adds else next(others) for adds in is_adding]
         except Forbidden:
             if len(operations) == 1:
                 raise

@@ -22,7 +22,7 @@ from quorate.protocols.core import Entry, MemoryUse, StateMachine
 from quorate.transactions.machine import MALFORMED, STAMP, Refusal
 from quorate.transactions.outcomes import Outcomes, is_gid
 from quorate.transactions.records import Answer, State
-from quorate.transactions.topics.records import Failed, Held, Message, Operation, Query, gid_of
+from quorate.transactions.topics.records import ADDING, Failed, Held, Message, Operation, Query, gid_of
 from quorate.transactions.topics.topic import MESSAGE_BYTES, Group, Topic, cost
 
 BYTES_MAX = 256 << 20
@@ -137,7 +137,7 @@ class TopicsMachine(StateMachine):
 
     def adds_data(self, command: bytes) -> bool:
         try:
-            return any(each[0] in (Operation.SEND, Operation.HOLD, Operation.PUBLISH) for each in unpackb(command[STAMP.size :]))
+            return any(each[0] in ADDING for each in unpackb(command[STAMP.size :]))
         except (*MALFORMED, LookupError):
             return True
 

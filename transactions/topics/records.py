@@ -37,6 +37,10 @@ class Operation(IntEnum):
     """[id, [[topic, id, key, body], ...]]: HOLD and DECIDE at once, of a transaction that has only messages."""
 
 
+ADDING = frozenset({Operation.SEND, Operation.HOLD, Operation.PUBLISH})
+"""The operations that a cluster refuses while it is low on disk or over its storage quota."""
+
+
 class Query(IntEnum):
     """The first field of a query."""
 

@@ -96,6 +96,16 @@ def test_compaction_drops_the_beginning_and_keeps_positions() -> None:
     assert 2 == log.term_at(3)
 
 
+def test_compaction_releases_dropped_entries_that_share_a_block_with_kept_ones() -> None:
+    log = log_of(1, 1, 1)
+    dropped = log.get(2)
+    references = getrefcount(dropped)
+    log.compact(2)
+    log.free()
+
+    assert references - 1 == getrefcount(dropped)
+
+
 def test_only_what_is_durable_may_be_dropped() -> None:
     log = log_of(1)
     log.add(1, 0, 0, b"")
