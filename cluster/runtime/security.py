@@ -79,9 +79,8 @@ class NodeSecurity:
     def reload_certificates(self) -> str:
         if self.tls is None:
             return 'none, tls.mode is "off"'
-        self.tls.reload()
-        if self.tls.problem:
-            return f"the earlier ones stay in use: {self.tls.problem}"
+        if problem := self.tls.reload():
+            return f"the earlier ones stay in use: {problem}"
         return f"valid until {time.strftime('%F', time.gmtime(min(self._ends_unix_s().values())))}"
 
     def http_hosts(self) -> set[str]:

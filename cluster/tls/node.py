@@ -94,11 +94,11 @@ class NodeTls:
             self._log.info("certificates loaded", ends=time.strftime("%F", time.gmtime(min(newest.ends_unix_s.values()))))
         return self._in_use
 
-    def reload(self) -> None:
-        """Reads the files again, even if they seem unchanged. It logs nothing: `problem` says whether they can be used."""
+    def reload(self) -> str:
+        """Reads the files again, even if they seem unchanged. Returns why they cannot be used, or nothing."""
         self._reloading.reload()
         self._use(self._reloading.current())
-        self.problem = self._reloading.problem
+        return self._reloading.problem
 
     def _use(self, newest: Contexts) -> None:
         before, self._in_use = self._in_use, newest
