@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cluster.cli.exits import UsageError
 from quorate.cluster.cli.parent_watch import end_with_stdin
-from quorate.cluster.runtime.hangup import hold_back
 from quorate.cluster.runtime.startup import hiding_module
 
 if TYPE_CHECKING:
@@ -65,7 +64,6 @@ def load_config(options: NodeOptions) -> "Loaded":
 
 def run_node(options: NodeOptions) -> int:
     """Runs a node until it is stopped, and returns the exit code."""
-    hold_back()
     if options.until_stdin_closes:
         end_with_stdin()
     # If it can, structlog imports Rich and Pygments to draw tracebacks. A node logs tracebacks as plain text.
