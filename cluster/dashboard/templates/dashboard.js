@@ -28,13 +28,13 @@ function morph(old, fresh) {
 
 // Identifies each child by its data-key, or else by its position among the children of its kind since the last child with a key.
 function identified(parent) {
-  const children = new Map();
+  const [children, counts] = [new Map(), new Map()];
   let lastKey = "";
   for (const child of parent.childNodes) {
     lastKey = child.dataset?.key ?? lastKey;
-    let number = 0;
-    while (children.has(`${child.nodeName} ${number} ${lastKey}`)) number += 1;
-    children.set(`${child.nodeName} ${number} ${lastKey}`, child);
+    const kind = `${child.nodeName} ${lastKey}`;
+    counts.set(kind, (counts.get(kind) ?? 0) + 1);
+    children.set(`${counts.get(kind)} ${kind}`, child);
   }
   return children;
 }

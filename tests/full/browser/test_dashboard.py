@@ -8,12 +8,15 @@ from pathlib import Path
 import pytest
 
 from quorate import Lock, connect
+from quorate.cluster.access.changes import Change
+from quorate.cluster.access.secrets import password_digest
 from quorate.cluster.cli.overview import NodeView, View
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 from quorate.cluster.dashboard.page import render
 from quorate.cluster.runtime.services import Fact
 from tests.full.browser.chromium import Phone, missing, opened, phone
 from tests.support.cluster.processes import STEADY, follower, running_cluster
+from tests.support.secured import may, secured
 from tests.support.waiting import PATIENCE_S, until
 
 reason = missing()
@@ -214,3 +217,27 @@ async def test_a_refresh_keeps_scroll_position_focus_selection_and_typed_text(tm
             assert before == tab.evaluate(state)
             tab.evaluate("getSelection().removeAllRanges()")
             await until(lambda: "changed" in tab.text(), "the text changes once it is no longer selected", blocking=True)
+
+
+@pytest.mark.parametrize("secret", ["password", "token"])
+async def test_a_user_logs_in_and_stops_seeing_its_keys_when_it_loses_the_right(tmp_path: Path, tab: Phone, secret: str) -> None:
+    async def shows(words: str) -> None:
+        await until(lambda: words in tab.text(), f"the page says {words!r}", blocking=True)
+
+    async with secured(tmp_path) as n1:
+        shop = await n1.add("shop", may("read", "app/"))
+        await n1.change(Change.SET_PASSWORD, "shop", password_digest("a-long-password"))
+        login = "shop:a-long-password" if secret == "password" else f":{shop.token}"
+        tab.call("Security.setIgnoreCertificateErrors", ignore=True)
+        # The node runs in this event loop. Credentials in the address answer the challenge as the login dialog would.
+        await asyncio.to_thread(tab.open, f"https://{login}@{n1.node.status()['http_address']}/")
+        await shows("User shop may not operate")
+        for text in ("Keys", "the keys with prefix 'app/'"):
+            await asyncio.to_thread(follow, tab, text)
+        await n1.admin.put("app/x", "a new value")
+        await shows("a new value")
+        await n1.change(Change.REVOKE, "shop", may("read", "app/"))
+        await shows("User shop may not read")
+
+        assert "a new value" not in tab.text()
+        assert [] == tab.problems()
