@@ -15,6 +15,9 @@ OWN_GROUP = "_"
 ACCESS_GROUP = "_access"
 """Holds users and roles."""
 
+BUILT_IN_GROUPS = (ACCESS_GROUP, "_topics", "_transactions")
+"""The groups of Quorate's own services. Other groups that begin with OWN_GROUP belong to services of other packages."""
+
 COMMANDS_VERSION = 2
 """Names the replicated commands of this release: those of the key-value service, and the envelopes of runtime/group_machine.py. A release
 that adds commands or groups, or changes what a command does, raises it together with PROTOCOL_VERSION (runtime/hello.py). 0 stands for the

@@ -1,4 +1,4 @@
-"""The HTTP port of a node: /health (it works), /ready (it serves: a leader is known, applied caught up), /metrics (Prometheus).
+"""The HTTP port of a node: /health (it works), /ready (it has caught up with the leader of every group), /metrics (Prometheus).
 
 /health is for whoever restarts a node: it answers 503 only where nothing but a restart can help. /ready is for whoever sends it clients.
 

@@ -34,7 +34,7 @@ REFRESH_S = 0.5
 SETTLED_WITHIN_S, SETTLING_POLL_S = 2.0, 0.02
 ENDPOINTS_MAX = 64
 LAG_MAX = 1_000
-"""A voter further behind the leader does not count; the node does not report itself ready then either."""
+"""A voter that does not report whether it has caught up counts unless it is further behind the leader than this."""
 GROUPS_SHOWN = 8
 """Of each leader's; `--json` has all."""
 
@@ -124,10 +124,29 @@ class View:
 
     @property
     def behind(self) -> dict[str, int]:
-        """Voters that answer and do not count, because they lack so many entries."""
+        """Voters that answer but do not count because they have not caught up, with the entries that they lack in those groups."""
         voters = {name: member for name, member in self.members.items() if member.voter}
-        followers = [node for node in self.nodes if node.name in voters and node.role != "failed" and not node.leads]
-        return {node.name: lag for node in followers if (lag := self.lag(node)) > (0 if voters[node.name].caught_up is False else LAG_MAX)}
+        behind: dict[str, int] = {}
+        for node in self.nodes:
+            if node.name not in voters or node.reported is None or node.role == "failed" or self.lost_disk(node):
+                continue
+            groups = node.reported.groups
+            if lagging := [name for name, group in groups.items() if group.caught_up is False and self._is_led(name)]:
+                behind[node.name] = sum(self._commit_of(name) - groups[name].applied for name in lagging)
+            elif not node.leads and (lag := self.lag(node)):
+                is_unreported = node.group is not None and node.group.caught_up is None
+                if voters[node.name].caught_up is False or (is_unreported and lag > LAG_MAX):
+                    behind[node.name] = lag
+        return {name: lag for name, lag in behind.items() if lag > 0}
+
+    def _copies(self, group: str) -> "list[GroupStatus]":
+        return [node.reported.groups[group] for node in self.nodes if node.reported and group in node.reported.groups]
+
+    def _is_led(self, group: str) -> bool:
+        return any(copy.role == "leader" for copy in self._copies(group))
+
+    def _commit_of(self, group: str) -> int:
+        return max(copy.commit for copy in self._copies(group))
 
     def role(self, node: NodeView) -> str:
         """A node that the leader does not count reports itself as `learner`: the leader's view decides."""

@@ -48,6 +48,8 @@ class GroupStatus:
     """One that no member has or had; None once all were given."""
     refuses_writes: bool = False
     """A majority of its voters is low on disk."""
+    caught_up: bool | None = None
+    """Whether the node has caught up with the group's leader, as `/ready` requires. None from a node that does not report it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -154,6 +154,11 @@ class Hosting:
                 replica.fail(self._journal.failed)
             self.on_hosted(replica)
 
+    @property
+    def absent(self) -> list[str]:
+        """Groups of services that this node is going to host, and does not host yet."""
+        return [group for group in self._own.expected if group not in self._groups]
+
     def _present_members(self) -> Configuration:
         """Of the default group, as far as they are decided."""
         return self._groups[DEFAULT_GROUP].applier.configuration

@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Iterable, Iterator, Mapping
 from functools import partial
 
 from quorate.cluster.admin.samples import Sample
-from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDER_OWN_GROUPS
+from quorate.cluster.replicated_log import BUILT_IN_GROUPS, DEFAULT_GROUP, OLDER_OWN_GROUPS
 from quorate.cluster.runtime import engines, logs, metrics
 from quorate.cluster.runtime.activity import ActivityRecorder, Readings
 from quorate.cluster.runtime.addresses import AddressRecorder, announces_addresses
@@ -34,6 +34,7 @@ from quorate.cluster.runtime.member_discovery import MemberDiscovery
 from quorate.cluster.runtime.peers import PeerNetwork
 from quorate.cluster.runtime.ports import CONNECTIONS_MAX, Ports
 from quorate.cluster.runtime.quota import Quota, own_limit, with_bounded_log
+from quorate.cluster.runtime.readiness import Readiness
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.restored import install_restored
 from quorate.cluster.runtime.security import NodeSecurity
@@ -52,8 +53,6 @@ from quorate.protocols.core import Configuration, Recovered
 
 VERSION = importlib.metadata.version("quorate")
 
-APPLIED_LAG_MAX = 1_000
-"""Entries behind the commit index beyond which a node does not call itself ready."""
 STOPPED_GROUPS_SHOWN = 10
 """Groups that /health names; a broken machine may have stopped thousands."""
 
@@ -85,6 +84,7 @@ class Node(ServingNode):
         self._ports = Ports(self, self._environment, self._security, self._services, self._outbox)
         self._activity = ActivityRecorder(self, self._ports.meters, self._activity_readings)
         self._reserve = DiskReserve(self, config, partial(self._environment.free_bytes, config.data))
+        self._readiness = Readiness(self._environment.clock, config.timing)
         self._tasks: asyncio.TaskGroup
         self._detail = "starting"
         self._forming: Forming | None = None
@@ -225,6 +225,8 @@ class Node(ServingNode):
 
     def _group_status(self, replica: Replica) -> dict[str, object]:
         status = group_status(replica)
+        if not self._is_ignored(replica):
+            status["caught_up"] = self._readiness.is_caught_up(replica.group)
         for service in self._services:
             status |= service.status(replica)
         return status
@@ -244,7 +246,7 @@ class Node(ServingNode):
         return bool(self.groups) and self.ready()[0]
 
     def ready(self) -> tuple[bool, str]:
-        """A leader is known and what is committed is applied, in every group but those of services; and the node is not about to stop."""
+        """Whether the node has caught up with the leader of every group and is not about to stop; if not, the reason."""
         if self._stopping.is_set():
             return False, "stopping"
         if self._journal.failed is not None:
@@ -252,9 +254,19 @@ class Node(ServingNode):
         if not self.groups:
             return False, self._waits_for
         for name, replica in self.groups.items():
-            if name not in self._own_groups and (obstacle := self._obstacle(name, replica)):
+            if not self._is_ignored(replica) and (obstacle := self._obstacle(name, replica)):
                 return False, obstacle
+        if absent := self._hosting.absent:
+            return False, f"{absent[0]}: the group is not hosted here yet"
         return True, ""
+
+    def _is_ignored(self, replica: Replica) -> bool:
+        """Whether this is the group of another package's service that has stopped, or that too few nodes host yet to elect a leader.
+
+        A broken service must not take all nodes out of service, and the rolling restart that installs one must be able to continue."""
+        if replica.group not in self._own_groups or replica.group in BUILT_IN_GROUPS:
+            return False
+        return bool(replica.failure) or (replica.core.leader is None and not replica.core.status.last)
 
     def _obstacle(self, group: str, replica: Replica) -> str:
         """Why this group is not ready; empty if it is."""
@@ -263,11 +275,13 @@ class Node(ServingNode):
             return f"{group}: stopped: {replica.failure}"
         mine = status.configuration.get(self.config.node)
         if mine is None or mine.storage != self._directory.storage:
-            return f"{group}: {self._waits_for}"
+            return f"{group}: {'waiting for its leader to add this node' if group in self._own_groups else self._waits_for}"
         if status.leader is None:
             return f"{group}: no leader is known"
-        if status.commit - replica.applier.index > APPLIED_LAG_MAX:
-            return f"{group}: {status.commit - replica.applier.index} entries behind"
+        if not self._readiness.is_caught_up(group):
+            return f"{group}: catching up with the leader {status.leader}, applied up to index {replica.applier.index}"
+        if mine.promote and not mine.voter:
+            return f"{group}: waiting to be promoted to a voter"
         return ""
 
     def samples(self) -> Iterator[Sample]:
@@ -429,6 +443,7 @@ class Node(ServingNode):
             recovered = self._journal.group(DEFAULT_GROUP).load()
         await self._hosting.host(initial, recovered)
         self._forming_done()
+        self.start(self._readiness.run())
         if self.config.discover.is_on:
             self.start(MemberDiscovery(self.config.discover, self._identity, self._environment.resolve).keep_finding(self._network))
         if self.config.disk.reserve_mib:
@@ -441,6 +456,7 @@ class Node(ServingNode):
         self.quota.add(replica, self.service_of(replica.group))
         self._security.on_hosted(replica)
         self._addresses.watch(replica)
+        self._readiness.add(replica)
         for service in self._services:
             if type(service).lead is not Service.lead:
                 LeaderTask(self, service, replica).begin()

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import copy_context
 
-from quorate.cluster.replicated_log import ACCESS_GROUP, OWN_GROUP
+from quorate.cluster.replicated_log import ACCESS_GROUP, BUILT_IN_GROUPS, OLDER_OWN_GROUPS, OWN_GROUP
 from quorate.cluster.runtime.config import NodeConfig
 from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.runtime.logs import logger
@@ -38,6 +38,8 @@ class OwnGroups:
         self._make = make
         self._begin = begin
         self._tried: set[str] = set()
+        self._left_out: set[str] = set()
+        """Groups of other packages that could not be hosted. The node serves without them."""
         self._alone = asyncio.Lock()
         self._machine: GroupMachine | None = None
         self._is_serving = False
@@ -53,6 +55,14 @@ class OwnGroups:
     async def recorded(self) -> list[Replica]:
         """Of the groups that were hosted before."""
         return [replica for group in self.names if group in self._directory.founded for replica in await self._made(group)]
+
+    @property
+    def expected(self) -> list[str]:
+        """The groups that this node is going to host: those that are founded, and those that every leader founds.
+
+        Whether others are founded depends on the leader's settings and services, so waiting for them could block a rolling restart."""
+        founded = self._machine.founded if self._machine is not None else {}
+        return [group for group in self.names if (group in founded or group in OLDER_OWN_GROUPS) and group not in self._left_out]
 
     def serve(self) -> None:
         """The default group is hosted: from now on its log and its snapshots are followed."""
@@ -98,6 +108,8 @@ class OwnGroups:
             return []
 
     def _failed(self, group: str, error: Exception) -> None:
+        if group not in BUILT_IN_GROUPS:
+            self._left_out.add(group)
         self._log.error(
             "a group of a service is not hosted",
             group=group,

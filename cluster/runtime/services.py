@@ -104,8 +104,8 @@ class Service:
     """The section `[services.NAME]` of a node's configuration; in the environment QUORATE_SERVICES__NAME__FIELD."""
 
     groups: ClassVar[Sequence[str]] = ()
-    """Groups with this state machine that every node hosts, without being told to: their names begin with "_". They do not count for
-    /ready, and an engine that loses acknowledged writes does not host them."""
+    """Groups with this state machine that every node hosts, without being told to: their names begin with "_". They count for
+    /ready unless they have stopped, and an engine that loses acknowledged writes does not host them."""
     http_modules: ClassVar[Sequence[str]] = ()
     """Modules that only `routes`, `samples` or `facts` need. A thread imports them at the first HTTP request that is not a probe, and
     `routes` is called after that. If a service has routes and names no module, all of this happens when the node starts."""

@@ -101,6 +101,10 @@ class SnapshotTransfers:
         self._replica = replica
         self._log = self._log.bind(group=replica.group)
 
+    @property
+    def is_receiving(self) -> bool:
+        return self._incoming is not None
+
     def forget_received(self) -> None:
         """The history that the last received snapshot belongs to was given up: it is received again if it is offered again."""
         self._received_id = ""

@@ -69,6 +69,10 @@ class ReplicaSnapshots:
         """The packed size of the log that no finished automatic snapshot covers yet."""
         return self._logged_bytes + self._taking_bytes
 
+    @property
+    def is_receiving(self) -> bool:
+        return self._transfers.is_receiving
+
     async def attach(self, replica: Replica, recovered: Snapshot | None, logged_bytes: int = 0, logged_index: int = 0) -> None:
         """Belong to this replica, and restore its state from the snapshot that its log begins after. `logged_bytes`: of entries
         that the log already holds, or a node that restarts often would never take a snapshot; `logged_index`: of the last of them."""

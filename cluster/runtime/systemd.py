@@ -15,9 +15,8 @@ Description=Quorate node {node} of the cluster {cluster}
 After=network-online.target
 Wants=network-online.target
 RequiresMountsFor={data}
-# A damaged disk or a taken port is not mended by starting again and again.
-StartLimitIntervalSec=300
-StartLimitBurst=3
+# The start limit counts manual restarts too, so it is off. RestartSec keeps a failing node from restarting in a tight loop.
+StartLimitIntervalSec=0
 
 [Service]
 # Started means that it serves. Before that it may wait for the other nodes, for as long as these need.
@@ -27,7 +26,7 @@ ExecStart={program} node --config {config}
 ExecReload=/bin/sh -c 'kill -HUP $MAINPID'
 User={user}
 Restart=on-failure
-RestartSec=2
+RestartSec=10
 # Wrong settings.
 RestartPreventExitStatus=2
 LimitNOFILE=65536

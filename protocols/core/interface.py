@@ -203,6 +203,25 @@ class Idling(Core, Protocol):
         """Told of several ticks at once, election timers count one for each of the `turns` in which the runtime looked at its clock."""
 
 
+@dataclass(frozen=True, slots=True)
+class PrimaryReport:
+    """What a replica has heard from its primary."""
+
+    heartbeat_count: int = 0
+    commit: int = 0
+    """The highest commit index that the primary has announced with its entries."""
+    acknowledged: int = 0
+    """The commit index of the latest heartbeat, which is bounded by what this replica has acknowledged."""
+
+
+@runtime_checkable
+class HearsPrimary(Core, Protocol):
+    """A core whose followers refuse read barriers. The runtime judges from this report whether they have caught up."""
+
+    @property
+    def primary_report(self) -> PrimaryReport: ...
+
+
 class CoreFactory(Protocol):
     """Makes an engine's core, fresh or from what the log gave back."""
 

@@ -7,6 +7,7 @@ from quorate.protocols.core import (
     Entry,
     Message,
     NodeId,
+    PrimaryReport,
     PromoteByHand,
     ReadReady,
     Reason,
@@ -58,6 +59,11 @@ class Logship(NodeCore):
     def status(self) -> Status:
         return self.state.status
 
+    @property
+    def primary_report(self) -> PrimaryReport:
+        me = self.state.role
+        return PrimaryReport(me.heartbeat_count, me.announced, me.acknowledged) if isinstance(me, Replica) else PrimaryReport()
+
     # Events
 
     def tick(self, elapsed: int = 1) -> None:
@@ -98,8 +104,8 @@ class Logship(NodeCore):
         match self.state.role, message:
             case Replica() as me, Ship():
                 self.following.on_ship(me, sender, message)
-            case Replica(), Heartbeat():
-                self.following.on_heartbeat(sender, message)
+            case Replica() as me, Heartbeat():
+                self.following.on_heartbeat(me, sender, message)
             case Replica() as me, StartOver():
                 self.following.on_start_over(me, message)
             case Replica(), TakeOver():

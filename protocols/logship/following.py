@@ -21,6 +21,7 @@ class Following:
         state, log = self.state, self.state.log
         previous = message.previous_index
         me.round = max(me.round, message.round)
+        me.announced = max(me.announced, message.commit)
         if previous < log.base:
             self._on_ship_below(me, sender, message)
             return
@@ -85,9 +86,11 @@ class Following:
         me.aligned = 0
         me.ack = None
 
-    def on_heartbeat(self, sender: NodeId, message: Heartbeat) -> None:
+    def on_heartbeat(self, me: Replica, sender: NodeId, message: Heartbeat) -> None:
         """Answered at once: it acknowledges nothing. What it says of the commit index, this log has acknowledged, or has lost."""
         state = self.state
+        me.acknowledged = message.commit
+        me.heartbeat_count += 1
         if state.commit < message.commit <= state.log.last:
             state.commit = message.commit
         reply = HeartbeatReply(state.generation, message.round, state.log.last)

@@ -20,6 +20,11 @@ class Replica:
     """What the next Shipped will say, one for all entries of a turn."""
     round: int = 0
     """The highest that a Ship named: of two answers the later one never names a lower one."""
+    announced: int = 0
+    """The highest commit index that a Ship named."""
+    acknowledged: int = 0
+    """The commit index that the latest Heartbeat named."""
+    heartbeat_count: int = 0
 
 
 @dataclass(slots=True)

@@ -35,6 +35,13 @@ def test_systemd_has_nothing_to_say_against_the_unit(tmp_path: Path) -> None:
     assert [] == [line for line in (checked.stdout + checked.stderr).splitlines() if "quorate" in line]
 
 
+def test_manual_restarts_are_not_limited_and_a_failing_node_is_restarted_slowly() -> None:
+    settings = dict(line.split("=", 1) for line in page("deploy/quorate.service").splitlines() if "=" in line and line[0] != "#")
+
+    assert "0" == settings["StartLimitIntervalSec"], "the limit applies to manual starts too: systemd.unit(5)"
+    assert int(settings["RestartSec"]) >= 5
+
+
 def test_systemd_is_told_once_the_node_serves(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
         notices.bind(str(tmp_path / "notices"))

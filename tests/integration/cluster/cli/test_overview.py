@@ -58,6 +58,21 @@ def test_only_members_in_step_count() -> None:
     assert "n3 answers, but is 2,000 entries behind, and does not count until it has caught up." in sentence(behind)
 
 
+def test_a_voter_counts_by_its_own_report_of_every_group() -> None:
+    def with_groups(name: str, role: str, *, default: int, topics: int, caught_up: bool) -> NodeView:
+        status = reported(name, role)
+        group = replace(status.groups["default"], commit=9_000, applied=default, caught_up=True)
+        groups = {"default": group, "_topics": replace(group, commit=topics, applied=topics, caught_up=caught_up)}
+        return NodeView(name, "", replace(status, groups=groups))
+
+    leader = with_groups("n1", "leader", default=9_000, topics=50, caught_up=True)
+    under_load = with_groups("n2", "follower", default=5_000, topics=50, caught_up=True)
+    restarted = with_groups("n3", "follower", default=9_000, topics=10, caught_up=False)
+
+    assert {"n3": 40} == view(leader, under_load, restarted).behind
+    assert "2 of 3 voters answer; 0 more may fail" in sentence(view(leader, under_load, restarted))
+
+
 def test_without_a_leader() -> None:
     assert "No leader: 1 of 3 nodes answers. Start with `quorate start n1 n2`." == sentence(view(silent("n1"), silent("n2"), node("n3")))
     assert "No leader: 0 of 2 nodes answer. Start them with `quorate up`." == sentence(view(silent("n1"), silent("n2")))
