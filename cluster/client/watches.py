@@ -115,7 +115,7 @@ class Watch:
     # What the node sends
 
     def _on_events(self, payload: bytes) -> None:
-        """One batch."""
+        """Take one batch. A batch without events only advances the revision, and wakes nobody."""
         batch = decode_batch(payload)
         events = self._events
         held = len(events)
@@ -133,9 +133,9 @@ class Watch:
         if len(events) > held:
             self._batches.append([len(events) - held, len(payload)])
             self._bytes += len(payload)
-        if len(events) > BUFFER_EVENTS_MAX or self._bytes > BUFFER_BYTES_MAX:
-            self._watches.unsubscribe(self)
-        self._wake()
+            if len(events) > BUFFER_EVENTS_MAX or self._bytes > BUFFER_BYTES_MAX:
+                self._watches.unsubscribe(self)
+            self._wake()
 
     def _on_end(self, error: QuorateError | None) -> None:
         """The node ended it. The watch resumes elsewhere where it can; else the caller gets the error."""

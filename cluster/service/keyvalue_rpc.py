@@ -33,6 +33,10 @@ PENDING_MAX = 10_000
 """Keep-alives that wait for the outcome of an expiry; each lease has a client or two."""
 BLOCKED_POLL_S = 0.02
 """How often it is checked whether the clients of blocked watches have taken what was sent."""
+PROGRESS_S = 1.0
+"""How often idle watches are sent the revision of a store that changes slowly."""
+PROGRESS_WATCHES_MAX = 1_000
+"""A group with more watches reports less often, so that it sends about this many batches per PROGRESS_S."""
 WATCHES_OF_USER_MAX = WATCHERS_MAX // 2
 """So that one user cannot take the places of all others."""
 ID_MAX = (1 << 63) - 1
@@ -120,7 +124,15 @@ class KeyValueService(Service):
         watching = self._watching.get(group)
         if watching is None:
             watching = self._watching[group] = Watching(self.node.replica(group))
+            if len(self._watching) == 1:
+                self.node.start(self._tick_watches())
         return watching
+
+    async def _tick_watches(self) -> None:
+        while True:
+            await asyncio.sleep(PROGRESS_S)
+            for watching in self._watching.values():
+                watching.tick()
 
 
 def _machine_of(replica: "Replica") -> KeyValueMachine:
@@ -186,6 +198,8 @@ class Watching:
         self._blocked: dict[_Sink, None] = {}
         self._loop = asyncio.get_running_loop()
         self._advance_due = False
+        self._tick_count = 0
+        """Calls of `tick` since progress was last reported."""
         replica.on_applied.append(self._advance)
 
     def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes) -> None:
@@ -270,6 +284,19 @@ class Watching:
         self._advance_due = False
         if self.hub.advance():
             self._soon()
+        if len(self.hub) and self.hub.is_progress_urgent:
+            self._report_progress()
+
+    def tick(self) -> None:
+        """Called every PROGRESS_S."""
+        self._tick_count += 1
+        if self.hub.has_progress and self._tick_count * PROGRESS_WATCHES_MAX >= len(self.hub):
+            self._report_progress()
+
+    def _report_progress(self) -> None:
+        self._tick_count = 0
+        self.hub.report_progress()
+        self._advance()
 
     def block(self, sink: "_Sink") -> None:
         if not self._blocked:

@@ -8,18 +8,34 @@ No sockets and no clock: whoever applies calls `advance` after each slice, and a
 A batch is the packed array [revision, events]: with it, everything up to `revision` has been delivered. An event is
 [revision, key, record or nil, previous record or nil]; the events of one revision come in the same order from every node, so
 a client that saw some of them resumes at that revision and skips as many. `results.decode_batch` reads it.
+
+A client resumes from the revision of its last batch. So that this revision stays within the history when the watched keys are quiet,
+`report_progress` sends an empty batch to every watcher that has not been sent the current revision.
 """
 
 from collections import deque
+from itertools import islice
 from typing import Protocol
 
 from quorate.cluster.service.answers import NOTHING, pack_pairs
 from quorate.cluster.service.commands import LimitReached, prefix, single
 from quorate.cluster.service.history import Event, event_size
 from quorate.cluster.service.keyvalue import KeyValueMachine
-from quorate.cluster.service.limits import WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX, WATCHERS_MAX
+from quorate.cluster.service.limits import (
+    HISTORY_BYTES_MAX,
+    HISTORY_EVENTS_MAX,
+    WATCH_BYTES_MAX,
+    WATCH_EVENTS_MAX,
+    WATCH_SCAN_MAX,
+    WATCHERS_MAX,
+)
 from quorate.cluster.service.store import pack
 from quorate.cluster.wire.errors import Compacted, QuorateError
+
+PROGRESS_PER_HISTORY = 4
+"""Progress is reported this often while the history turns over once, which leaves three quarters of it for a client to reconnect."""
+PROGRESS_BATCHES_MAX = 500
+"""Empty batches in one step, about 1 ms."""
 
 
 class Sink(Protocol):
@@ -35,7 +51,7 @@ class Sink(Protocol):
 class Watcher:
     """One watch. Made by WatchHub.watch."""
 
-    __slots__ = ("_hub", "blocked", "cursor", "end", "sink", "skip", "start", "synced", "with_previous")
+    __slots__ = ("_hub", "blocked", "cursor", "end", "reported", "sink", "skip", "start", "synced", "with_previous")
 
     def __init__(self, hub: "WatchHub", start: bytes, end: bytes, cursor: int, sink: Sink, with_previous: bool) -> None:
         self._hub = hub
@@ -45,6 +61,8 @@ class Watcher:
         """All changes up to this revision are delivered."""
         self.skip = 0
         """And so many of its range in the next revision that has any."""
+        self.reported = cursor
+        """The revision of its last batch, from which its client would resume."""
         self.sink = sink
         self.with_previous = with_previous
         self.synced = False
@@ -74,11 +92,17 @@ class WatchHub:
         self._machine = machine
         self._seen = machine.revision
         """Synced watchers have had all changes up to here."""
-        self._watchers: set[Watcher] = set()
+        self._watchers: dict[Watcher, None] = {}
+        """Ordered, so that a simulation sends batches in the same order in each run."""
         self._tables = _Tables()
         self._behind: deque[Watcher] = deque()
         """Those that can read on from history; a watcher is in here at most once."""
         self._asking: dict[Watcher, None] = {}
+        self._progress_revision = 0
+        """Every synced watcher has been sent this revision or a later one, or is in `_idle`."""
+        self._idle: dict[Watcher, None] = {}
+        self._unreported_count = self._unreported_bytes = 0
+        """What has been added to the history since `_progress_revision`."""
 
     def __len__(self) -> int:
         return len(self._watchers)
@@ -92,7 +116,7 @@ class WatchHub:
         if 0 < from_revision <= machine.history.compacted:
             raise _compacted(from_revision, machine.history.compacted)
         watcher = Watcher(self, start, end, from_revision - 1 if from_revision else machine.revision, sink, previous)
-        self._watchers.add(watcher)
+        self._watchers[watcher] = None
         self._behind.append(watcher)
         return watcher
 
@@ -106,7 +130,29 @@ class WatchHub:
             self._fan_out()
         self._catch_up()
         self._answer()
-        return bool(self._behind)
+        if self._idle:
+            self._report_to_idle()
+        return bool(self._behind or self._idle)
+
+    @property
+    def has_progress(self) -> bool:
+        """Whether the store has changed since progress was last reported."""
+        return self._seen > self._progress_revision
+
+    @property
+    def is_progress_urgent(self) -> bool:
+        """Whether the revision that was last reported is about to leave the history, or has been compacted."""
+        return (
+            self._unreported_count * PROGRESS_PER_HISTORY >= HISTORY_EVENTS_MAX
+            or self._unreported_bytes * PROGRESS_PER_HISTORY >= HISTORY_BYTES_MAX
+            or self._progress_revision < min(self._machine.history.compacted, self._seen)
+        )
+
+    def report_progress(self) -> None:
+        """Have the current revision sent to every watcher that lacks it, as soon as it has caught up. Call `advance` soon."""
+        self._progress_revision = revision = self._seen
+        self._unreported_count = self._unreported_bytes = 0
+        self._idle.update((watcher, None) for watcher in self._watchers if watcher.synced and watcher.reported < revision)
 
     def _fan_out(self) -> None:
         """New changes to the synced watchers."""
@@ -122,6 +168,8 @@ class WatchHub:
             return
         batches: dict[Watcher, list[Event]] = {}
         for event in history.since(seen):
+            self._unreported_count += 1
+            self._unreported_bytes += event_size(event)
             for watcher in self._tables.matching(event[1]):
                 if event[0] > watcher.cursor:
                     batches.setdefault(watcher, []).append(event)
@@ -132,6 +180,7 @@ class WatchHub:
 
     def _give_up(self, revision: int) -> None:
         """The state was rolled back (log shipping does that): other changes will have the revisions that these were told of."""
+        self._progress_revision = min(self._progress_revision, revision)
         for watcher in [watcher for watcher in self._watchers if watcher.cursor > revision]:
             self._cancel(watcher)
             watcher.sink.end(_given_up(revision))
@@ -157,6 +206,8 @@ class WatchHub:
             elif watcher.cursor >= self._seen:
                 watcher.synced = True
                 self._tables.add(watcher)
+                if watcher.reported < self._progress_revision:
+                    self._idle[watcher] = None
             else:
                 self._behind.append(watcher)
 
@@ -183,7 +234,7 @@ class WatchHub:
             stop = _batch_end(events, position)
             revision, skip = _cursor(watcher, events, position, stop, upto)
             watcher.blocked = not watcher.sink.deliver(_encoded(events[position:stop], revision, watcher.with_previous))
-            watcher.cursor, watcher.skip = revision, skip
+            watcher.cursor, watcher.skip, watcher.reported = revision, skip, revision
             position = stop
             if watcher.blocked:
                 return False
@@ -194,11 +245,21 @@ class WatchHub:
         """Progress for those that asked and have caught up."""
         for watcher in [watcher for watcher in self._asking if watcher.synced]:
             del self._asking[watcher]
-            watcher.cursor = max(watcher.cursor, self._seen)
-            if not watcher.sink.deliver(_encoded([], watcher.cursor, False)):
-                watcher.blocked = True
-                self._tables.remove(watcher)
-                self._fall_behind(watcher)
+            self._deliver_progress(watcher)
+
+    def _report_to_idle(self) -> None:
+        for watcher in list(islice(self._idle, PROGRESS_BATCHES_MAX)):
+            del self._idle[watcher]
+            if watcher.synced and watcher.reported < self._seen:
+                self._deliver_progress(watcher)
+
+    def _deliver_progress(self, watcher: Watcher) -> None:
+        assert watcher.synced, watcher
+        watcher.reported = watcher.cursor = max(watcher.cursor, self._seen)
+        if not watcher.sink.deliver(_encoded([], watcher.cursor, False)):
+            watcher.blocked = True
+            self._tables.remove(watcher)
+            self._fall_behind(watcher)
 
     def _fall_behind(self, watcher: Watcher) -> None:
         watcher.synced = False
@@ -215,8 +276,9 @@ class WatchHub:
             self._asking[watcher] = None
 
     def _cancel(self, watcher: Watcher) -> None:
-        self._watchers.discard(watcher)
+        self._watchers.pop(watcher, None)
         self._asking.pop(watcher, None)
+        self._idle.pop(watcher, None)
         if watcher.synced:
             self._tables.remove(watcher)
             watcher.synced = False

@@ -5,6 +5,7 @@ import pytest
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import LimitReached, WatchBatch
 from quorate.cluster.service.limits import HISTORY_EVENTS_MAX, WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX, WATCHERS_MAX
+from quorate.cluster.service.watches import PROGRESS_BATCHES_MAX
 from quorate.cluster.wire.errors import Compacted
 from tests.contracts.machine import restore
 from tests.deterministic.cluster.service.watched import Client, World
@@ -323,3 +324,17 @@ def test_without_watchers_nothing_is_read(world: World) -> None:
     world.puts(1)
     world.settle()
     assert client.seen == [(11, b"k")]
+
+
+def test_progress_goes_to_idle_watchers_in_bounded_steps_and_not_to_those_that_have_it() -> None:
+    world = World()
+    idle = [world.watch((b"quiet", b"quiet\0"))[0] for _ in range(PROGRESS_BATCHES_MAX + 1)]
+    busy, _ = world.watch()
+    world.settle()
+    world.puts(3)
+    world.settle()
+    world.hub.report_progress()
+
+    assert world.hub.advance() and PROGRESS_BATCHES_MAX == sum(len(client.batches) for client in idle)
+    world.settle()
+    assert {(3,)} == {tuple(batch.revision for batch in client.batches) for client in (*idle, busy)}

@@ -30,8 +30,10 @@ watching = st.tuples(st.just("watch"), st.sampled_from(operations.RANGES), st.in
 resuming = st.tuples(st.just("resume"), st.integers(0, 5), st.integers(1, 3))
 advancing = st.just(("advance",))
 moving = st.just(("move",))
+reporting = st.just(("report progress",))
 acts = st.lists(
-    st.one_of(operations.writes, operations.writes, watching, resuming, advancing, advancing, moving, operations.compactions), max_size=60
+    st.one_of(operations.writes, operations.writes, watching, resuming, advancing, advancing, moving, reporting, operations.compactions),
+    max_size=60,
 )
 
 
@@ -58,6 +60,8 @@ def test_every_watch_sees_what_a_naive_store_saw(run: list[tuple[object, ...]]) 
                 one.watcher.resume()
             case ("advance",):
                 world.hub.advance()
+            case ("report progress",):
+                world.hub.report_progress()
             case ("move",):
                 restore(world.machine, list(world.machine.freeze()()))
             case (int(), *_):
@@ -77,6 +81,11 @@ def test_every_watch_sees_what_a_naive_store_saw(run: list[tuple[object, ...]]) 
         ]
         events = sorted(one.client.events)
         assert [event.revision for event in one.client.events] == [event.revision for event in events]
+        promised = 0
+        for batch in one.client.batches:
+            assert all(event.revision > promised for event in batch.events), "a client that resumed there would have skipped it"
+            promised = batch.revision
+        assert all(event.revision > promised for event in expected[len(events) :])
         if one.client.error is None:
             assert events == expected
         else:
