@@ -1,6 +1,7 @@
 """`quorate upgrade`: how far a rolling upgrade is, and its end."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, NamedTuple
 
 import typer
 
@@ -20,10 +21,12 @@ ASK_S = 2.0
 COLUMNS = (Column("MEMBER"), Column("RELEASE"), Column("PROTOCOL", number=True), Column("STATE"))
 FINISHED = "The upgrade is finished: no node can go back to the older release."
 SILENT, OLDER, NEWER, DONE = "no answer", "older release", "may go back", "finished"
+TOO_OLD, AHEAD = "too old to roll", "newer than this command"
 
 HELP = """Upgrade a cluster while it serves.
 
-Restart one node after the other with the new release, then finish. Until then each node may go back.
+Restart one node after the other with the new release, then finish. Until then each node may go back. Releases that are
+further apart need all nodes stopped; `quorate upgrade status` says which applies.
 
 Examples:
 
@@ -31,6 +34,14 @@ Examples:
 - `quorate upgrade finish`
 """
 upgrade_app = typer.Typer(no_args_is_help=True, help=HELP, rich_markup_mode="markdown")
+
+
+class Advice(NamedTuple):
+    """What the operator does next: a word for programs, the members that it concerns, and a sentence for people."""
+
+    step: str
+    members: list[str]
+    text: str
 
 
 @upgrade_app.command("status")
@@ -49,22 +60,53 @@ def status(
     """
     members = with_client(context, endpoints, data, timeout, _identities)
     states = {name: _state(identity) for name, identity in members.items()}
-    is_finished = DONE in states.values()
-    left = [name for name, state in states.items() if state in (SILENT, OLDER)]
+    advice = advise(members)
     if json:
         rows: list[Json] = [
             {"name": name, "release": its.version if its else None, "protocol": its.protocol if its else None, "state": states[name]}
             for name, its in members.items()
         ]
-        output.document({"finished": is_finished, "can_finish": not is_finished and not left, "members": rows})
+        is_finished = DONE in states.values() and AHEAD not in states.values()
+        step: dict[str, Json] = {"next": advice.step, "next_members": [*advice.members], "advice": advice.text}
+        output.document({"finished": is_finished, "can_finish": set(states.values()) == {NEWER}, **step, "members": rows})
         return
     output.table(COLUMNS, [[name, *((its.version, str(its.protocol)) if its else ("", "")), states[name]] for name, its in members.items()])
-    if is_finished:
-        output.line(FINISHED)
-    elif left:
-        output.line(f"Not finished. Start {', '.join(left)} with this release, one node at a time; then `quorate upgrade finish`.")
-    else:
-        output.line("Not finished. All members run this release; after `quorate upgrade finish` none can go back.")
+    output.line(advice.text)
+
+
+def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
+    """The next step towards this command's release. A member that does not answer is None."""
+    from importlib.metadata import version
+
+    def named(*states: str) -> list[str]:
+        return [name for name, identity in members.items() if _state(identity) in states]
+
+    def advice(step: str, names: list[str], text: str) -> Advice:
+        return Advice(step, names, text.replace("NAMES", ", ".join(names)))
+
+    if names := named(AHEAD):
+        return advice("use_newer_command", names, "A newer release runs on NAMES. Run `quorate upgrade status` of that release.")
+    if named(DONE) and (names := named(OLDER, TOO_OLD)):
+        return advice("install", names, "The upgrade is finished, so the cluster refuses NAMES. Install this release there, and restart.")
+    if too_old := named(TOO_OLD):
+        text = (
+            f"Not finished. The release on {', '.join(too_old)} does not allow a rolling upgrade. Stop all nodes, copy their "
+            "data directories to be able to go back, install this release on all, start all, and run `quorate upgrade finish`."
+        )
+        return Advice("stop_all", list(members), text)
+    if names := named(SILENT):
+        start = f"{FINISHED} Start NAMES with this release" if named(DONE) else "Not finished. Start NAMES with this release"
+        return advice("start", names, f"{start}, or use `quorate member remove`, before you restart any other node.")
+    if names := named(OLDER):
+        return advice("roll", names, "Not finished. Start NAMES with this release, one node at a time; then `quorate upgrade finish`.")
+    release = version("quorate")
+    if names := [name for name, identity in members.items() if identity and identity.version != release]:
+        then = "No `quorate upgrade finish` is needed" if named(DONE) else "Then run `quorate upgrade finish`"
+        text = f"The release on NAMES is compatible with this one, {release}. To change to it, restart one node at a time. {then}."
+        return advice("roll", names, text)
+    if named(DONE):
+        return Advice("none", [], FINISHED)
+    return Advice("finish", [], "Not finished. All members run this release; after `quorate upgrade finish` none can go back.")
 
 
 @upgrade_app.command("finish")
@@ -86,7 +128,10 @@ def finish(
 
     async def work(client: "Client") -> None:
         # The leader checks this too, unless it is of the older release itself.
-        if older := [name for name, identity in (await _identities(client)).items() if _state(identity) == OLDER]:
+        members = await _identities(client)
+        if any(_state(identity) in (TOO_OLD, AHEAD) for identity in members.values()):
+            raise ChangeRefused(advise(members).text)
+        if older := [name for name, identity in members.items() if _state(identity) == OLDER]:
             raise ChangeRefused(f"the older release runs on {', '.join(older)}: start every member with this release first")
         await client.group(DEFAULT_GROUP).call("finish_upgrade")
 
@@ -116,10 +161,14 @@ async def _identities(client: "Client") -> "dict[str, NodeIdentity | None]":
 
 
 def _state(identity: "NodeIdentity | None") -> str:
-    from quorate.cluster.runtime.hello import PROTOCOL_VERSION
+    from quorate.cluster.runtime.hello import OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION
 
     if identity is None:
         return SILENT
+    if identity.protocol < OLDER_PROTOCOL_VERSION:
+        return TOO_OLD
+    if identity.protocol > PROTOCOL_VERSION:
+        return AHEAD
     if identity.protocol < PROTOCOL_VERSION:
         return OLDER
     return DONE if identity.upgrade_finished else NEWER
