@@ -42,15 +42,20 @@ class PeerOutbound(Stream):
             case [1, 0, None, list(row)]:
                 self.welcomed.set_result(from_row(Welcome, row))
             case [1, 0, error, None]:
-                self.welcomed.set_exception(from_wire(error))
+                self._fail(from_wire(error))
             case _:
                 raise ProtocolError(f"not an answer to hello: {frame!r:.100}")
 
     def _on_closed(self, error: Exception | None) -> None:
         if not self.welcomed.done():
-            self.welcomed.set_exception(ConnectionResetError(self.closed_because or "closed before the answer to hello"))
+            self._fail(ConnectionResetError(self.closed_because or "closed before the answer to hello"))
         if not self.ended.done():
             self.ended.set_result(None)
+
+    def _fail(self, error: Exception) -> None:
+        self.welcomed.set_exception(error)
+        # Nobody awaits it if the dial is cancelled or times out just after the connection was made, and asyncio would log that.
+        self.welcomed.exception()
 
 
 async def say_hello(

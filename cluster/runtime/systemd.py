@@ -7,6 +7,8 @@ import socket
 from collections.abc import Callable
 from pathlib import Path
 
+from quorate.cluster.runtime.logs import logger
+
 POLL_S = 0.1
 UNIT = """\
 # Made by: quorate node --config {config} --print-unit
@@ -54,9 +56,10 @@ async def tell_when_ready(is_ready: Callable[[], bool]) -> None:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
-    while True:
-        if is_ready():
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
-                notices.sendto(b"READY=1", f"\0{address[1:]}" if address.startswith("@") else address)
-            return
+    while not is_ready():  # noqa: ASYNC110  # readiness depends on time, so no event announces it
         await asyncio.sleep(POLL_S)
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
+            notices.sendto(b"READY=1", f"\0{address[1:]}" if address.startswith("@") else address)
+    except OSError as error:
+        logger().warning("systemd was not notified that the node is ready", socket=address, reason=str(error))

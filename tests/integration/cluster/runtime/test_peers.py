@@ -314,3 +314,16 @@ async def test_the_listed_address_is_tried_where_another_node_has_the_recorded_o
     await until(lambda: one.is_up("n2"))
 
     assert two.address == one.network.links["n2"].address
+
+
+async def test_a_connection_that_ends_before_anybody_awaits_its_welcome_logs_nothing() -> None:
+    """As when the dial is cancelled just after the connection was made."""
+    logged: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context["message"]))
+    stream = PeerOutbound(Node("n1").identity, "n2", PROTOCOL_VERSION, None)
+    stream.connection_lost(None)
+    assert stream.welcomed.done()
+    del stream
+    gc.collect()
+
+    assert [] == logged
