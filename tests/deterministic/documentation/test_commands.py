@@ -101,7 +101,7 @@ def shell_lines() -> Iterator[str]:
             for line in re.sub(r"\\\n\s*", "", block.body).splitlines():
                 if line.split()[2:3] and line.split()[2] in OF_EXAMPLES:
                     continue
-                if line.startswith("$ quorate ") or (block.language != "console" and re.match(r"(\w+=\S+ )*quorate ", line)):
+                if line.startswith("$ quorate ") or (block.language != "console" and re.match(r" *(\w+=\S+ )*quorate ", line)):
                     yield line
     for example in re.findall(r"^- `(.*?)`", page(PAGE), re.MULTILINE):
         if "quorate" in example:

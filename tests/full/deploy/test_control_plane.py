@@ -32,8 +32,8 @@ async def plane(control_plane: ControlPlane) -> ControlPlane:  # noqa: F811
 
 
 def type_commands(plane: ControlPlane, commands: str) -> None:
-    """kubectl asks for strict field validation by default."""
-    output = plane.tour.run(f"set -eo pipefail\n{commands}", codes=[0])
+    """Without `set -e`, as in an operator's shell. kubectl asks for strict field validation by default."""
+    output = plane.tour.run(commands, codes=[0])
     assert "Warning" not in output, output
 
 
@@ -95,7 +95,11 @@ async def test_restricted_pods_get_volumes_names_and_certificates_before_any_is_
 
     assert made_in("certificates") == in_secret()
     type_commands(plane, RENEW)
-    assert made_in("renewed") == in_secret()
+    assert made_in("renewed") == (first := in_secret())
+    type_commands(plane, RENEW)
+    assert made_in("renewed") == in_secret() != first
+    type_commands(plane, INSTALL)
+    assert made_in("renewed") == in_secret(), "installing again does not bring back the first certificates"
 
 
 async def test_pods_never_share_a_machine_and_are_evicted_one_at_a_time(plane: ControlPlane) -> None:

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.documentation.pages import page
+from tests.support.documentation.pages import blocks, page
+from tests.support.documentation.tours import Tour
 
 CONFIG = """
 cluster = "shop"
@@ -40,6 +41,21 @@ def test_manual_restarts_are_not_limited_and_a_failing_node_is_restarted_slowly(
 
     assert "0" == settings["StartLimitIntervalSec"], "the limit applies to manual starts too: systemd.unit(5)"
     assert int(settings["RestartSec"]) >= 5
+
+
+def test_the_installation_works_twice_and_keeps_the_unit_if_the_settings_are_wrong(tmp_path: Path) -> None:
+    [block] = [block.body for block in blocks(page("docs/deployment.md")) if "useradd" in block.body]
+    fakes = 'id() { test -e user; }; useradd() { mkdir user; }; systemctl() { echo "systemctl $1"; }'
+    commands = f"{fakes}\n{block.replace('/etc/quorate/', '').replace('/etc/systemd/system/', '')}"
+    tour, config, unit = Tour(tmp_path), tmp_path / "n1.toml", tmp_path / "quorate.service"
+    config.write_text(CONFIG)
+    for _ in range(2):
+        assert "systemctl daemon-reload\nsystemctl enable" == tour.run(commands, codes=[0])
+    installed = unit.read_text()
+    config.write_text("no settings")
+
+    assert "systemctl" not in tour.run(commands, codes=[2])
+    assert "ExecStart" in installed == unit.read_text()
 
 
 def test_systemd_is_told_once_the_node_serves(tmp_path: Path) -> None:

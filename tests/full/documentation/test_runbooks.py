@@ -1,4 +1,4 @@
-"""Every block of docs/runbooks.md, as it stands, on one cluster with TLS that meets one trouble after the other."""
+"""Every block of docs/runbooks.md, typed twice into a plain shell, on one cluster with TLS that meets one trouble after the other."""
 
 import json
 import shutil
@@ -37,7 +37,8 @@ class Operator(Tour):
             "BACKUP": "merged.backup",
         }
 
-    def follow(self, title: str, number: int = 0, *, node: str = "n2", code: int = 0) -> str:
+    def follow(self, title: str, number: int = 0, *, node: str = "n2", code: int = 0, again: int | None = None) -> str:
+        """Returns the output of the first run. `again` is the exit code of the second, where there is nothing left for it to do."""
         self.untried.discard((title, number))
         self.environment |= {
             "NODE": node,
@@ -45,7 +46,10 @@ class Operator(Tour):
             "CONFIG": str(self.cluster.directory.config_path(node)),
             "DATA": str(self.cluster.data_path(node)),
         }
-        return self.run(f"set -euo pipefail\n{BLOCKS[title, number]}", codes=[code])
+        output = self.run(f"set -euo pipefail\n{BLOCKS[title, number]}", codes=[code])
+        repeated = self.run(BLOCKS[title, number], codes=[code if again is None else again])
+        assert again is not None or repeated.count("error:") == output.count("error:"), repeated
+        return output
 
     async def wait_for(self, command: str, words: str) -> None:
         await until(lambda: words in self.run(f"{command} && echo succeeded", codes=range(6)), f"{command}: {words}", blocking=True)
@@ -58,6 +62,12 @@ async def while_all_nodes_run(operator: Operator) -> None:
     operator.follow("Corrupt frames")
     operator.follow("Transactions do not finish")
     assert "is whole" in operator.follow("No recent backup")
+    assert 2 == len(list(operator.folder.glob("cluster-*.backup")))
+    for block in blocks(page("docs/operation.md").partition("## Backups")[2].partition("###")[0]):
+        for _ in range(2):
+            assert "is whole" in operator.run(block.body, codes=[0])
+        assert "is whole" not in operator.run(f"export QUORATE_CERTIFICATE=missing.pem\n{block.body}", codes=range(1, 7))
+    assert [0o600] * 6 == [file.stat().st_mode & 0o777 for file in operator.folder.glob("cluster-*") if file.stat().st_size > 100]
 
 
 async def certificates_and_secrets(operator: Operator) -> None:
@@ -132,6 +142,8 @@ async def two_disks_are_lost(operator: Operator) -> None:
     cluster.wipe("n1")
     cluster.wipe("n2")
 
+    for stale in ("survivor-n3.backup", "merged.backup"):  # of an earlier incident, without the key x
+        shutil.copy(min(operator.folder.glob("cluster-*.backup")), operator.folder / stale)
     assert "Acknowledged writes that only the lost nodes had are missing" in operator.follow("A majority is lost", node="n3")
     assert "survivor-n3.backup" in operator.follow("A majority is lost", 1)
     restore_all(operator)
@@ -156,6 +168,8 @@ async def the_same_backup_is_needed_again(operator: Operator) -> None:
     cluster = operator.cluster
     before = json.loads(operator.run("quorate put x before --json", codes=[0]))["revision"]
     cluster.kill()
+    operator.run(f"BACKUP=missing.backup\n{BLOCKS['All data is lost', 0]}", codes=range(1, 7))
+    assert cluster.data_path("n2").exists(), "the data stays in place unless there is a backup to restore"
     restore_all(operator)
 
     assert before < json.loads(operator.run("quorate put x after --json", codes=[0]))["revision"]
