@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from os import PathLike
 from typing import NoReturn
 
+from quorate.cluster.backup.contents import Contents
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.runtime import engines
 from quorate.cluster.runtime.config import NodeConfig
@@ -17,6 +18,7 @@ from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.runtime.services import KEYVALUE, groups_of_services, make_machine
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.errors import WrongDirectory
 from quorate.cluster.storage.files import UnchangedFiles
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.snapshots import SnapshotStore
@@ -33,6 +35,7 @@ class TakenFromDisk:
     """The term and index that the node had reached in each group."""
     left_out: Mapping[str, int]
     """Entries after a gap, by group; groups without are not named."""
+    contents: Contents
 
 
 class _NoLoop:
@@ -45,15 +48,29 @@ class _NoLoop:
 
 
 def take_from_disk(
-    path: str | PathLike[str], write: Callable[[bytes], object], config: NodeConfig | None, *, taken_unix_ms: int, with_users: bool = False
+    path: str | PathLike[str],
+    write: Callable[[bytes], object],
+    config: NodeConfig | None,
+    *,
+    taken_unix_ms: int,
+    with_users: bool = True,
+    before_secrets: Callable[[], None] = lambda: None,
 ) -> TakenFromDisk:
-    """Write a backup of all groups. `config` says which state machines they have: without it that of the key-value service."""
+    """Write a backup of all groups. `config` says which state machines they have: without it that of the key-value service.
+
+    `before_secrets` is called before the first write if the backup will hold users."""
     machines = groups_of_services()
     files = UnchangedFiles()
     directory, identity = DataDirectory.examine(path, files)
     with directory:
         engines.load(identity.engine)
         journal = directory.open_journal(_NoLoop(), JournalOptions(threads=False))
+        if DEFAULT_GROUP not in journal.names or directory.files.exists(directory.restored_path):
+            journal.close()
+            why = "its node has not joined a cluster, or has not finished a restore"
+            raise WrongDirectory(f"{directory.path} holds no data to back up: {why}", path=directory.path)
+        if with_users and ACCESS_GROUP in journal.names:
+            before_secrets()
         release = importlib.metadata.version("quorate")
         header = BackupHeader(
             identity.cluster, identity.engine, identity.node, release, taken_unix_ms, is_of_disk=True, cluster_id=directory.cluster_id
@@ -61,6 +78,7 @@ def take_from_disk(
         backup = BackupWriter(write, header)
         groups: list[GroupHeader] = []
         left_out: dict[str, int] = {}
+        contents = Contents()
         for group in sorted(journal.names, key=lambda name: (name != DEFAULT_GROUP, name)):
             if group == ACCESS_GROUP and not with_users:
                 continue
@@ -70,6 +88,7 @@ def take_from_disk(
             term, index = _rebuild(machine, directory, group, recovered)
             if left := sum(entry.index > index for entry in recovered.entries):
                 left_out[group] = left
+            contents.add(group, machine)
             groups.append(GroupHeader(group, name, index, term))
             backup.begin(groups[-1])
             for part in machine.freeze()():
@@ -77,7 +96,7 @@ def take_from_disk(
             backup.end()
         backup.finish()
         journal.close()
-    return TakenFromDisk(identity.node, groups, left_out)
+    return TakenFromDisk(identity.node, groups, left_out, contents)
 
 
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:

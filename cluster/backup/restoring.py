@@ -10,10 +10,11 @@ These rules keep the new cluster from being mistaken for the old one:
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from zlib import crc32
 
-from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.backup.contents import Contents
+from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.runtime.config import UNSAFE, ConfigError, NodeConfig
 from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.runtime.restored import renumbered_state
@@ -25,40 +26,51 @@ FILE_MODE = 0o640
 """The same as for the other files of a data directory."""
 
 
-def restore(read: Callable[[int], bytes], name: str, config: NodeConfig) -> BackupHeader:
+@dataclass(frozen=True, slots=True)
+class RestoredBackup:
+    """The backup that a data directory was prepared from."""
+
+    header: BackupHeader
+    contents: Contents
+
+
+def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with_users: bool = True) -> RestoredBackup:
     """Prepare the data directory of this node, which must be empty. The first start of all nodes completes the restore."""
-    backup = BackupReader(read, name)
+    backup, contents = BackupReader(read, name), Contents()
     if config.engine in UNSAFE:
         raise ConfigError(f"a backup is not restored into this engine: {UNSAFE[config.engine]} Choose another `engine`")
     with DataDirectory.prepare(config.data) as directory:
         partial = f"{directory.restored_path}.partial"
         try:
             with open(partial, "xb", opener=lambda path, flags: os.open(path, flags, FILE_MODE)) as file:
-                origin = _copy_groups(backup, config, BackupWriter(file.write, backup.header))
+                origin = _copy_groups(backup, config, BackupWriter(file.write, backup.header), contents, with_users=with_users)
                 file.flush()
                 os.fsync(file.fileno())
             directory.record_restored(partial, origin, cluster=config.cluster, node=config.node, engine=config.engine)
         finally:
             with suppress(FileNotFoundError):
                 os.unlink(partial)
-    return backup.header
+    return RestoredBackup(backup.header, contents)
 
 
-def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWriter) -> str:
+def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWriter, contents: Contents, *, with_users: bool) -> str:
     """Write every group of the new cluster. Returns a name for the result, which is equal on nodes that begin with the same state."""
     missing = _configured_groups(config)
     for group in backup.groups():
         _check_configured(group, config)
         missing.discard(group.group)
         # The first start renumbers the state again. This pass finds a state that cannot be read while the directory is still empty.
-        _write_group(restored, replace(group, term=0), renumbered_state(backup, group, group.index))
+        state = renumbered_state(backup, group, group.index, contents.add)
+        if with_users or group.group != ACCESS_GROUP:
+            _write_group(restored, replace(group, term=0), state)
     # A group that was added after the backup has issued numbers too, so it must not begin at index 0.
     added = [GroupHeader(name, config.of_group(name).machine, 0, 0) for name in sorted(missing)]
     for group in added:
         _write_group(restored, group, GroupMachine(make_machine(group.machine)).freeze()())
     restored.finish()
     machines = " ".join(f"{group.group}={group.machine}" for group in added)
-    return f"{backup.fingerprint}.{crc32(machines.encode()):x}"
+    dropped = f" -{ACCESS_GROUP}" if ACCESS_GROUP in contents.groups and not with_users else ""
+    return f"{backup.fingerprint}.{crc32((machines + dropped).encode()):x}"
 
 
 def _configured_groups(config: NodeConfig) -> set[str]:

@@ -8,12 +8,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from quorate.cluster.backup.contents import Contents
 from quorate.cluster.client import Client
 from quorate.cluster.client.status import GroupStatus, NodeStatus
-from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
+from quorate.cluster.replicated_log import ACCESS_GROUP, BUILT_IN_GROUPS, DEFAULT_GROUP
 from quorate.cluster.runtime.config import UNSAFE
+from quorate.cluster.runtime.group_machine import founded_in
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
-from quorate.cluster.wire.errors import NotLeader, ProtocolError, QuorateError, Unavailable, Uncertain
+from quorate.cluster.wire.errors import Forbidden, NotLeader, ProtocolError, QuorateError, Unavailable, Uncertain
 
 LOOK_S = 1.0
 """For a follower to say that it is there; then the next is asked."""
@@ -28,9 +30,21 @@ Write = Callable[[bytes], Awaitable[None]]
 """Writes so many bytes, and waits until there is room for more."""
 
 
-async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms: int, with_users: bool = False, timeout: float) -> None:
-    """Write a backup of all groups that this node hosts; without a name, a follower that has caught up. `timeout` in seconds, for each
-    piece of it, and for each group to have a leader."""
+async def take(
+    client: Client,
+    write: Write,
+    *,
+    node: str | None,
+    taken_unix_ms: int,
+    with_users: bool | None = None,
+    before_secrets: Callable[[], None] = lambda: None,
+    timeout: float,
+) -> Contents:
+    """Write a backup of all groups, taken from `node` or else from a follower that has caught up.
+
+    `timeout` is in seconds, for each piece and for each group to have a leader. Users and roles are included if `with_users` is true, or
+    if it is None and the caller may read them. `before_secrets` is called before the first write if they may follow.
+    The result does not count users and roles."""
     status = await client.status(node or await _follower(client))
     if status.unknown_groups:
         missing = ", ".join(status.unknown_groups)
@@ -47,11 +61,24 @@ async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms:
         await write(b"".join(written))
         written.clear()
 
-    for group in status.groups:
-        if group == ACCESS_GROUP and not with_users:
+    contents, groups = Contents(), list(status.groups)
+    for group in groups:
+        if group == ACCESS_GROUP and with_users is False:
             continue
-        backup.begin(await _freeze(client, status.node, group, timeout))
+        try:
+            backup.begin(await _freeze(client, status.node, group, timeout))
+        except Forbidden:
+            if group == ACCESS_GROUP and with_users is None:
+                continue
+            raise
         while isinstance(piece := await client.ask(status.node, "backup_piece", timeout=timeout, keep_connection=True), bytes):
+            if group == DEFAULT_GROUP and group not in contents.groups:
+                contents.founded.update(founded_in(piece))
+                # If the node still does not host one of these when its turn comes, the backup fails.
+                groups += [name for name in BUILT_IN_GROUPS if name in contents.founded and name not in groups]
+                if ACCESS_GROUP in groups and with_users is not False:
+                    before_secrets()
+            contents.groups.add(group)
             backup.add(piece)
             await flush()
         ended = backup.end()
@@ -59,6 +86,7 @@ async def take(client: Client, write: Write, *, node: str | None, taken_unix_ms:
             raise ProtocolError(f"{status.node}: group {group} came as {ended}, not as {piece!r:.200}; begin again")
     backup.finish()
     await flush()
+    return contents
 
 
 async def report_done(client: Client, node: str | None) -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from xxhash import xxh3_128
 
+from quorate.cluster.backup.contents import Contents
 from quorate.cluster.runtime.group_machine import GroupMachine
 from quorate.cluster.runtime.restored import rebuild
 from quorate.cluster.runtime.services import make_machine
@@ -26,17 +27,19 @@ class VerifiedBackup:
 
     header: BackupHeader
     groups: tuple[VerifiedGroup, ...]
+    contents: Contents
 
 
 def verify(read: Callable[[int], bytes], name: str) -> VerifiedBackup:
     """Read all of it; DamagedBackup says what is wrong. It takes as much memory as a node needs for the largest group."""
-    backup = BackupReader(read, name)
-    return VerifiedBackup(backup.header, tuple(_verify_group(backup, group) for group in backup.groups()))
+    backup, contents = BackupReader(read, name), Contents()
+    return VerifiedBackup(backup.header, tuple(_verify_group(backup, group, contents) for group in backup.groups()), contents)
 
 
-def _verify_group(backup: BackupReader, group: GroupHeader) -> VerifiedGroup:
+def _verify_group(backup: BackupReader, group: GroupHeader, contents: Contents) -> VerifiedGroup:
     machine = GroupMachine(make_machine(group.machine))
     rebuild(backup, group, machine)
+    contents.add(group.group, machine)
     rebuilt = xxh3_128()
     for part in machine.freeze()():
         rebuilt.update(part)

@@ -203,10 +203,7 @@ class GroupMachine(Sessions):
             first = b""
             version, machine_version, count = _HEADER.unpack(reader.take(_HEADER.size))
             self._check_version(version, machine_version)
-            for _ in range(count):
-                group_size, members_size = _ROW.unpack(reader.take(_ROW.size))
-                group = reader.take(group_size).decode()
-                founded[group] = Configuration.decode(reader.take(members_size), 0)
+            founded = _read_founded(reader, count)
         freeing = yield from super().restore(chain((first,), reader.rest()))
         # No step lies between the swap of the sessions and this one: from the outside all of it changes at once.
         self._begin_version(version, machine_version)
@@ -214,6 +211,24 @@ class GroupMachine(Sessions):
         if founded:
             self._on_founded()
         return freeing
+
+
+def founded_in(beginning: bytes) -> list[str]:
+    """The founded groups that an encoded state names at its beginning. Raises ValueError if the bytes end before they do."""
+    reader = ChunkReader([beginning])
+    if _MARK.unpack(reader.take(_MARK.size)) != (MARKED,):
+        return []
+    _, _, count = _HEADER.unpack(reader.take(_HEADER.size))
+    return list(_read_founded(reader, count))
+
+
+def _read_founded(reader: ChunkReader, count: int) -> dict[str, Configuration]:
+    founded: dict[str, Configuration] = {}
+    for _ in range(count):
+        group_size, members_size = _ROW.unpack(reader.take(_ROW.size))
+        group = reader.take(group_size).decode()
+        founded[group] = Configuration.decode(reader.take(members_size), 0)
+    return founded
 
 
 def version_mark(version: int, machine_version: int) -> bytes:

@@ -10,7 +10,7 @@ a crash, the installation is repeated with the same result.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from statistics import median_high
 from typing import Protocol, runtime_checkable
 
@@ -74,11 +74,16 @@ def start_index(backup_index: int, *, taken_unix_ms: int, formed_unix_ms: int) -
     return max(by_clock if by_clock <= START_INDEX_MAX else 0, backup_index + STEP)
 
 
-def renumbered_state(backup: BackupReader, group: GroupHeader, index: int) -> Iterator[bytes]:
-    """The encoded state of the backup's current group for a new cluster whose log begins after `index`. Raises DamagedBackup."""
+def renumbered_state(
+    backup: BackupReader, group: GroupHeader, index: int, on_loaded: Callable[[str, GroupMachine], None] = lambda group, machine: None
+) -> Iterator[bytes]:
+    """The encoded state of the backup's current group for a new cluster whose log begins after `index`. Raises DamagedBackup.
+
+    `on_loaded` sees the state before it forgets the old cluster."""
     inner = make_machine(group.machine)
     machine = GroupMachine(inner.renumbering(index) if isinstance(inner, _RenumbersBytes) else inner)
     rebuild(backup, group, machine)
+    on_loaded(group.group, machine)
     machine.begin_anew(index)
     return machine.freeze()()
 

@@ -42,7 +42,7 @@ def test_users_are_managed_by_commands_and_no_secret_is_kept_anywhere(terminal, 
     done(terminal, f"--token-file {token} put app/x 1")
     done(terminal, f"--user shop --password-file {password} get app/x")
     done(terminal, "--group _access snapshot")
-    backups = [done(terminal, f"backup {terminal.directory}/{name}") for name in ("plain", "whole --with-users")]
+    backups = [done(terminal, f"backup {terminal.directory}/{name}") for name in ("plain --without-users", "whole")]
 
     assert [False, True] == ["_access" in told for told in backups]
     assert [5, 5] == [terminal("--token-file", str(token), *words).code for words in (["status"], ["user", "list"])]

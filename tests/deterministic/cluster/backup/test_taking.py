@@ -112,3 +112,18 @@ def test_a_backup_is_finished_when_the_node_that_gives_it_is_deposed_meanwhile()
         assert giver.name != cluster.leader()
 
     assert 3 == len(verify(BytesIO(b"".join(written)).read, "backup").groups)
+
+
+def test_a_node_that_lacks_a_built_in_group_gives_no_backup() -> None:
+    with quiet_cluster(1) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        assert cluster.run_until(cluster.has_converged, 30 * SECOND)
+        node = cluster.hosts["n2"].node
+        assert node is not None
+        node.groups.pop("_transactions").stop()
+
+        async def write(data: bytes) -> None:
+            pass
+
+        with pytest.raises(Unavailable, match="n2 does not host group '_transactions'"):
+            do(cluster, take(client, write, node="n2", taken_unix_ms=0, timeout=10))

@@ -54,7 +54,7 @@ def frame_or_end(reader):
         return END, b""
 
 
-def verify_without_comparing(backup, group):
+def verify_without_comparing(backup, group, contents):
     verification.rebuild(backup, group, GroupMachine(make_machine(group.machine)))
     return verification.VerifiedGroup(group, backup.ended.size, backup.ended.digest)
 

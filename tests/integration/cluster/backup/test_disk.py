@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.backup.disk import take_from_disk
+from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.errors import WrongDirectory
 from quorate.protocols.core import Entry
 from quorate.protocols.core.values import proposed_again
 from tests.support.cluster.backup.log_entries import put, vote
@@ -40,3 +42,14 @@ def test_a_ballot_counts_as_the_term_only_with_a_value_of_its_own(tmp_path: Path
     taken = take_from_disk(tmp_path, BytesIO().write, None, taken_unix_ms=0)
 
     assert [(term, 2)] == [(group.term, group.index) for group in taken.groups]
+
+
+def test_a_disk_without_the_default_group_gives_no_empty_backup(tmp_path: Path) -> None:
+    async def begin_log() -> None:
+        with DataDirectory.open(tmp_path, cluster="shop", node="n1", engine="raft") as directory:
+            directory.close_journal(directory.open_journal(asyncio.get_running_loop()))
+
+    asyncio.run(begin_log())
+
+    with pytest.raises(WrongDirectory, match="holds no data to back up"):
+        take_from_disk(tmp_path, BytesIO().write, None, taken_unix_ms=0)

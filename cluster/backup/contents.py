@@ -1,0 +1,48 @@
+"""What a backup holds, and what it lacks.
+
+The state of the default group names the groups that services have founded, so a backup itself shows which of them were left out,
+whichever release wrote it.
+"""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from quorate.cluster.access.accounts import Accounts
+from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.cluster.runtime.group_machine import GroupMachine
+
+
+class Users(StrEnum):
+    """Whether a backup holds the users and roles of its cluster."""
+
+    INCLUDED = "included"
+    OMITTED = "omitted"
+    NONE = "none"
+    """The cluster did not use access control."""
+
+
+@dataclass(slots=True)
+class Contents:
+    """Collected while the groups of a backup are read."""
+
+    groups: set[str] = field(default_factory=set)
+    founded: set[str] = field(default_factory=set)
+    user_count: int = 0
+    role_count: int = 0
+
+    def add(self, group: str, machine: GroupMachine) -> None:
+        self.groups.add(group)
+        self.founded.update(machine.founded)
+        if isinstance(machine.inner, Accounts):
+            self.user_count, self.role_count = len(machine.inner.users), len(machine.inner.roles)
+
+    @property
+    def missing_groups(self) -> list[str]:
+        """The groups of services that the cluster had and the backup lacks."""
+        return sorted(self.founded - self.groups)
+
+    @property
+    def users(self) -> Users:
+        if ACCESS_GROUP in self.groups:
+            return Users.INCLUDED
+        return Users.OMITTED if ACCESS_GROUP in self.founded else Users.NONE

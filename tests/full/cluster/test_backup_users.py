@@ -1,0 +1,89 @@
+"""Users and roles in the backups of real nodes, of this release and the last one."""
+
+import json
+import os
+import pty
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.local import LocalCluster
+from tests.support.documentation.tours import Tour
+from tests.support.older_release import LATEST_RELEASE, install_older_release
+
+pytestmark = [pytest.mark.timeout(300)]
+
+AS_BACKUP = "env -u QUORATE_CERTIFICATE quorate --token-file backup.token"
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with LocalCluster.create(tmp_path / "nodes", nodes=1) as cluster:
+        cluster.secure()
+        yield cluster
+
+
+def start_with_a_user(cluster: LocalCluster, folder: Path, environment: dict[str, str] | None = None) -> Tour:
+    """The user `backup` has only the right to operate."""
+    cluster.start(environment=environment or {})
+    cluster.wait_ready()
+    tour, tls = Tour(folder), cluster.directory.certificates_path
+    tour.environment |= {"QUORATE_ENDPOINTS": cluster.endpoints, "QUORATE_AUTHORITY": f"{tls}/authority.pem"}
+    tour.environment["QUORATE_CERTIFICATE"] = f"{tls}/admin.pem"
+    tour.run("quorate role allow ops operate && quorate user add backup --role ops && quorate user token backup >backup.token", codes=[0])
+    return tour
+
+
+def users_in(tour: Tour, file: str) -> str:
+    return json.loads(tour.run(f"quorate backup verify {file} --json 2>/dev/null", codes=[0]))["users"]
+
+
+def restore(cluster: LocalCluster, tour: Tour, file: str) -> str:
+    cluster.kill()
+    cluster.wipe("n1")
+    output = tour.run(f"quorate restore {file} --config {cluster.directory.config_path('n1')}", codes=[0])
+    cluster.start(environment={})
+    cluster.wait_ready()
+    return output
+
+
+def test_only_an_administrator_gets_users_and_everybody_else_is_warned(cluster: LocalCluster, tmp_path: Path) -> None:
+    tour = start_with_a_user(cluster, tmp_path)
+
+    assert "only an administrator may back them up" in tour.run(f"{AS_BACKUP} backup partial", codes=[0])
+    assert "only an administrator may back them up" in tour.run(f"{AS_BACKUP} backup - >piped", codes=[0])
+    assert "--without-users was given" in tour.run("quorate backup unwanted --without-users", codes=[0])
+    tour.run(f"{AS_BACKUP} backup refused --with-users", codes=[5])
+    assert "Keep it as a secret" in tour.run("umask 022; quorate backup - >whole", codes=[0])
+    cluster.kill()
+    tour.run(f"umask 022; quorate backup - --data {cluster.data_path('n1')} >disk", codes=[0])
+
+    assert ["omitted"] * 3 + ["included"] * 2 == [users_in(tour, file) for file in ("partial", "piped", "unwanted", "whole", "disk")]
+    assert [0o600] * 2 == [(tmp_path / file).stat().st_mode & 0o777 for file in ("whole", "disk")]
+    assert not (tmp_path / "refused").exists()
+    assert "Restored 1 user and 1 role" in restore(cluster, tour, "whole")
+    tour.run(f"{AS_BACKUP} status", codes=[0])
+
+
+def test_secrets_are_not_written_to_a_terminal(cluster: LocalCluster, tmp_path: Path) -> None:
+    tour, (screen, terminal) = start_with_a_user(cluster, tmp_path), pty.openpty()
+    try:
+        done = subprocess.run(["quorate", "backup", "-"], env=tour.environment, stdout=terminal, stderr=subprocess.PIPE, timeout=60)
+    finally:
+        os.close(terminal)
+        os.close(screen)
+
+    assert 2 == done.returncode and b"standard output is a terminal" in done.stderr
+
+
+def test_backups_work_across_the_last_release(cluster: LocalCluster, tmp_path: Path) -> None:
+    older = install_older_release(tmp_path / "older", LATEST_RELEASE)
+    tour = start_with_a_user(cluster, tmp_path, older)
+    old_command = f"PYTHONPATH={older['PYTHONPATH']} quorate"
+    tour.run(f"quorate put x 1 && quorate backup new && {old_command} backup old && {old_command} backup verify new", codes=[0])
+
+    assert ["included", "omitted"] == [users_in(tour, file) for file in ("new", "old")]
+    assert "lacks the cluster's users and roles" in restore(cluster, tour, "old")
+    assert "1" == tour.run("quorate get x", codes=[0])
