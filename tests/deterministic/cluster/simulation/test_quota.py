@@ -92,7 +92,7 @@ def test_the_quota_covers_all_groups_together_whoever_leads_them() -> None:
     with limited(2, 2, groups=2) as (cluster, client):
         for group, leader in ("default", "n1"), ("g1", "n2"), ("g2", "n2"):
             if cluster.leader(group) != leader:
-                do(cluster, client.group(group).transfer(leader))
+                do(cluster, client.group(group).transfer_leadership(to=leader))
         for number in range(10):
             do(cluster, client.group("g1").put(f"k{number}", VALUE))
         assert do(cluster, fill(client.group("g2"))) <= 2 * PER_MIB - 9
@@ -103,7 +103,7 @@ def test_the_quota_covers_all_groups_together_whoever_leads_them() -> None:
 def test_the_smallest_quota_of_the_voters_holds_even_while_that_node_is_down() -> None:
     with limited(8, 0, 1) as (cluster, client):
         if cluster.leader() == "n3":
-            do(cluster, client.transfer("n2"))
+            do(cluster, client.transfer_leadership(to="n2"))
         cluster.hosts["n3"].crash(power_loss=False)
         cluster.run_for(SECOND)
 
