@@ -47,7 +47,8 @@ IN_FLIGHT_SHARE, SNAPSHOT_SHARE, KEPT_LOG_SHARE, SEGMENT_SHARE = 1 / 16, 1 / 2, 
 WORKING_BYTES_MIN = 32 * MIB
 """The working memory equals the quota, but a tiny quota must not throttle the cluster."""
 
-CHECK_S = 0.25
+CHECK_S = 1.0
+"""The interval of checks while little is written."""
 UNMEASURED_SNAPSHOT_S = 10.0
 """While the quota is exceeded, a state machine that cannot report its size is measured by a snapshot this often."""
 
@@ -131,6 +132,7 @@ class Quota(Admission):
         self._peer_limits = peer_limits
         self._groups: dict[str, _Group] = {}
         self._data_bytes = self._history_bytes = self._log_bytes = 0
+        self._unchecked_bytes = 0
         self._was_exceeded = False
         self._next_unmeasured_snapshot_ms = 0
 
@@ -168,6 +170,7 @@ class Quota(Admission):
     def admit(self, group: str, command: bytes, size: int) -> None:
         if self._measure():
             self._make_room()
+            self._log_change()
         limit, service = self.limit_bytes, self._groups[group].service
         if self._data_bytes + self._history_bytes + self.in_flight_bytes + size > limit and service.may_use_quota_reserve(command):
             limit += int(limit * RESERVE_SHARE)
@@ -182,6 +185,13 @@ class Quota(Admission):
         if room <= 0 or (self.in_flight_bytes and self.in_flight_bytes + size > room):
             raise Overloaded(f"{self._node.name} is freeing memory to stay within its storage quota; retry after a pause")
 
+    def on_committed(self, size: int) -> None:
+        # Growth through other leaders must use up the room too, so that the next proposal leads to a measurement.
+        self.in_flight_bytes += size
+        self._unchecked_bytes += size
+        if self._unchecked_bytes > self._working_bytes * IN_FLIGHT_SHARE:
+            self._check()
+
     @property
     def _working_bytes(self) -> int:
         return max(self.limit_bytes, WORKING_BYTES_MIN)
@@ -194,14 +204,18 @@ class Quota(Admission):
     # Measuring, and freeing memory.
 
     async def watch(self) -> None:
-        """Runs until it is cancelled. Followers take their snapshots here, since they admit nothing."""
+        """Runs until it is cancelled."""
         logger().info("storage quota", quota_mib=self.own.size_bytes // MIB, source=self.own.source)
         while True:
-            self._find_limit()
-            self._measure()
-            self._make_room()
-            self._log_change()
+            self._check()
             await asyncio.sleep(CHECK_S)
+
+    def _check(self) -> None:
+        self._unchecked_bytes = 0
+        self._find_limit()
+        self._measure()
+        self._make_room()
+        self._log_change()
 
     def _find_limit(self) -> None:
         voters = self._node.replica(DEFAULT_GROUP).core.configuration.voters

@@ -91,9 +91,7 @@ class Admission:
     """Decides whether there is memory for a proposal. This base class admits everything; see quota.py."""
 
     in_flight_bytes = 0
-    """The memory of the node's proposals that are not applied yet, as of the last measurement.
-
-    Replicas add what they propose and what is committed, so that growth through other leaders also leads to a new measurement."""
+    """The memory of the node's proposals that are not applied yet, as of the last measurement. Replicas add what they propose."""
     in_flight_bytes_max = float("inf")
     """Replicas propose without calling `admit` up to this amount."""
     log_bytes_max = float("inf")
@@ -101,6 +99,9 @@ class Admission:
 
     def admit(self, group: str, command: bytes, size: int) -> None:
         """Raises Overloaded if the command, which adds data and takes `size` bytes of memory, may not be proposed now."""
+
+    def on_committed(self, size: int) -> None:
+        """Called with the memory of newly committed entries, on leaders and followers."""
 
 
 class RequestHandler:
@@ -308,7 +309,7 @@ class RequestHandler:
             self.snapshots.begin_after(effects.snapshot)
         if effects.committed:
             self.applier.enqueue(effects.committed)
-            self.admission.in_flight_bytes += sum([len(entry.data) for entry in effects.committed]) + ENTRY_BYTES * len(effects.committed)
+            self.admission.on_committed(sum([len(entry.data) for entry in effects.committed]) + ENTRY_BYTES * len(effects.committed))
         for ready in effects.reads:
             reads = self._reading.pop(ready.token)
             self._read_count -= len(reads)

@@ -21,6 +21,8 @@ from tests.support.waiting import PATIENCE_S, until
 MIB = 1 << 20
 VALUE = bytes(100_000)
 WRITERS = 200
+GRANT = commands.encode(commands.lease_grant(3_600_000))
+"""The leases of `Client.lease` would end with the client."""
 
 
 def with_400_mib(config: Path) -> list[str]:
@@ -123,7 +125,7 @@ async def test_the_quota_counts_about_what_keys_take(
             lease = 0
             for first in range(0, key_count, 100):
                 if is_leased and not first % 1_000:
-                    lease = (await client.lease(ttl=3_600)).id
+                    lease = commands.decode_lease_grant(await client.propose(GRANT, timeout=PATIENCE_S)).id
                 keys = [str(number).zfill(key_bytes) for number in range(first, first + 100)]
                 written = await client.transaction([], [commands.put(key, bytes(value_bytes), lease=lease) for key in keys])
             await client.compact(written.revision)

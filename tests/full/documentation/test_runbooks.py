@@ -128,6 +128,9 @@ async def nodes_fail(operator: Operator) -> None:
     operator.follow("Low on disk")  # tests/full/cluster/test_low_disk.py has disks that are
     operator.run("quorate put cache/1 x", codes=[0])
     operator.follow("Low on disk", 1)
+    assert 'quorate_group_data_bytes{group="default"}' in operator.follow("The storage quota is exceeded")
+    operator.run("quorate put cache/1 x", codes=[0])
+    operator.follow("The storage quota is exceeded", 1)
 
 
 async def two_disks_are_lost(operator: Operator) -> None:
