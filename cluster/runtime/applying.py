@@ -17,6 +17,8 @@ from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapsh
 SLICE_S = 0.002
 # Entries between two looks at the time.
 STRIDE = 32
+ENTRY_BYTES = 230
+"""The memory that a log entry takes beyond its data."""
 
 
 class Responder(Protocol):
@@ -74,6 +76,8 @@ class Applier:
         """Proposals of this node by origin, oldest first."""
         self.waiting_reads = 0
         """Reads whose index is not applied yet."""
+        self.unreported_bytes = 0
+        """The memory of what was applied since the owner last reset this count."""
         self.index = 0
         """Everything up to here is applied."""
         self.term = 0
@@ -133,6 +137,7 @@ class Applier:
         while queue:
             for _ in range(min(STRIDE, len(queue))):
                 entry = queue.popleft()
+                self.unreported_bytes += len(entry.data) + ENTRY_BYTES
                 if entry.kind == 0:  # Kind.COMMAND, spelled out: this line runs for every write
                     result = apply(entry)
                     if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:
@@ -216,6 +221,7 @@ class Applier:
                 return
         self.index, self.term = snapshot.index, snapshot.term
         self.configuration = snapshot.configuration if snapshot.index else self._initial
+        self.unreported_bytes += snapshot.size
         self._on_applied()
         self._release()
         for _ in steps.result or ():

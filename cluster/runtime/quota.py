@@ -17,12 +17,13 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.runtime.applying import ENTRY_BYTES
 from quorate.cluster.runtime.config import NodeConfig
 from quorate.cluster.runtime.logs import logger
 from quorate.cluster.runtime.memory_limits import MemoryLimit
 from quorate.cluster.runtime.metrics import Reading
 from quorate.cluster.runtime.replica import Replica
-from quorate.cluster.runtime.request_handling import ENTRY_BYTES, Admission
+from quorate.cluster.runtime.request_handling import Admission
 from quorate.cluster.runtime.services import HostingNode, Service
 from quorate.cluster.wire.errors import Overloaded, QuorateError
 from quorate.cluster.wire.tcp import split_address
@@ -185,7 +186,7 @@ class Quota(Admission):
         if room <= 0 or (self.in_flight_bytes and self.in_flight_bytes + size > room):
             raise Overloaded(f"{self._node.name} is freeing memory to stay within its storage quota; retry after a pause")
 
-    def on_committed(self, size: int) -> None:
+    def on_applied(self, size: int) -> None:
         # Growth through other leaders must use up the room too, so that the next proposal leads to a measurement.
         self.in_flight_bytes += size
         self._unchecked_bytes += size

@@ -10,7 +10,7 @@ from time import perf_counter
 from typing import Protocol
 
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
-from quorate.cluster.runtime.applying import Applier, Read, Responder
+from quorate.cluster.runtime.applying import ENTRY_BYTES, Applier, Read, Responder
 from quorate.cluster.runtime.deadlines import PROPOSAL_MS_MAX, Deadlines
 from quorate.cluster.runtime.driver import Driver
 from quorate.cluster.runtime.group_machine import GroupMachine
@@ -42,9 +42,6 @@ from quorate.protocols.core import (
 WAITING_MAX = 16_384
 # Commits not yet applied beyond which new proposals are refused: about a second of applying.
 BACKLOG_MAX = 50_000
-
-ENTRY_BYTES = 230
-"""The memory that a log entry takes beyond its packed bytes."""
 
 WARNINGS = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
 """Notes of what endangers or loses acknowledged writes."""
@@ -100,8 +97,8 @@ class Admission:
     def admit(self, group: str, command: bytes, size: int) -> None:
         """Raises Overloaded if the command, which adds data and takes `size` bytes of memory, may not be proposed now."""
 
-    def on_committed(self, size: int) -> None:
-        """Called with the memory of newly committed entries, on leaders and followers."""
+    def on_applied(self, size: int) -> None:
+        """Called on leaders and followers with the memory of the entries or the snapshot that they have just applied."""
 
 
 class RequestHandler:
@@ -309,7 +306,6 @@ class RequestHandler:
             self.snapshots.begin_after(effects.snapshot)
         if effects.committed:
             self.applier.enqueue(effects.committed)
-            self.admission.on_committed(sum([len(entry.data) for entry in effects.committed]) + ENTRY_BYTES * len(effects.committed))
         for ready in effects.reads:
             reads = self._reading.pop(ready.token)
             self._read_count -= len(reads)
@@ -367,6 +363,8 @@ class RequestHandler:
         return NotLeader(f"{self.node} does not lead, {leader} does", leader=leader, address=member.client_address if member else "")
 
     def _on_applied(self) -> None:
+        size, self.applier.unreported_bytes = self.applier.unreported_bytes, 0
+        self.admission.on_applied(size)
         for callback in self.on_applied:
             callback()
 

@@ -96,6 +96,7 @@ def test_the_quota_covers_all_groups_together_whoever_leads_them() -> None:
         for number in range(10):
             do(cluster, client.group("g1").put(f"k{number}", VALUE))
         assert do(cluster, fill(client.group("g2"))) <= 2 * PER_MIB - 9
+        assert cluster.run_until(cluster.has_converged, SECOND)
         with pytest.raises(Overloaded):
             do(cluster, client.put("small", "1"))
 
