@@ -222,7 +222,6 @@ class Quota(Admission):
         voters = self._node.replica(DEFAULT_GROUP).core.configuration.voters
         limits = [(self.own.size_bytes, self._node.name), *((size, peer) for peer, size in self._peer_limits().items() if peer in voters)]
         self.limit_bytes, self.limiting_node = min((each for each in limits if each[0]), key=lambda each: each[0], default=limits[0])
-        self.log_bytes_max = self._working_bytes * SNAPSHOT_SHARE if self.limit_bytes else float("inf")
 
     def _measure(self) -> bool:
         """Brings the totals up to date, and returns whether they have changed."""
@@ -245,7 +244,7 @@ class Quota(Admission):
         if not self.limit_bytes:
             return
         groups = self._groups.values()
-        if self._log_bytes > self.log_bytes_max:
+        if self._log_bytes > self._working_bytes * SNAPSHOT_SHARE:
             for group in groups:
                 if group.log_bytes * len(groups) >= self._log_bytes:
                     group.replica.snapshots.take_soon()

@@ -91,8 +91,6 @@ class Admission:
     """The memory of the node's proposals that are not applied yet, as of the last measurement. Replicas add what they propose."""
     in_flight_bytes_max = float("inf")
     """Replicas propose without calling `admit` up to this amount."""
-    log_bytes_max = float("inf")
-    """A group takes a snapshot when its log has grown by this much, however large its state is."""
 
     def admit(self, group: str, command: bytes, size: int) -> None:
         """Raises Overloaded if the command, which adds data and takes `size` bytes of memory, may not be proposed now."""

@@ -91,7 +91,7 @@ class ReplicaSnapshots:
     def logged(self, size: int) -> None:
         """So many bytes of entries were written to the log: take a snapshot once it has grown enough, and by more than the state."""
         self._logged_bytes += size
-        if self._logged_bytes >= min(max(self._snapshot_bytes, self.size), self._replica.admission.log_bytes_max):
+        if self._logged_bytes >= max(self._snapshot_bytes, self.size):
             self.take_soon()
 
     def take_soon(self) -> None:

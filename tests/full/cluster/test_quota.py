@@ -85,7 +85,7 @@ async def test_the_previous_release_works_beside_a_node_with_a_quota(tmp_path: P
             assert 21 == len(await fill(client))
         assert 0 == cluster.status("n2").quota_bytes
         put = [*QUORATE.split(), "put", "small", "1", "--timeout", "2", "--endpoints", cluster.endpoints]
-        refused = subprocess.run(put, env=os.environ | older, cwd=tmp_path, capture_output=True, text=True)
+        refused = await asyncio.to_thread(subprocess.run, put, env=os.environ | older, cwd=tmp_path, capture_output=True, text=True)
         assert "error: the storage quota is exceeded" in refused.stderr
 
 
@@ -134,7 +134,6 @@ async def test_the_quota_counts_about_what_keys_take(
         wait_complete(cluster)
         counted, resident = cluster.status("n1").store_bytes / key_count, (resident_bytes(cluster) - empty_bytes) / key_count
 
-    print(
-        f"| {key_bytes} | {value_bytes:,}{', on a lease' if is_leased else ''} | {counted:,.0f} | {resident:,.0f} | {1024 * MIB / counted:,.0f} |"
-    )
+    value = f"{value_bytes:,}{', on a lease' if is_leased else ''}"
+    print(f"| {key_bytes} | {value} | {counted:,.0f} | {resident:,.0f} | {1024 * MIB / counted:,.0f} |")
     assert 0.8 < counted / resident < 1.25

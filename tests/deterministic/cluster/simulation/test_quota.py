@@ -5,20 +5,24 @@ from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 from itertools import count
 from random import Random
+from types import NoneType
 
 import pytest
+from msgpack import packb
 
 from quorate import Client, Compacted, Lock, Overloaded, Queue, Uncertain
 from quorate.cluster.runtime import quota
 from quorate.cluster.runtime.config import LogConfig, StoreConfig
 from quorate.cluster.runtime.memory_limits import MemoryLimit
 from quorate.cluster.runtime.quota import MIB
+from quorate.cluster.runtime.snapshotting import ReplicaSnapshots
 from quorate.cluster.service import commands
 from quorate.cluster.simulation.cluster import SimulatedCluster
 from quorate.cluster.simulation.settings import CONSENSUS, RunSettings
 from quorate.protocols.simulation.schedule import SECOND
 from quorate.transactions.coordinator import Coordinator
 from quorate.transactions.errors import RolledBack
+from quorate.transactions.machine import stamped
 from quorate.transactions.topics.records import Operation
 from tests.deterministic.cluster.simulation.steps import do, is_quiet, restart
 
@@ -89,13 +93,14 @@ def test_concurrent_writes_stop_at_the_quota_and_resume_after_a_delete(engine: s
 
 
 def test_the_quota_covers_all_groups_together_whoever_leads_them() -> None:
-    with limited(2, 2, groups=2) as (cluster, client):
+    with limited(1, 1, groups=2) as (cluster, client):
         for group, leader in ("default", "n1"), ("g1", "n2"), ("g2", "n2"):
             if cluster.leader(group) != leader:
                 do(cluster, client.group(group).transfer_leadership(to=leader))
-        for number in range(10):
+        do(cluster, client.put("opens the session", "1"))
+        for number in range(5):
             do(cluster, client.group("g1").put(f"k{number}", VALUE))
-        assert do(cluster, fill(client.group("g2"))) <= 2 * PER_MIB - 9
+        assert do(cluster, fill(client.group("g2"))) <= PER_MIB - 4
         assert cluster.run_until(cluster.has_converged, SECOND)
         with pytest.raises(Overloaded):
             do(cluster, client.put("small", "1"))
@@ -144,21 +149,47 @@ def test_history_is_trimmed_instead_of_refusing_overwrites() -> None:
         assert do(cluster, client.group("g1").get("quiet", revision=1))
 
 
-@pytest.mark.parametrize("groups", [0, 3])
-def test_the_log_in_memory_stays_in_proportion_to_the_quota(monkeypatch: pytest.MonkeyPatch, groups: int) -> None:
+@pytest.fixture
+def small_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets the bounds of the log follow a quota that is small enough for a quick test."""
     monkeypatch.setattr(quota, "WORKING_BYTES_MIN", MIB)
     monkeypatch.setattr(quota, "SEGMENT_SHARE", 1)
+
+
+@pytest.mark.parametrize("groups", [0, 3])
+def test_the_log_in_memory_stays_in_proportion_to_the_quota(small_log: None, groups: int) -> None:
     with limited(2, 2, groups=groups) as (cluster, client):
         names = ["default", *cluster.settings.group_names]
         peak_count = 0
         for number in range(60):
             do(cluster, client.group(names[number % len(names)]).put("key", VALUE))
-            cluster.run_for(SECOND // 20)
             for host in cluster.hosts.values():
                 logs = [host.node.groups[name].core.status for name in names]
                 peak_count = max(peak_count, sum(log.last - log.first + 1 for log in logs))
 
         assert peak_count <= 2 * PER_MIB + 4 * len(names)
+
+
+def test_writes_wait_while_no_snapshot_frees_the_log(small_log: None) -> None:
+    async def overwrite(client: Client) -> None:
+        for _ in range(30):
+            await client.put("key", VALUE, timeout=1)
+
+    with limited(2) as (cluster, client):
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(Overloaded, match="is freeing memory") as refusal:
+            patch.setattr(ReplicaSnapshots, "take_soon", lambda snapshots: None)
+            do(cluster, overwrite(client))
+        assert not refusal.value.is_over_quota
+        assert do(cluster, client.put("key", VALUE)).revision
+
+
+def test_a_machine_that_reports_no_size_counts_with_its_snapshot(small_log: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quota, "MeasuredMachine", NoneType)
+    with limited(2) as (cluster, client):
+        assert do(cluster, fill(client)) <= 3 * PER_MIB
+        do(cluster, client.compact(do(cluster, client.delete_prefix("fill/")).revision))
+
+        assert cluster.run_until(lambda: not quota_of(cluster).is_exceeded, 20 * SECOND)
 
 
 def test_locks_and_queue_workers_continue_in_a_bounded_reserve() -> None:
@@ -210,6 +241,24 @@ def test_consumers_free_the_memory_of_topics() -> None:
         cluster.run_for(SECOND)
         topic = next(cluster.replicas("_topics")).machine.topics["orders"]
         assert (0, 100_000) == (len(topic.messages), topic.kept_count)
+
+
+def test_trimming_does_not_undo_a_concurrent_change_of_retention() -> None:
+    async def consume(client: Client) -> None:
+        async with coordinator(client) as tx, aclosing(tx.messages("orders", group="billing")) as messages:
+            await tx.send("orders", "consumed")
+            await (await anext(messages)).done()
+
+    with limited(2) as (cluster, client):
+        do(cluster, consume(client))
+        node = cluster.hosts["n1"].node
+        replica = node.replica("_topics")
+        cluster.hosts["n1"].process.spawn(replica.propose(stamped(0, packb([(Operation.KEEP, "orders", 10**9, 7, MIB)])), timeout=5))
+        trimming = cluster.hosts["n1"].process.spawn(node.service_of("_topics").trim_history(replica, 0))
+        assert cluster.run_until(trimming.done, SECOND)
+
+        topic = replica.machine.topics["orders"]
+        assert (0, 7) == (len(topic.messages), topic.kept_count)
 
 
 def test_a_transaction_that_is_under_way_finishes_and_a_new_one_is_refused() -> None:
