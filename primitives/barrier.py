@@ -59,7 +59,7 @@ class Barrier:
     seconds after a party has died. A running block is not interrupted: it raises BarrierBroken when it ends."""
 
     def __init__(self, name: str, *, parties: int, on: Client | Place, ttl: float = TTL_S, timeout: float | None = None) -> None:
-        if parties < 1:
+        if not parties >= 1:  # NaN is refused too.
             raise BadRequest(f"parties must be at least 1, got {parties}")
         if timeout is not None:
             to_ms(timeout)  # Raises BadRequest if the timeout is out of range.

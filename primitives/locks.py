@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Literal
 
 from quorate.cluster.client import Client
+from quorate.cluster.runtime.timing import to_ms
 from quorate.cluster.wire.errors import BadRequest
 from quorate.primitives.blocks import BlockCancellation, Blocks
 from quorate.primitives.decorators import BlockProtection, protecting_block
@@ -154,6 +155,8 @@ class Lock(Admission):
         owner: Grant | None = None,
         on_loss: OnLoss = "cancel",
     ) -> None:
+        if delay:
+            to_ms(delay)  # Otherwise a wrong delay would only be noticed after a holder has died.
         super().__init__(Wanted("lock", name, ttl, timeout, delay=delay), on, owner=owner, on_loss=on_loss)
 
     @staticmethod
@@ -184,7 +187,7 @@ class Semaphore(Admission):
         owner: Grant | None = None,
         on_loss: OnLoss = "cancel",
     ) -> None:
-        if permits < 1:
+        if not permits >= 1:  # NaN is refused too.
             raise BadRequest(f"a semaphore has at least one permit, not {permits}")
         super().__init__(Wanted("semaphore", name, ttl, timeout, permits=permits), on, owner=owner, on_loss=on_loss)
 

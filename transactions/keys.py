@@ -256,7 +256,7 @@ class Keys:
         if keep_lease:
             before = await self.get(key)
             lease = before.lease if before is not None else 0
-        await self._write(key, value, lease if isinstance(lease, int) else lease.id)
+        await self._write(key, value, lease.id if isinstance(lease, Lease) else lease)
 
     async def delete(self, key: Text) -> None:
         """Remove a key; an absent one is no error."""
@@ -268,7 +268,7 @@ class Keys:
         assert isinstance(work, KeysWork), work
         try:
             work.writes[_checked(key)] = None if value is None else to_bytes(value), lease
-        except BadRequest as error:
+        except (BadRequest, TooLarge) as error:
             transaction.fail(error)
             raise
 

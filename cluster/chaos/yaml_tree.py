@@ -134,6 +134,7 @@ def parsed(text: str, source: str) -> Place:
     """The document. BadScenario if it is no YAML."""
     if len(text) > SIZE_MAX:
         raise BadScenario(f"{source}: {len(text)} characters are no scenario; at most {SIZE_MAX}")
+    text = text.replace("\xa0", " ")  # Text that was copied from a web page has non-breaking spaces.
     try:
         _refuse_aliases(text, source)
         node = yaml.compose(text, Loader=yaml.SafeLoader)

@@ -62,8 +62,8 @@ def _unit(file: Path | None, loaded: "Loaded") -> str:
     if file is None:
         raise UsageError("--print-unit needs --config FILE: the unit names it")
     loaded.location.check()
-    if loaded.location.is_in_home:
-        raise UsageError(f"data: the unit runs as the user quorate, whose home directory is another; set data to {config.data}")
+    if not loaded.location.is_absolute:
+        raise UsageError(f"data: the unit runs as another user in another directory, so give the absolute path {config.data.absolute()}")
     return unit(Path(sys.argv[0]).absolute(), file, data=config.data, node=config.node, cluster=config.cluster, user="quorate")
 
 

@@ -51,7 +51,7 @@ from quorate.cluster.service.commands import (
     decode_put,
     to_bytes,
 )
-from quorate.cluster.service.limits import INTEGER_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
+from quorate.cluster.service.limits import INTEGER_MAX, KEY_BYTES_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
 from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.errors import BadRequest, Overloaded, TooLarge, Unavailable
 from quorate.cluster.wire.request_limits import check_size
@@ -276,12 +276,16 @@ class Client(Connecting):
         timeout: float | None = None,
     ) -> PutResult:
         """Set a key, once. `lease` ties it to one; `previous` asks for what it replaces."""
-        if isinstance(value, (bytes, str)) and len(value) > VALUE_BYTES_MAX:
-            raise TooLarge(f"a value of {len(value)} bytes; at most {VALUE_BYTES_MAX}")
         if lease or keep_lease or previous:
-            operation = commands.put(key, value, lease=_lease_id(lease), keep_lease=keep_lease, previous=previous)
-        else:  # as commands.put makes it, without that call: most requests are of this kind
-            operation = (PUT, to_bytes(key), to_bytes(value))
+            operation = commands.put(key, _value(value), lease=_lease_id(lease), keep_lease=keep_lease, previous=previous)
+        else:  # as commands.put makes it, without the calls: most requests are of this kind
+            if type(key) is str and len(key) <= KEY_BYTES_MAX:
+                key = key.encode()
+            if type(value) is str and len(value) <= VALUE_BYTES_MAX:
+                value = value.encode()
+            if type(key) is not bytes or type(value) is not bytes or len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
+                key, value = to_bytes(key), _value(value)
+            operation = (PUT, key, value)
         self._reopen_if_loop_closed()
         deadline_ms = self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout))
         command = commands.encode(operation)
@@ -439,7 +443,7 @@ class Client(Connecting):
         if key is not None and (prefix is not None or start or end):
             raise BadRequest("watch a key, a prefix or a range, not several of them")
         low, high = bounds(start, end, prefix) if key is None else commands.single(to_bytes(key))
-        if not isinstance(from_revision, int) or from_revision > INTEGER_MAX:
+        if type(from_revision) is bool or not isinstance(from_revision, int) or from_revision > INTEGER_MAX:
             raise BadRequest(f"from_revision is an integer from 0 to 2**63 - 1, got {from_revision!r:.40}")
         timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout)
         self._reopen_if_loop_closed()
@@ -593,6 +597,12 @@ class GroupClient(Client):
 
     def group(self, name: str) -> Client:
         return self._first.group(name)
+
+
+def _value(value: Text) -> bytes:
+    if isinstance(value, bytes | str) and len(value) > VALUE_BYTES_MAX:
+        raise TooLarge(f"a value of {len(value)} bytes; at most {VALUE_BYTES_MAX}")
+    return to_bytes(value)
 
 
 def _lease_id(lease: "Lease | int") -> int:

@@ -204,6 +204,8 @@ def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> 
         frame = pack((REQUEST, request_id, method, params))
     except UNENCODABLE as error:
         raise unencodable(error) from None
+    except MemoryError:
+        raise too_large("a request", CLIENT_FRAME_MAX) from None
     if len(frame) > CLIENT_FRAME_MAX:
         raise too_large(f"a request of {len(frame)} bytes", CLIENT_FRAME_MAX)
     return frame

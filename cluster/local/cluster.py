@@ -41,6 +41,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.tls.contexts import TlsFiles
 from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.errors import QuorateError
+from quorate.inputs.files import expand_path
 
 READY_S = 30.0
 """Three Python processes on a busy machine with two cores, and a log to read."""
@@ -91,7 +92,7 @@ class LocalCluster:
         `proxied`: a fault proxy stands between all nodes."""
         if not 1 <= nodes <= NODES_MAX:
             raise LocalError(f"a local cluster has 1 to {NODES_MAX} nodes, not {nodes}")
-        place = Directory(Path(directory))
+        place = Directory(expand_path(directory, marker="cluster.json"))
 
         def make() -> ClusterRecord:
             ports = iter(free_ports(3 * nodes + (ports_needed(nodes) if proxied else 0), place.lock_path))
@@ -105,7 +106,7 @@ class LocalCluster:
     @classmethod
     def open(cls, directory: Path | str, *, attached: bool = True, command: Callable[[Path], list[str]] | None = None) -> "LocalCluster":
         """The cluster that a directory holds, running or not; NoLocalCluster if there is none."""
-        place = Directory(Path(directory))
+        place = Directory(expand_path(directory, marker="cluster.json"))
         place.read()
         return cls._made(place, attached, command)
 

@@ -51,14 +51,14 @@ class DataLocation:
         self._file = file
 
     @property
-    def is_in_home(self) -> bool:
-        """Whether a `~` was expanded, so that the directory depends on the user who runs the node."""
-        return self._config.data != self._written
+    def is_absolute(self) -> bool:
+        """False if the directory depends on the working directory or on the user who runs the node."""
+        return self._written.is_absolute()
 
     def check(self) -> None:
         """Raises ConfigError if the node would begin without data although it has some in another directory."""
         here = self._config.data
-        if self._written.is_absolute() or has_data(here):
+        if self.is_absolute or has_data(here):
             return
         if found := next(filter(self._is_own, self._candidates()), None):
             raise ConfigError(

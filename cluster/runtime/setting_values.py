@@ -5,6 +5,7 @@ a choice may have any letter case, a number whose name ends in a unit may have a
 """
 
 import os
+import re
 import tomllib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -22,6 +23,10 @@ from quorate.inputs.files import expand_path, read_text
 TIME_UNITS = {"us": "us", "ms": "ms", "s": "s", "seconds": "s", "minutes": "min", "hours": "h", "days": "d"}
 SIZE_UNITS = {"bytes": "B", "kib": "KiB", "mib": "MiB", "gib": "GiB"}
 """The last words of a setting's name, with the unit of each."""
+_STRING_OR_SPACE = re.compile(
+    r'''"""(?:[^\\]|\\.)*?(?:"""|\Z) | \'{3}.*?(?:\'{3}|\Z) | "(?:[^"\\\n]|\\.)*+"? | '[^'\n]*'? | \#[^\n]* | \xa0''',
+    re.DOTALL | re.VERBOSE,
+)
 
 Model = TypeVar("Model", bound=BaseModel)
 Location = tuple[int | str, ...]
@@ -40,7 +45,7 @@ class WrittenFloat(float):
 def parse_toml(text: str) -> dict[str, object]:
     """Raises ValueError, which quotes no value, if the text is not TOML."""
     try:
-        return tomllib.loads(text, parse_float=WrittenFloat)
+        return tomllib.loads(_with_plain_spaces(text), parse_float=WrittenFloat)
     except RecursionError:
         raise ValueError("not valid TOML: it is nested too deeply") from None
     except ValueError as error:
@@ -55,13 +60,20 @@ def read_toml(path: Path) -> dict[str, object]:
     return parse_toml(text)
 
 
+def _with_plain_spaces(text: str) -> str:
+    """Replaces the non-breaking spaces of text that was copied from a web page, except in strings and comments."""
+    if "\xa0" not in text:
+        return text
+    return _STRING_OR_SPACE.sub(lambda found: " " if found[0] == "\xa0" else found[0], text)
+
+
 def _advice(text: str, problem: str) -> str:
     number = problem.rpartition("at line ")[2].partition(",")[0]
     line = text.split("\n")[int(number) - 1] if number.isdecimal() else ""
     if any(quote in line for quote in "“”„‘’"):
         return '; replace the typographic quotes with straight ones (")'
-    if any(letter.isspace() and letter not in " \t" for letter in line):
-        return "; replace the non-breaking space with an ordinary one"
+    if line.startswith("```"):
+        return "; remove the lines of the Markdown code fence"
     if "\\" in line:
         return "; put a path with backslashes in single quotes"
     if "=" in line and problem.startswith(("Invalid value", "Expected newline", "Unclosed inline")):
@@ -107,8 +119,11 @@ class Converter:
                 result[name] = value
                 continue
             has_lower_bound = any(hasattr(rule, "ge") or hasattr(rule, "gt") for rule in field.metadata)
-            is_bounded_number = has_lower_bound and type(value) is int and -values.INTEGER_MAX <= value < 0
-            result[name] = value if is_bounded_number else self._value(field.annotation, value, (*place, name))
+            lowest = -values.INTEGER_MAX if has_lower_bound else 0
+            # The field's own bounds decide about a plain integer, which may be a -1 or a huge number that means "no limit".
+            is_plain = _bare(field.annotation) is int and type(value) is int and lowest <= value <= values.INTEGER_MAX
+            self._problems.pop((*place, name), None)
+            result[name] = value if is_plain else self._value(field.annotation, value, (*place, name))
         return result
 
     def explain(self, error: ValidationError, model: type[BaseModel]) -> str:

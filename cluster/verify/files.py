@@ -18,7 +18,7 @@ text, wherever they come from, so that a value has one form. `plain` brings a va
 import json
 import re
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import BinaryIO
 
@@ -26,9 +26,11 @@ from quorate.cluster.verify.events import INVOKE, KINDS, Event, assemble, checke
 from quorate.cluster.verify.history import NUMBER_BITS_MAX, BadHistory, History
 from quorate.cluster.verify.jepsen import edn_events, log_events
 from quorate.inputs.files import read_lines
+from quorate.inputs.values import folded
 
 VERSION = 1
 OWN_START = re.compile(r'\s*\{\s*"')
+JSON_ARRAY_START = re.compile(r'\s*\[\s*\{\s*"\w+"\s*:')
 LINE_LENGTH_MAX = 64 << 20
 """A line holds one event, or a whole history that Clojure printed as one vector."""
 FORMATS = "JSON lines of `quorate`, Jepsen's EDN operations ({:process 0, :type :invoke, ...}), or Jepsen's log lines"
@@ -66,7 +68,7 @@ def to_json(value: object) -> object:
 
 def from_json(value: object, depth: int = 0) -> object:
     """The plain value that some JSON stands for. ValueError if it stands for none."""
-    match value:
+    match value := _integer(value):
         case None | bool() | str():
             return value
         case int():
@@ -96,7 +98,10 @@ def read_stream(file: BinaryIO, source: str) -> History:
     if OWN_START.match(head):
         facts: dict[str, object] = {"format": "json"} | _header(head, number, source)
         return assemble(_own_events(lines, facts, source), source=source, facts=facts)
-    text = (_checked_text(number, line, source) for number, line in chain([(number, head)], lines))
+    start = [(number, head), *islice(lines, 2 if head.strip() == "[" else 0)]
+    if JSON_ARRAY_START.match("".join(line for _, line in start)):
+        raise BadHistory(source, number, "this is a JSON array, but a history has one object per line; convert it with `jq -c '.[]'`")
+    text = (_checked_text(number, line, source) for number, line in chain(start, lines))
     if head.lstrip()[0] in "{[(;#":
         return assemble(edn_events(text, source), source=source, facts={"format": "edn"})
     if "jepsen" in head:
@@ -119,7 +124,7 @@ def _header(line: str, number: int, source: str) -> dict[str, object]:
     header = _object(line, number, source, expected)
     if header.get("quorate") != "history":
         raise BadHistory(source, number, f"{expected}, not {_quoted(line)}")
-    if header.get("version") != VERSION:
+    if header.get("version") not in (VERSION, str(VERSION)):
         raise BadHistory(source, number, f"version {header.get('version')!r} of the format; this quorate reads version {VERSION}")
     facts = header.get("facts", {})
     if not isinstance(facts, dict):
@@ -146,12 +151,13 @@ def _own_events(lines: Iterator[tuple[int, str]], facts: dict[str, object], sour
 
 def _event(line: str, number: int, source: str) -> Event:
     fields = _object(line, number, source, "expected an event, as a JSON object")
-    kind, process = fields.get("type"), fields.get("process")
+    kind, process = fields.get("type"), _integer(fields.get("process"))
+    kind = folded(kind) if isinstance(kind, str) and kind not in KINDS and folded(kind) in KINDS else kind
     if kind not in KINDS:
         raise BadHistory(source, number, f'"type" is one of {", ".join(KINDS)}, not {kind!r}')
     if type(process) is not int or process.bit_length() > NUMBER_BITS_MAX:
         raise BadHistory(source, number, f'"process" is an integer, not {process!r:.60}')
-    function, time_ns = fields.get("f", ""), fields.get("time", 0)
+    function, time_ns = fields.get("f", ""), _integer(fields.get("time", 0))
     if type(function) is not str or (kind == INVOKE and not function):
         raise BadHistory(source, number, f'"f" names the function that is invoked, not {function!r}')
     if type(time_ns) is not int or time_ns.bit_length() > NUMBER_BITS_MAX:
@@ -163,6 +169,11 @@ def _event(line: str, number: int, source: str) -> Event:
     if not isinstance(key, str | bytes | int | None):
         raise BadHistory(source, number, f'"key" is text, bytes or an integer, not {key!r}')
     return Event(str(kind), process, function, key, value, time_ns, number)
+
+
+def _integer(value: object) -> object:
+    """Tools without an integer type write 3 as 3.0. From 2**53 on, such a number may have been rounded."""
+    return int(value) if type(value) is float and value.is_integer() and abs(value) < 1 << 53 else value
 
 
 def _object(line: str, number: int, source: str, expected: str) -> dict[str, object]:

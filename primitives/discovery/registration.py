@@ -19,6 +19,7 @@ from quorate.cluster.client.scheduling import backoff_ms, sleep, to_ms
 from quorate.cluster.runtime.logs import program_logger
 from quorate.cluster.service import commands
 from quorate.cluster.wire.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
+from quorate.cluster.wire.request_limits import check_size
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.checks import check_of
 from quorate.primitives.discovery.records import SERVICES, Record, check_address, check_service
@@ -58,6 +59,7 @@ class Registration:
     ) -> None:
         if isinstance(tags, str):
             raise BadRequest(f"tags are a list, not one text: [{tags!r}]")
+        check_size((name, address, zone, tags), "a registration")
         check_weight(address, weight)
         self.name = check_service(name)
         self.instance = Instance(check_address(address), weight, zone, tuple(tags))

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from quorate.cluster.wire.errors import BadRequest
+from quorate.cluster.wire.request_limits import check_size
 
 PREFIX = "_quorate/"
 """Of all keys that primitives keep."""
@@ -152,4 +153,5 @@ def prefix_of(kind: str, name: str) -> bytes:
     """Returns the prefix of the keys that hold this primitive in a cluster. Raises BadRequest if the name is empty or contains NUL."""
     if not name or "\0" in name:
         raise BadRequest(f"the name of a {kind} is text without NUL, not {name!r:.80}")
+    check_size(name, f"the name of a {kind}")
     return f"{PREFIX}{kind}/{name}\0".encode()

@@ -57,7 +57,7 @@ class Queue:
         backoff: float = BACKOFF_S,
         backoff_max: float = BACKOFF_S_MAX,
     ) -> None:
-        if maxsize < 1:
+        if not maxsize >= 1:  # NaN is refused too.
             raise BadRequest(f"maxsize must be at least 1, got {maxsize}")
         if max_attempts is not None and max_attempts < 1:
             raise BadRequest(f"max_attempts must be at least 1, or None for no limit, got {max_attempts}")
@@ -87,7 +87,7 @@ class Queue:
         if len(value) > JOB_BYTES_MAX:
             raise TooLarge(f"a job of {len(value)} bytes; at most {JOB_BYTES_MAX}")
         # Checked here because a refusal by the cluster would fail the other puts of the same batch.
-        if id and len(self._layout.ids + f"{0:016x}/{id}".encode()) > KEY_BYTES_MAX:
+        if id and len(self._layout.ids + f"{0:016x}/{id!s:.{KEY_BYTES_MAX}}".encode()) > KEY_BYTES_MAX:
             raise TooLarge(f"the id and the name of the queue must fit into a key of {KEY_BYTES_MAX} bytes, got id {id!r:.40}")
         due_ms = due_ms_after(self._store.timing, delay) if _checked_seconds("delay", delay) else None
         await self._producer.put(value, id, due_ms, timeout)

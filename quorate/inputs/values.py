@@ -7,7 +7,7 @@ from fractions import Fraction
 
 INTEGER_MAX = (1 << 63) - 1
 """Numbers are stored and sent as signed 64-bit integers."""
-DURATION_S_MAX = 100 * 365 * 86_400
+YEARS_MAX = 100
 """A deadline this far away still fits 64 bits as nanoseconds."""
 LENGTH_MAX = 100
 """No number with its unit is longer, and the bound keeps the arithmetic on it cheap."""
@@ -95,14 +95,14 @@ def whole_number(value: object) -> int:
     return int(found)
 
 
-def duration(value: object, unit: str = "s", *, signed: bool = False) -> float:
+def duration(value: object, unit: str = "s", *, signed: bool = False, years_max: int = YEARS_MAX) -> float:
     """Reads a duration such as `30s`, `1.5h` or `1m30s`, and returns it in `unit`, which is also the unit of a plain number."""
     expected = f"a duration such as 500ms, 30s or 1m30s, or a number of {'seconds' if unit == 's' else unit}"
     seconds = quantity(value, {**SECONDS, "": SECONDS[unit]}, expected=expected, signed=signed, summed=True)
     if re.fullmatch(r"[^a-zA-Z]*M\s*", str(value)):
         raise Ambiguous(f"{_shown(value)} can mean minutes or months; write min or a number of days")
-    if abs(seconds) > DURATION_S_MAX:
-        raise _too_large(value, "100 years")
+    if abs(seconds) > years_max * 365 * SECONDS["d"]:
+        raise _too_large(value, f"{years_max:,} years")
     return float(seconds / SECONDS[unit])
 
 

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from quorate.transactions.topics.administration import Survey, TopicsAdministration
     from quorate.transactions.topics.records import Failed
 
+PERIOD_YEARS_MAX = 3_000
+"""Allows `999999d`, which people write for "forever"."""
 T = TypeVar("T")
 
 SHOWN_LENGTH = 60
@@ -244,7 +246,7 @@ def _with_topics(
 
 def _parsed_ms(option: str, text: str) -> int:
     try:
-        return round(duration(text) * 1000)
+        return round(duration(text, years_max=PERIOD_YEARS_MAX) * 1000)
     except ValueError as error:
         raise UsageError(f"{option}: {error}") from None
 

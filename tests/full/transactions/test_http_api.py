@@ -101,6 +101,8 @@ BAD: list[tuple[str, Callable[[str], tuple[str, object]], str]] = [
     ("arguments that are too large", lambda gid: (f"/{gid}/branches", RESERVE | {"arguments": {"x": "y" * 70_000}}), "at most 65536"),
     ("an id that is none", lambda gid: ("/1234/commit", {}), "32 hexadecimal digits"),
     ("a time that is none", lambda gid: ("", {"timeout": -1}), "timeout"),
+    ("a time that is a boolean", lambda gid: ("", {"timeout": True}), "timeout: expected a duration"),
+    ("a number that JSON lacks", lambda gid: (f"/{gid}/branches", RESERVE | {"arguments": {"x": float("inf")}}), "no infinite numbers"),
 ]
 
 

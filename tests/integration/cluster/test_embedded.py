@@ -179,3 +179,16 @@ async def test_its_log_lines_go_to_the_logging_of_the_program(tmp_path: Path, ca
         pass
 
     assert {"quorate"} == {record.name for record in caplog.records if "log opened" in record.getMessage()}
+
+
+async def test_a_tilde_is_expanded_and_a_new_relative_directory_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    for data in ("~/data", "relative", "relative"):
+        await read(Path(data), "x")
+
+    assert ["home", "relative"] == sorted(os.listdir())
+    assert 1 == caplog.text.count("creating the new, empty data directory")
+    assert str(tmp_path / "relative") in caplog.text

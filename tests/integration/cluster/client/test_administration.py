@@ -7,6 +7,7 @@ import pytest
 from quorate.cluster.client import connect
 from quorate.cluster.client.network import parse
 from quorate.cluster.client.status import decode_identity, decode_status
+from quorate.cluster.tls.credentials import Credentials
 from quorate.cluster.wire.errors import BadRequest, ChangeRefused, ProtocolError, QuorateError, Unavailable, Uncertain
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.core import PromoteByHand
@@ -310,3 +311,10 @@ def test_a_status_with_more_or_less_than_we_know_is_read() -> None:
         status.groups["g"].members[0].active,
     )
     assert "n1" == decode_identity({"node": "n1"}).node
+
+
+def test_an_https_endpoint_never_means_plain_text() -> None:
+    assert [("a", 1), ("b", 2)] == parse("https://a:1/ http://b:2", Credentials(authority="authority.pem"))
+    for credentials in (Credentials(), Credentials(authority="authority.pem", accepts_plain=True)):
+        with pytest.raises(BadRequest, match="https://a:1 asks for TLS"):
+            parse("b:2,https://a:1", credentials)

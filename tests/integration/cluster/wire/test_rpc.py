@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import msgpack
 import pytest
 
-from quorate.cluster.wire.errors import BadRequest, Overloaded, from_wire
+from quorate.cluster.wire.errors import BadRequest, Overloaded, TooLarge, from_wire
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, IN_FLIGHT_MAX, WRITE_HIGH_WATER, Stream
 from tests.support.cluster.wire.server import Server, connected
 from tests.support.waiting import until
@@ -145,6 +145,19 @@ async def test_a_frame_over_the_limit_closes_the_connection_with_the_limit(serve
 
     assert server.ended[0].closed_because
     await assert_serves(server)
+
+
+@pytest.mark.parametrize("params", [[bytes(2 * CLIENT_FRAME_MAX)], [bytes(1 << 20)] * 8], ids=["one element", "many elements"])
+async def test_a_request_over_the_limit_gets_a_definite_error(server: Server, params: list[bytes]) -> None:
+    peer = await connected(server)
+    first = msgpack.packb((0, 1, "add", [2, 3]))
+    peer.writer.write(first + msgpack.packb((0, 70_000, "echo", params)))
+
+    assert [1, 1, None, 5] == await peer.reply()
+    _, request_id, error, _ = await peer.reply()
+    assert (70_000, TooLarge) == (request_id, type(from_wire(error)))
+    assert "4 MiB" in from_wire(error).message
+    await peer.ended()
 
 
 async def test_a_frame_just_below_the_limit_is_taken(server: Server) -> None:
