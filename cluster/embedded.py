@@ -6,6 +6,7 @@ Client and node speak over a pair of connected sockets, so what a client can do 
 
 import asyncio
 import socket
+import sys
 from collections.abc import Callable, Sequence
 from contextvars import Context
 from dataclasses import replace
@@ -28,7 +29,7 @@ from quorate.cluster.runtime.config import (
     NodeConfig,
     StoreConfig,
 )
-from quorate.cluster.runtime.data_location import data_path, location_warning
+from quorate.cluster.runtime.data_location import DataLocation, data_path, has_data, location_warning
 from quorate.cluster.runtime.environment import Environment
 from quorate.cluster.runtime.node import Node
 from quorate.cluster.runtime.setting_values import load_values
@@ -60,8 +61,8 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
     next, also after a crash. One process can have it at a time: DirectoryInUse names the one that has it. `timeout` and `exactly_once`
     are as with `connect`. `quota_mib` is the storage quota in MiB: by default it is derived from the process's memory, and 0 turns it off.
 
-    A leading `~` in `data` is the home directory. A relative path starts at the working directory, and a warning is logged when such a
-    directory is created, because the program would not find its data when it is started elsewhere.
+    A leading `~` in `data` is the home directory. A relative path starts at the working directory. A warning is logged if such a directory
+    is created anywhere but beside the program's script, or although the program has data in another directory.
     """
     try:
         directory = data_path(data)
@@ -95,8 +96,7 @@ class EmbeddedClient(Client):
         elif self._running is not None:
             return await super().start(timeout=timeout)
         if not self._data.is_absolute():
-            if warning := location_warning(self._data):
-                logs.program_logger().warning("check the data directory", what=warning)
+            _warn_of_relative_path(_configuration(self._data, self._store_settings))
             self._data = self._data.absolute()  # The program may change its working directory before it reopens the client.
         loop = asyncio.get_running_loop()
         hosts_or_ended: asyncio.Future[None] = loop.create_future()
@@ -173,6 +173,19 @@ class EmbeddedClient(Client):
                 "this client and its node began before fork(), and run in the parent process; "
                 "in the child, begin anew with another data directory"
             )
+
+
+def _warn_of_relative_path(config: NodeConfig) -> None:
+    """Unlike a node, a program is not refused, because it may keep separate data in each working directory on purpose."""
+    main_file = getattr(sys.modules.get("__main__"), "__file__", None)
+    script = Path(main_file).resolve() if main_file else None
+    location = DataLocation(config, str(config.data), script)
+    is_beside_script = script is not None and script.parent == Path.cwd()
+    warning, elsewhere = location_warning(config.data), location.data_elsewhere()
+    if warning and (elsewhere or not is_beside_script or has_data(config.data)):
+        logs.program_logger().warning("check the data directory", what=f"{warning}; there is data in {elsewhere}" if elsewhere else warning)
+    if script is not None and not is_beside_script:
+        location.record()
 
 
 def _configuration(data: Path, store: StoreConfig) -> NodeConfig:

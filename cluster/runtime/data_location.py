@@ -43,7 +43,7 @@ def location_warning(directory: Path) -> str:
 
 
 class DataLocation:
-    """The setting `data` as it was `written`, and the configuration `file`, if there is one."""
+    """The setting `data` as it was `written`, and the `file` that it was written in, if that is known."""
 
     def __init__(self, config: NodeConfig, written: str, file: Path | None) -> None:
         self._config = config
@@ -55,15 +55,18 @@ class DataLocation:
         """False if the directory depends on the working directory or on the user who runs the node."""
         return self._written.is_absolute()
 
+    def data_elsewhere(self) -> Path | None:
+        """Returns the directory with this node's data, if that is not the one to which the setting leads."""
+        if self.is_absolute or has_data(self._config.data):
+            return None
+        return next(filter(self._is_own, self._candidates()), None)
+
     def check(self) -> None:
         """Raises ConfigError if the node would begin without data although it has some in another directory."""
-        here = self._config.data
-        if self.is_absolute or has_data(here):
-            return
-        if found := next(filter(self._is_own, self._candidates()), None):
+        if found := self.data_elsewhere():
             raise ConfigError(
-                f"data: {str(self._written)!r} leads to {here.absolute()}, which has no data, but {self._config.node} has data in {found}; "
-                f"set data = {json.dumps(str(found))}, or give the other absolute path to begin without that data"
+                f"data: {str(self._written)!r} leads to {self._config.data.absolute()}, which has no data, but {self._config.node} has "
+                f"data in {found}; set data = {json.dumps(str(found))}, or give the other absolute path to begin without that data"
             )
 
     def record(self) -> None:

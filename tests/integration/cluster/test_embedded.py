@@ -181,14 +181,27 @@ async def test_its_log_lines_go_to_the_logging_of_the_program(tmp_path: Path, ca
     assert {"quorate"} == {record.name for record in caplog.records if "log opened" in record.getMessage()}
 
 
-async def test_a_tilde_is_expanded_and_a_new_relative_directory_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_tilde_is_expanded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
-    for data in ("~/data", "relative", "relative"):
-        await read(Path(data), "x")
+    await read(Path("~/data"), "x")
 
-    assert ["home", "relative"] == sorted(os.listdir())
-    assert 1 == caplog.text.count("creating the new, empty data directory")
-    assert str(tmp_path / "relative") in caplog.text
+    assert ["home"] == os.listdir()
+
+
+@pytest.mark.parametrize(("first", "second"), [("program", "other"), ("other", "program")])
+async def test_a_program_that_is_started_elsewhere_is_warned_of_its_new_directory(
+    tmp_path: Path, first: str, second: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(tmp_path / "program/app.py"), raising=False)
+    warnings = []
+    for folder in (first, first, second):
+        (tmp_path / folder).mkdir(exist_ok=True)
+        monkeypatch.chdir(tmp_path / folder)
+        caplog.clear()
+        await read(Path("data"), "x")
+        warnings.append("".join(message for message in caplog.messages if "data directory" in message))
+
+    assert [first == "other", False, True] == [bool(each) for each in warnings]
+    assert f"there is data in {tmp_path / first / 'data'}" in warnings[2]

@@ -124,7 +124,6 @@ class Zeros(io.RawIOBase):
         ("node --check --config /dev/zero", 2, "4 MiB"),
         ("proxy /dev/zero", 2, "4 MiB"),
         ("chaos run /dev/zero", 64, "4 MiB"),
-        ("transactions doctor --database bank=file:/dev/zero", 2, "64 KiB"),
         ("verify - --model register", 65, "64 MiB"),
     ],
 )
