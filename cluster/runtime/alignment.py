@@ -13,7 +13,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.runtime.logs import logger
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.services import Service
-from quorate.cluster.wire.errors import QuorateError
+from quorate.cluster.wire.errors import ChangeRefused, QuorateError
 from quorate.protocols.core import AddLearner, Change, Configuration, Promote, Remove
 
 COMPARE_S = 5.0
@@ -21,6 +21,8 @@ BARRIER_S = 2.0
 CHANGE_S = 5.0
 SAME_MIN = 3
 """Comparisons in a row that show the same difference before it is removed."""
+CHANGES_MAX = 16
+"""Attempts in a row; what is left waits for the next comparisons."""
 UNHEARD_MAX = 6
 """Failed barriers in a row after which another node should lead the service's group: this one may no longer be a member of the cluster."""
 
@@ -50,8 +52,22 @@ class MemberAlignment(Service):
             last = change
             if change is not None and same >= SAME_MIN:
                 with suppress(QuorateError):  # the next comparison shows what came of it
-                    await replica.reconfigure(change, timeout=CHANGE_S)
-                    logger().info("members aligned with the default group", group=replica.group, change=repr(change))
+                    await _align(replica, default.applier.configuration)
+
+
+async def _align(replica: Replica, default: Configuration) -> None:
+    """Make all outstanding changes in a row: a node that waits for one of them is not ready."""
+    for _ in range(CHANGES_MAX):
+        if (change := next_change(replica.core.configuration, default)) is None:
+            return
+        try:
+            await replica.reconfigure(change, timeout=CHANGE_S)
+        except ChangeRefused as refusal:
+            if not refusal.retry_after:
+                raise
+            await asyncio.sleep(refusal.retry_after)  # the promotion of a member that was just added is in flight
+        else:
+            logger().info("members aligned with the default group", group=replica.group, change=repr(change))
 
 
 def next_change(members: Configuration, default: Configuration) -> Change | None:

@@ -89,7 +89,7 @@ async def certificates_and_secrets(operator: Operator) -> None:
     as_shop = "env -u QUORATE_CERTIFICATE quorate --user shop --password-file {}.password get payroll"
     assert "not known here" in operator.run(as_shop.format("leaked"), codes=[5])
     assert "may not read" in operator.run(as_shop.format("shop"), codes=[5])
-    operator.follow("A secret is lost", 2)
+    operator.follow("A secret is lost", 2, again=2)
 
 
 async def an_administrator_is_replaced(operator: Operator) -> None:
@@ -106,7 +106,7 @@ async def an_administrator_is_replaced(operator: Operator) -> None:
         cluster.restart(name)
         cluster.wait_ready()
     assert "ada" in operator.follow(title, 2)
-    operator.follow(title, 3)
+    operator.follow(title, 3, again=2)
 
     assert "there is no user ada" in operator.run("quorate --certificate lost/ada.pem user list", codes=[5])
 
@@ -123,14 +123,14 @@ async def nodes_fail(operator: Operator) -> None:
     cluster.wipe("n2")
     cluster.start("n2")
     await operator.wait_for("quorate status", "other disk")
-    operator.follow("One disk is lost")
+    operator.follow("One disk is lost", again=5)
     await operator.wait_for("quorate status", "1 more may fail")
     operator.follow("Low on disk")  # tests/full/cluster/test_low_disk.py has disks that are
     operator.run("quorate put cache/1 x", codes=[0])
     operator.follow("Low on disk", 1)
     assert 'quorate_group_data_bytes{group="default"}' in operator.follow("The storage quota is exceeded")
     operator.run("quorate put cache/1 x", codes=[0])
-    operator.follow("The storage quota is exceeded", 1)
+    operator.follow("The storage quota is exceeded", 1, again=1)
 
 
 async def two_disks_are_lost(operator: Operator) -> None:
@@ -171,7 +171,7 @@ async def the_same_backup_is_needed_again(operator: Operator) -> None:
     cluster = operator.cluster
     before = json.loads(operator.run("quorate put x before --json", codes=[0]))["revision"]
     cluster.kill()
-    operator.run(f"BACKUP=missing.backup\n{BLOCKS['All data is lost', 0]}", codes=range(1, 7))
+    operator.run(f"BACKUP=missing.backup\n{BLOCKS['All data is lost', 0]}", codes=[74])
     assert cluster.data_path("n2").exists(), "the data stays in place unless there is a backup to restore"
     restore_all(operator)
 
@@ -205,6 +205,6 @@ async def test_every_runbook_works_as_it_stands(tmp_path: Path) -> None:
             await trouble(operator)
         cluster.kill("n2")
         cluster.wait_leader()
-        assert "no member any more" in operator.follow("A machine is lost")
+        assert "no member any more" in operator.follow("A machine is lost", again=2)
 
     assert set() == operator.untried

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -121,6 +122,19 @@ def test_a_new_member_is_ready_only_once_it_has_caught_up_in_every_group(engine:
 
         assert_ready_only_when_caught_up(cluster, new)
         assert {promote} == {"n4" in replica.core.configuration.voters for replica in new.node.replicas}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("engine", CONSENSUS)
+def test_a_node_that_was_replaced_only_in_the_default_group_is_ready_after_one_alignment(engine: str) -> None:
+    with ready_cluster(RunSettings(engine=engine)) as (cluster, client, follower):
+        follower.crash(power_loss=False)
+        follower.config = follower.config.model_copy(update={"data": Path("/empty")})
+        follower.start()
+        cluster.run_for(2 * SECOND)
+        do(cluster, client.replace_member(follower.name, timeout=20))
+
+        assert cluster.run_until(lambda: is_ready(follower), 22 * SECOND), follower.node and follower.node.ready()
 
 
 @EVERY_ENGINE
