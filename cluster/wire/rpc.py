@@ -10,6 +10,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, Protocol, cast
 
 import msgpack
@@ -92,7 +93,8 @@ class Stream(asyncio.Protocol):
     def __init__(self, *, frame_size_max: int, elements_max: int | None = None, outbox: Outbox | None = None) -> None:
         self._frame_size_max = frame_size_max
         most = frame_size_max if elements_max is None else elements_max
-        self._unpacker = msgpack.Unpacker(
+        self._new_unpacker = partial(
+            msgpack.Unpacker,
             read_size=DECODER_BYTES,
             max_buffer_size=frame_size_max,
             max_array_len=most,
@@ -101,6 +103,7 @@ class Stream(asyncio.Protocol):
             raw=False,
             strict_map_key=True,
         )
+        self._unpacker = self._new_unpacker()
         self._transport: asyncio.Transport | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._outgoing: list[bytes] = []
@@ -343,6 +346,7 @@ class ServerConnection(Stream):
         self._meter_of = (meters.by_method if meters is not None else {}).get
         self._timings: dict[int, Timing] = {}
         """The requests in flight that are being timed, by id."""
+        self._has_grown = False
         self.caller: Caller | None = None
         self.in_flight = 0
         """Requests read and not yet answered."""
@@ -391,6 +395,15 @@ class ServerConnection(Stream):
             method.handler(self, request_id, *params)
         except QuorateError as error:
             self.fail(request_id, error)
+
+    def data_received(self, data: bytes) -> None:
+        buffered_bytes = self._received_bytes - self._frame_begins_at + len(data)
+        super().data_received(data)
+        self._has_grown = self._has_grown or buffered_bytes > DECODER_BYTES
+        if self._has_grown and self._frame_begins_at == self._received_bytes:
+            # A decoder never shrinks: each client that has once sent a large value would keep megabytes of the node's memory.
+            self._unpacker, self._has_grown = self._new_unpacker(), False
+            self._received_bytes = self._frame_begins_at = 0
 
     def _on_oversized_frame(self) -> None:
         """Answers the request with a definite error. The connection closes a moment later: closing it while the client still sends would

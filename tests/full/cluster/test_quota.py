@@ -4,6 +4,7 @@ import asyncio
 import os
 import re
 import subprocess
+from contextlib import AsyncExitStack
 from itertools import count
 from pathlib import Path
 
@@ -70,6 +71,16 @@ async def test_nodes_with_little_memory_survive_a_full_store_with_snapshots_and_
             wait_complete(cluster)
             assert len(keys) + 1 == (await client.range(count_only=True)).total
         assert not [name for name in cluster.names if "MemoryError" in cluster.log_path(name).read_text()]
+
+
+async def test_a_connection_keeps_no_memory_of_its_large_requests(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "cluster", nodes=1, command=with_400_mib) as cluster:
+        async with AsyncExitStack() as clients:
+            for _ in range(400):
+                client = await clients.enter_async_context(connect(cluster.endpoints, timeout=PATIENCE_S))
+                await client.put("key", bytes(MIB))
+            assert 400 == (await client.get("key")).version
+        assert "MemoryError" not in cluster.log_path("n1").read_text()
 
 
 async def test_the_previous_release_works_beside_a_node_with_a_quota(tmp_path: Path) -> None:
