@@ -262,7 +262,7 @@ def _address(context: typer.Context, kind: str, where: str, name: str) -> str:
     try:
         text = read_text(expand_path(where), bytes_max=SECRET_BYTES_MAX) if kind == "file" else of(context).environment.get(where, "")
     except ValueError as error:
-        raise UsageError(f"{where}: {error}") from None
+        raise UsageError(f"{name}: its address cannot be read from {where}: {error}") from None
     address = text.strip()
     if not address:
         raise UsageError(f"{where} is empty; it should hold the address of {name}, like postgresql://user:password@host:5432/name")

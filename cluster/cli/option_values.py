@@ -89,10 +89,18 @@ def _reader_of(function: object, parameter: Any) -> Reader | None:
     choices += get_args(kind) if get_origin(kind) is Literal else ()
     choices += metavar.split("|") if re.fullmatch(r"[a-z-]+(\|[a-z-]+)+", metavar) else ()
     if choices and all(isinstance(each, str) for each in choices):
-        return partial(values.choice, choices=dict.fromkeys(choices))
+        return partial(_choice, choices)
     if kind is str and declaration is not None and not declaration.case_sensitive:
         return lambda text: text.strip().lower()
     return None
+
+
+def _choice(choices: list[str], text: str) -> str:
+    """An unknown word is left to Typer or to the command, whose errors explain the choices."""
+    try:
+        return values.choice(text, dict.fromkeys(choices))
+    except ValueError:
+        return text
 
 
 def _path(text: str) -> str:

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Literal, TypeVar, Union, get_args, get_origin
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, BeforeValidator, PlainValidator, ValidationError, WrapValidator
 from pydantic_core import ErrorDetails
 
 from quorate.inputs import values
@@ -108,16 +108,18 @@ class Converter:
 
     def convert(self, model: type[BaseModel], given: Mapping[str, object], place: Location = ()) -> dict[str, object]:
         """Returns the settings under the model's own spelling of their names."""
-        names = {values.folded(name): name for name in model.model_fields}
+        # A field with several aliases is left to pydantic.
+        fields = {field.alias or name: name for name, field in model.model_fields.items() if field.validation_alias == field.alias}
+        spellings = {values.folded(name): name for name in fields}
         result: dict[str, object] = {}
         for written, value in given.items():
-            name = names.get(values.folded(written), written)
-            if name != written and (name in given or name in result or written in model.model_fields):
+            name = spellings.get(values.folded(written), written)
+            if name != written and (name in given or name in result or written in fields):
                 name = written  # Pydantic reports the second spelling, so that neither silently wins.
-            field = model.model_fields.get(name)
-            if field is None:
+            if name not in fields or (_has_own_reader(model, fields[name]) and not isinstance(value, Mapping)):
                 result[name] = value
                 continue
+            field = model.model_fields[fields[name]]
             has_lower_bound = any(hasattr(rule, "ge") or hasattr(rule, "gt") for rule in field.metadata)
             lowest = -values.INTEGER_MAX if has_lower_bound else 0
             # The field's own bounds decide about a plain integer, which may be a -1 or a huge number that means "no limit".
@@ -160,11 +162,20 @@ class Converter:
         return f"{name}: {message} (got {problem['input']!r:.80})" if name else message
 
 
+def _has_own_reader(model: type[BaseModel], name: str) -> bool:
+    """Whether a validator of the model expects this field's value as it was written."""
+    field = model.model_fields[name]
+    validators = model.__pydantic_decorators__.field_validators.values()
+    return any(isinstance(rule, BeforeValidator | PlainValidator | WrapValidator) for rule in field.metadata) or any(
+        each.info.mode != "after" and {name, "*"} & set(each.info.fields) for each in validators
+    )
+
+
 def _scalar(kind: object, value: object, place: Location) -> object:
     if kind is bool:
         return values.boolean(value)
     if kind is int or kind is float:
-        return _number(value, str(place[-1]), is_whole=kind is int)
+        return _number(value, str(place[-1]).replace("-", "_"), is_whole=kind is int)
     if kind is str and (type(value) is int or isinstance(value, WrittenFloat)):
         return str(value)
     if kind is Path and isinstance(value, str):

@@ -9,7 +9,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Literal, Union, get_args, get_origin
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, BeforeValidator, Field
 
 from quorate.cluster.cli.dispatch import run
 from quorate.cluster.faults import serving
@@ -125,6 +125,16 @@ def test_the_file_the_environment_and_the_flags_are_all_converted(file: Path, mo
     assert ("kraft", 3000, 400) == (config.engine, config.timing.election_timeout_ms, config.timing.lease_ms)
     assert ("shop", ("a.example", "b.example"), "debug") == (config.cluster, config.http.hosts, config.logging.level)
     assert 1_000_000 == config.services.cache.size_bytes
+
+
+def test_a_service_keeps_its_own_aliases_and_readers() -> None:
+    class Own(BaseModel):
+        size_mib: int = Field(alias="size-mib")
+        names: Annotated[list[str], BeforeValidator(lambda text: text.split("/"))]
+
+    loaded = load_values(Own, {"size-mib": "1GiB", "names": "a b/c"})
+
+    assert (1024, ["a b", "c"]) == (loaded.size_mib, loaded.names)
 
 
 def test_two_spellings_of_one_name_are_refused() -> None:
