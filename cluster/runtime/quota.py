@@ -130,6 +130,7 @@ class Quota(Admission):
         """The smallest quota of this node and the voters; 0 if none of them has one."""
         self.limiting_node = node.name
         self._node = node
+        self._log = logger()
         self._peer_limits = peer_limits
         self._groups: dict[str, _Group] = {}
         self._data_bytes = self._history_bytes = self._log_bytes = 0
@@ -206,7 +207,7 @@ class Quota(Admission):
 
     async def watch(self) -> None:
         """Runs until it is cancelled."""
-        logger().info("storage quota", quota_mib=self.own.size_bytes // MIB, source=self.own.source)
+        self._log.info("storage quota", quota_mib=self.own.size_bytes // MIB, source=self.own.source)
         while True:
             self._check()
             await asyncio.sleep(CHECK_S)
@@ -264,7 +265,7 @@ class Quota(Admission):
         if self._was_exceeded == self.is_exceeded:
             return
         self._was_exceeded = self.is_exceeded
-        log = logger().bind(data_mib=self._data_bytes // MIB, quota_mib=self.limit_bytes // MIB, quota_of=self.limiting_node)
+        log = self._log.bind(data_mib=self._data_bytes // MIB, quota_mib=self.limit_bytes // MIB, quota_of=self.limiting_node)
         if self._was_exceeded:
             log.warning("storage quota exceeded", remedy="writes that add data are refused: delete data, or raise store.quota_mib")
         else:

@@ -275,8 +275,10 @@ class KeyWaiter(Waiter):
         mark = self.prefix + MARK
         if may_have_mark and (await self.place.store.range(*commands.single(mark))).items:
             await sleep(self.place.store.timing, to_ms(self.wanted.delay))
+        # The mark has no lease to keep. The flag makes this a coordination command, which is accepted above the storage quota.
+        marking = commands.put(mark, self.key, keep_lease=True)
         # If an operator has deleted the key during the delay, the next waiter is about to acquire the lock.
-        if not (await self.place.store.transaction([create_revision(self.key).equals(token)], [commands.put(mark, self.key)])).succeeded:
+        if not (await self.place.store.transaction([create_revision(self.key).equals(token)], [marking])).succeeded:
             raise self._removed()
 
     def _leave(self) -> None:

@@ -100,9 +100,10 @@ async def test_the_previous_release_works_beside_a_node_with_a_quota(tmp_path: P
         assert "error: the storage quota is exceeded" in refused.stderr
 
 
-async def test_an_embedded_node_has_a_quota(tmp_path: Path) -> None:
+async def test_an_embedded_node_has_a_quota(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with embedded(tmp_path, timeout=PATIENCE_S, quota_mib=1) as client:
         assert 11 == len(await fill(client))
+    assert "storage quota exceeded" in caplog.text
 
 
 async def takes_snapshot(client: Client) -> bool:

@@ -10,7 +10,7 @@ from types import NoneType
 import pytest
 from msgpack import packb
 
-from quorate import Client, Compacted, Lock, Overloaded, Queue, Uncertain
+from quorate import Client, Compacted, Lock, Overloaded, Queue, Registration, Uncertain
 from quorate.cluster.runtime import quota
 from quorate.cluster.runtime.config import LogConfig, StoreConfig
 from quorate.cluster.runtime.memory_limits import MemoryLimit
@@ -196,7 +196,7 @@ def test_locks_and_queue_workers_continue_in_a_bounded_reserve() -> None:
     async def work(client: Client) -> None:
         queue = Queue("jobs", on=client)
         stored = await until_refused(lambda number: queue.put(bytes(20_000)))
-        async with Lock("lock", on=client):
+        async with Lock("lock", on=client), Lock("delayed", on=client, delay=1), Registration("billing", address="a:1", on=client):
             pass
         lease = await client.lease(ttl=60)
         with pytest.raises(Overloaded):
