@@ -51,6 +51,8 @@ RUNBOOKS_OF_FACTS = {
     "new certificates": Runbook.TLS_FILES,
     "security": Runbook.UNPROTECTED,
 }
+RUNBOOKS_OF_UNREADY = {"no leader": Runbook.NO_LEADER, "entries behind": Runbook.BEHIND, "catching up": Runbook.BEHIND}
+"""By words in the reason that /ready gives."""
 
 
 class Alarm(NamedTuple):
@@ -118,7 +120,7 @@ def of_nodes(statuses: Sequence[NodeStatus], silent: Mapping[str, str]) -> Itera
 def _of_node(status: NodeStatus) -> Iterator[Alarm]:
     name, free_bytes = status.node, status.disk_free_bytes
     if detail := status.ready_detail:
-        runbook = Runbook.NO_LEADER if "no leader" in detail else Runbook.BEHIND if "behind" in detail else Runbook.NODE_DOWN
+        runbook = next((runbook for words, runbook in RUNBOOKS_OF_UNREADY.items() if words in detail), Runbook.NODE_DOWN)
         yield Alarm(runbook, f"{name} is not ready: {detail}")
     if status.is_low_on_disk:
         yield Alarm(Runbook.LOW_DISK, f"{name} is low on disk: {free_bytes >> 20:,} MiB are free for {status.data_directory}.")

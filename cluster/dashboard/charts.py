@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
+from statistics import median_low
 from typing import NamedTuple
 
 from quorate.cluster.runtime.activity import SLOT_COUNT, SLOT_MS, Activity, Point
@@ -17,7 +18,7 @@ class Series(NamedTuple):
 
     name: str
     color: int
-    values: list[float | None]
+    values: Sequence[float | None]
     is_dashed: bool = False
 
 
@@ -81,11 +82,14 @@ class Histories:
                 Series(f"{name} p50", color, [quantile_ms(buckets, 0.5) for buckets in merged], is_dashed=True),
             ]
 
+        # The median ignores a node that is stalled or catching up.
+        entries = [median_low(each.entry_count * 1000 // each.duration_ms for each in points) if points else None for points in by_slot]
         requests = [
             rates("Writes", 0, lambda point: point.increase.write_count),
             rates("Reads", 1, lambda point: point.increase.read_count),
             rates("Other", 2, lambda point: point.increase.other_count),
             rates("Errors", -1, lambda point: point.increase.failed_count),
+            Series("Log entries", 3, entries, is_dashed=True),
         ]
         latency = [*latencies("Write", 0, lambda point: point.write_latencies), *latencies("Read", 1, lambda point: point.read_latencies)]
         lags, sizes = [], []

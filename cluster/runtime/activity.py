@@ -15,6 +15,7 @@ from quorate.cluster.runtime.services import HostingNode
 from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.needs import OPERATOR
 from quorate.cluster.wire.rpc import Method
+from quorate.protocols.core import Status
 
 METHOD = "dashboard_activity"
 SLOT_MS = 2_000
@@ -57,6 +58,8 @@ class Point(NamedTuple):
     store_bytes: int = 0
     lags: Mapping[str, int] = {}
     """Committed entries by node: those that this node has not applied, and those that its followers lack. Silent followers are absent."""
+    entry_count: int = 0
+    """Entries appended to the logs of all groups. Every replica sees them, so this measure of the load outlives a leader."""
 
 
 class Activity(NamedTuple):
@@ -87,6 +90,7 @@ class ActivityRecorder:
         self._recorded_ms = node.clock.now_ms()
         self._totals = Totals()
         self._bucket_counts = {meter: meter.bucket_counts.copy() for meter in (meters.writes, meters.reads)}
+        self._last_indexes: dict[str, int] = {}
         self._leaders: dict[str, str] = {}
         self._leader_changes_ms: dict[str, list[int]] = {}
 
@@ -122,9 +126,13 @@ class ActivityRecorder:
             before[:] = meter.bucket_counts
             meter.adapt()
         lags: Counter[str] = Counter()
+        entry_count = 0
         for replica in self._node.replicas:
-            self._note_leader(replica, now_ms)
-            _add_lags(replica, lags)
+            group, status = replica.group, replica.core.status
+            entry_count += max(0, status.last - self._last_indexes.get(group, status.last))
+            self._last_indexes[group] = status.last
+            self._note_leader(group, status.leader, now_ms)
+            _add_lags(replica, status, lags)
         point = Point(
             slot=round(self._node.unix_ms() / SLOT_MS),
             duration_ms=max(1, now_ms - self._recorded_ms),
@@ -133,22 +141,21 @@ class ActivityRecorder:
             read_latencies=latencies[meters.reads],
             store_bytes=readings.store_bytes,
             lags=lags,
+            entry_count=entry_count,
         )
         self._points.append(point)
         self._totals, self._recorded_ms = totals, now_ms
 
-    def _note_leader(self, replica: Replica, now_ms: int) -> None:
-        group, leader = replica.group, replica.core.leader
+    def _note_leader(self, group: str, leader: str | None, now_ms: int) -> None:
         if leader is not None and self._leaders.setdefault(group, leader) != leader:
             self._leaders[group] = leader
             self._leader_changes_ms[group] = [*self._leader_changes_ms.get(group, ()), now_ms][-LEADER_CHANGES_COUNT:]
 
 
-def _add_lags(replica: Replica, lags: Counter[str]) -> None:
+def _add_lags(replica: Replica, status: Status, lags: Counter[str]) -> None:
     """Only a leader knows what a follower lacks: the follower's own commit index is just as far behind."""
     lags[replica.node] += replica.applier.backlog
     if replica.is_leader:
-        status = replica.core.status
         for name, progress in status.progress.items():
             if name != replica.node and progress.recently_active:
                 lags[name] += max(0, status.commit - progress.match)

@@ -82,6 +82,18 @@ def test_an_alert_is_an_alarm_with_the_same_runbook(alert):
     assert [link] == [found for text, found in alarms(view, activities) if text.startswith(beginning)]
 
 
+@pytest.mark.parametrize(
+    ("detail", "runbook"),
+    [
+        ("default: no leader is known", Runbook.NO_LEADER),
+        ("default: catching up with the leader n1", Runbook.BEHIND),
+        ("the log failed: no space", Runbook.NODE_DOWN),
+    ],
+)
+def test_a_node_that_is_not_ready_leads_to_the_runbook_of_its_reason(detail, runbook):
+    assert (f"n1 is not ready: {detail}", runbook.link) in alarms(cluster(ready_detail=detail), {})
+
+
 def test_there_is_no_alarm_up_to_the_thresholds_or_for_what_is_long_past():
     assert [] == alarms(cluster(), counted(failed_handshake_count=30, refusal_count=30))
     assert [] == alarms(cluster(last_backup_unix_ms=0), counted(300_000, failed_handshake_count=99, refusal_count=99))

@@ -56,6 +56,14 @@ def test_the_lag_of_a_node_without_history_is_what_its_leader_saw():
     assert [None, 40] == series(histories)["Replication lag", "n2"][-2:]
 
 
+def test_followers_show_the_write_load_of_a_lost_leader_without_the_burst_of_catching_up():
+    histories = Histories()
+    activities = {node: Activity(NOW * SLOT_MS, [Point(NOW, entry_count=count)]) for node, count in (("n2", 200), ("n3", 90_000))}
+    histories.update(["n1", "n2", "n3"], activities, NOW * SLOT_MS)
+
+    assert 100 == series(histories)["Requests", "Log entries"][-1]
+
+
 def test_quantiles_are_interpolated_within_their_bucket():
     fast, slow = LATENCY_NS_BOUNDS.index(2_000_000), LATENCY_NS_BOUNDS.index(100_000_000)
     buckets = [(fast, 40), (slow, 20), (fast, 40)]
@@ -67,7 +75,7 @@ def test_quantiles_are_interpolated_within_their_bucket():
 def recorded_node():
     clock = ManualClock(NOW * SLOT_MS)
     progress = {"n1": Progress(100, ""), "n2": Progress(60, ""), "n3": Progress(0, "", recently_active=False)}
-    core = SimpleNamespace(leader="n1", status=SimpleNamespace(commit=100, progress=progress))
+    core = SimpleNamespace(status=SimpleNamespace(leader="n1", last=100, commit=100, progress=progress))
     replica = SimpleNamespace(group="default", node="n1", core=core, applier=SimpleNamespace(backlog=3), is_leader=True)
     node, meters = SimpleNamespace(clock=clock, unix_ms=clock.now_ms, replicas=[replica]), RequestMeters(lambda: 0)
     return node, meters, ActivityRecorder(node, meters, lambda: Readings(store_bytes=7))
@@ -87,6 +95,7 @@ async def test_a_node_keeps_one_point_for_each_slot_of_the_last_ten_minutes():
 def test_a_point_has_the_increase_and_the_lags_and_survives_fields_of_a_later_release():
     node, meters, recorder = recorded_node()
     for count in (5, 8):
+        node.replicas[0].core.status.last = 100 + 2 * count
         meters.writes.count = meters.writes.bucket_counts[2] = count
         node.clock.advance(SLOT_MS)
         recorder.record()
@@ -94,14 +103,15 @@ def test_a_point_has_the_increase_and_the_lags_and_survives_fields_of_a_later_re
     for row in (reply, reply[1][-1], reply[1][-1][2]):
         row.append("new")
 
-    assert Point(NOW + 2, SLOT_MS, Totals(3), [[2, 3]], [], 7, {"n1": 3, "n2": 40}) == Activity.decode(reply).points[-1]
+    assert Point(NOW + 2, SLOT_MS, Totals(3), [[2, 3]], [], 7, {"n1": 3, "n2": 40}, 6) == Activity.decode(reply).points[-1]
+    assert 0 == Activity.decode(reply).points[0].entry_count
 
 
 def test_a_group_is_unstable_for_an_hour_after_three_changes_of_its_leader():
     node, _, recorder = recorded_node()
     seen = []
     for leader in ("n1", None, "n1", "n2", "n3", "n1"):
-        node.replicas[0].core.leader = leader
+        node.replicas[0].core.status.leader = leader
         recorder.record()
         seen.append(recorder.activity().unstable_groups)
     node.clock.advance(LEADER_CHANGES_MS)
