@@ -14,6 +14,7 @@ A client resumes from the revision of its last batch. So that this revision stay
 """
 
 from collections import deque
+from functools import lru_cache
 from itertools import islice
 from typing import Protocol
 
@@ -256,7 +257,7 @@ class WatchHub:
     def _deliver_progress(self, watcher: Watcher) -> None:
         assert watcher.synced, watcher
         watcher.reported = watcher.cursor = max(watcher.cursor, self._seen)
-        if not watcher.sink.deliver(_encoded([], watcher.cursor, False)):
+        if not watcher.sink.deliver(_empty_batch(watcher.cursor)):
             watcher.blocked = True
             self._tables.remove(watcher)
             self._fall_behind(watcher)
@@ -356,6 +357,12 @@ def _cursor(watcher: Watcher, events: list[Event], position: int, stop: int, upt
     skip = sum(event[0] == revision for event in events[position:stop])
     # The batch before this one may have ended within the same revision.
     return revision - 1, skip + (watcher.skip if watcher.cursor == revision - 1 else 0)
+
+
+@lru_cache(maxsize=1)
+def _empty_batch(revision: int) -> bytes:
+    """Encoded once for all idle watchers."""
+    return _encoded([], revision, False)
 
 
 def _encoded(events: list[Event], revision: int, with_previous: bool) -> bytes:

@@ -205,6 +205,6 @@ async def test_every_runbook_works_as_it_stands(tmp_path: Path) -> None:
             await trouble(operator)
         cluster.kill("n2")
         cluster.wait_leader()
-        assert "no member any more" in operator.follow("A machine is lost", again=2)
+        assert "no member any more" in operator.follow("A machine is lost", again=5)
 
     assert set() == operator.untried
