@@ -60,7 +60,8 @@ class ClientService:
     def _propose(self, connection: ServerConnection, id: int, group: str, command: bytes) -> None:
         if len(command) > ENVELOPED_BYTES_MAX:
             raise TooLarge(f"a command of {len(command)} bytes; at most {ENVELOPED_BYTES_MAX}")
-        self._node.replica(group).propose_for(connection, id, command)
+        responder = connection if connection.caller is None else self._log_needs.redacting(group, connection, connection.caller)
+        self._node.replica(group).propose_for(responder, id, command)
 
     def _query(self, connection: ServerConnection, id: int, group: str, consistency: int, query: bytes) -> None:
         if not 0 <= consistency < len(CONSISTENCIES):

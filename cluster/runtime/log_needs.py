@@ -6,12 +6,13 @@ from struct import Struct
 
 from quorate.cluster.access.owners import MARK, TAG_BYTES, owned_nonce
 from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.cluster.runtime.applying import Responder
 from quorate.cluster.runtime.replica import Replica
 from quorate.cluster.runtime.services import HostingNode, Service
-from quorate.cluster.wire.errors import Overloaded
+from quorate.cluster.wire.errors import Overloaded, QuorateError
 from quorate.cluster.wire.needs import Need, Verb
-from quorate.cluster.wire.rpc import Caller
-from quorate.protocols.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions
+from quorate.cluster.wire.rpc import Caller, ServerConnection
+from quorate.protocols.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions, Status
 
 SESSIONS_OF_USER_MAX = SESSIONS_MAX // 2
 """So that one user cannot take the places of all others."""
@@ -20,6 +21,7 @@ NO_SESSION = 0
 
 _NAMING = Struct("<BQ")
 """So begins every envelope that names a session."""
+_DONE = bytes((Status.DONE,))
 
 
 class LogNeeds:
@@ -37,6 +39,9 @@ class LogNeeds:
     def restricted(self, group: str, query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
         replica, _, service = self._hosted(group)
         return service.restricted(replica, query, caller)
+
+    def redacting(self, group: str, connection: ServerConnection, caller: Caller) -> Responder:
+        return _Redacting(connection, caller, group, self._hosted(group)[2])
 
     def to_propose(self, group: str, envelope: bytes) -> Iterable[Need]:
         replica, sessions, service = self._hosted(group)
@@ -85,6 +90,30 @@ class LogNeeds:
         replica = self._node.replica(group)
         assert isinstance(replica.applier.machine, Sessions), replica.applier.machine
         return replica, replica.applier.machine, self._service_of(group)
+
+
+class _Redacting:
+    """Passes the result of a command through its service's `redacted`, also when a session repeats a stored result."""
+
+    __slots__ = ("_caller", "_connection", "_group", "_service")
+
+    def __init__(self, connection: ServerConnection, caller: Caller, group: str, service: Service) -> None:
+        self._connection, self._caller, self._group, self._service = connection, caller, group, service
+
+    @property
+    def takes_more(self) -> bool:
+        return self._connection.takes_more
+
+    def defer(self, work: Callable[[], None]) -> None:
+        self._connection.defer(work)
+
+    def reply(self, request_id: int, result: object) -> None:
+        if isinstance(result, bytes) and result.startswith(_DONE):
+            result = _DONE + self._service.redacted(self._group, result[1:], self._caller)
+        self._connection.reply(request_id, result)
+
+    def fail(self, request_id: int, error: QuorateError) -> None:
+        self._connection.fail(request_id, error)
 
 
 @lru_cache(SESSIONS_MAX)

@@ -170,6 +170,11 @@ class Service:
         """Returns the query, or a function that answers it without the keys that the caller may not read."""
         return query
 
+    @staticmethod
+    def redacted(group: str, result: bytes, caller: Caller) -> bytes:
+        """Returns the result of a command without the keys that the caller may not read."""
+        return result
+
     def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
         """The command to propose in place of this one, if it makes something that belongs to the user with this tag."""
         return None

@@ -58,11 +58,11 @@ class Draft:
             self._attach(key, lease)
         self.changes[key] = make_record(value, self._revision, self.record(key), lease)
 
-    def delete(self, key: bytes, described_as: str = "") -> bool:
+    def delete(self, key: bytes) -> bool:
         """True if it was there."""
         if self.record(key) is None:
             return False
-        self._store.locks.check_write(key, described_as)
+        self._store.locks.check_write(key)
         self._deleted += 1
         if self._deleted > DELETED_KEYS_MAX:
             message = f"more than {DELETED_KEYS_MAX} keys to delete at once; delete them in pieces, with a limit"
@@ -111,15 +111,15 @@ class Draft:
         overlay = self._within(start, end)
         total = self._store.count(start, end, overlay)
         keys = list(islice(self._store.keys(start, end, overlay), most))
-        return self._delete(keys, flags, more=len(keys) < total, described_as="a key of the range")
+        return self._delete(keys, flags, more=len(keys) < total)
 
-    def _delete(self, keys: list[bytes], flags: int, *, more: bool = False, described_as: str = "") -> Answer:
+    def _delete(self, keys: list[bytes], flags: int, *, more: bool = False) -> Answer:
         found: list[bytes] = []
         deleted = 0
         for key in keys:
             if flags & commands.PREVIOUS and (old := self.record(key)) is not None:
                 found.append(pack_pair(key, old))
-            deleted += self.delete(key, described_as)
+            deleted += self.delete(key)
         return self._answer((5, pack(deleted) + pack(more) + pack_pairs(found)))
 
     def _within(self, start: bytes, end: bytes) -> Past:

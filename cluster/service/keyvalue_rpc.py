@@ -19,7 +19,7 @@ from quorate.cluster.service.commands import FutureRevision, compact, encode, er
 from quorate.cluster.service.keyvalue import KeyValueMachine, is_coordination
 from quorate.cluster.service.leases import Renewal
 from quorate.cluster.service.limits import WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
-from quorate.cluster.service.needs import claim, needs, of_using_lease, restricted, written_key
+from quorate.cluster.service.needs import claim, needs, of_using_lease, redacted, restricted, written_key
 from quorate.cluster.service.watches import Watcher, WatchHub
 from quorate.cluster.wire.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb
@@ -81,6 +81,7 @@ class KeyValueService(Service):
 
     written_key = staticmethod(written_key)
     restricted = staticmethod(restricted)
+    redacted = staticmethod(redacted)
 
     def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
         return claim(replica, command, owner)

@@ -117,17 +117,15 @@ class Locks:
                 _release(self._leases, lease, id)
         return branch
 
-    def check_write(self, key: bytes, described_as: str = "") -> None:
-        """Refuse to write a key that a branch has read or will write.
-
-        `described_as` replaces the name of a key that the request has not named: its user may have no right to read it."""
+    def check_write(self, key: bytes) -> None:
+        """Refuse to write a key that a branch has read or will write."""
         if not self.branches:
             return
         holder = self._writers.get(key)
         if holder is None and (self._readers or self._range_readers):
             holder = next(iter(self._readers.get(key, ())), None) or self._range_reader(key)
         if holder is not None:
-            raise self._locked(f"{described_as} is" if described_as else f"the key {key!r:.80} is", holder)
+            raise self._locked(f"the key {key!r:.80} is", holder)
 
     def check_read(self, key: bytes) -> None:
         """Refuse to prepare a branch that has read what another will write."""
@@ -147,7 +145,7 @@ class Locks:
         if id in self._leases:
             raise self._locked(f"lease {id} is", next(iter(self._leases[id])))
         for key in keys:
-            self.check_write(key, f"a key of lease {id}")
+            self.check_write(key)
 
     def _range_reader(self, key: bytes) -> str | None:
         for id, ranges in self._range_readers.items():

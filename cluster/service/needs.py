@@ -4,6 +4,7 @@ The rules: whatever tells something of a key reads it, as comparisons and `previ
 will run. A range counts whole, whatever its limit. What is not recognised needs all rights to the group.
 """
 
+from ast import literal_eval
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -32,6 +33,9 @@ _PLAIN_PUT = commands.encode(commands.put("", ""))[:3]
 """So begins a put without options whose key is shorter than 256 bytes. The key's length follows, then the key."""
 _READS_OF_KEYS = tuple(commands.encode(query)[:2] for query in (commands.get("key"), commands.range("a", "b")))
 """The beginnings of the common queries, which need no second decoding."""
+_LOCKED = commands.refusal(commands.LOCKED, "")[:2]
+"""The beginning of a result that reports a conflict with a prepared transaction."""
+_THE_KEY, _IS_LOCKED = "the key ", " is locked by "
 
 
 def needs(replica: "Replica", encoded: bytes) -> Iterable[Need]:
@@ -81,6 +85,23 @@ def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Call
             case [commands.LEASE, *_]:
                 return answer
     return query
+
+
+def redacted(group: str, result: bytes, caller: Caller) -> bytes:
+    """Removes the name of a locked key that the caller may not read, which deleting a range or revoking a lease can meet.
+
+    The state machine cannot leave it out: sessions store its results, so they must be the same on replicas of every release."""
+    if not result.startswith(_LOCKED):
+        return result
+    status, message, began = unpackb(result)
+    subject, _, rest = message.rpartition(_IS_LOCKED)
+    if not subject.startswith(_THE_KEY):
+        return result
+    try:
+        bounds = commands.single(literal_eval(subject.removeprefix(_THE_KEY)))
+    except (SyntaxError, ValueError, TypeError):  # The message has only the beginning of a long name.
+        bounds = b"", b""
+    return result if caller.may_read(group, *bounds) else commands.refusal(status, f"a key{_IS_LOCKED}{rest}", began)
 
 
 def of_using_lease(replica: "Replica", id: int) -> Iterator[Need]:

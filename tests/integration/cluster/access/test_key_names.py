@@ -4,11 +4,13 @@ import pytest
 
 from quorate import Forbidden, Lock
 from quorate.cluster.access.rights import Grant
+from quorate.cluster.service import commands
 from quorate.cluster.wire.needs import Verb
 from quorate.primitives.places.place import SUBSCRIBE
 from quorate.primitives.places.waiter import DESCRIPTION_START
+from quorate.protocols import sessions
 from tests.support.secured import may, secured
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, until
 
 SECRET = "logins/SECRET"
 
@@ -53,3 +55,28 @@ async def test_an_operator_learns_no_key_from_refusals_or_facts(tmp_path):
             await n1.admin.put(held.key + b"-waiter", held.value, lease=held.lease)
             await until(lambda: "1 waiting" in str(list(n1.node.facts())))
             assert "SECRET" not in str(list(n1.node.facts())) + str(await operator.call("status"))
+
+
+async def test_a_conflict_with_a_transaction_names_only_a_readable_key_but_the_state_machine_names_every_key(tmp_path):
+    async with secured(tmp_path) as n1:
+        shop = await n1.add("shop", [*may("read,write", "app/"), *may("write", "logins/")])
+        lease = await (await n1.client(shop)).lease(ttl=60)
+        keys = [b"app/own", SECRET.encode(), b"logins/x is locked by " + b"SECRET" * 20]
+        for key in keys:
+            await n1.admin.put(key, "x", lease=lease.id if key == keys[1] else None)
+        await n1.admin.propose(commands.encode((commands.PREPARE, "t1", 1, [], [], [(key, b"y", 0) for key in keys])), timeout=PATIENCE_S)
+        as_shop, as_admin = await n1.line(shop), await n1.line(n1.credentials("ada"))
+        rest = "is locked by t1, a branch of a transaction that has not ended yet; nothing was written, try again"
+
+        for key, operation in [
+            (keys[0], commands.delete_range("app/", "app0")),
+            (keys[1], commands.delete_range("logins/", "logins0")),
+            (keys[1], commands.lease_revoke(lease.id)),
+            (keys[2], commands.delete_range("logins/x", "logins0")),
+        ]:
+            envelope = sessions.plain(commands.encode(operation))
+            # Sessions store these bytes, so a replica of 29d1e7e has another digest if they change.
+            named, hidden = (commands.refusal(commands.LOCKED, f"{subject} {rest}", 1) for subject in (f"the key {key!r:.80}", "a key"))
+            assert named == (await as_admin("propose", "default", envelope))[1:]
+            assert (named if key == keys[0] else hidden) == (await as_shop("propose", "default", envelope))[1:]
+        await n1.admin.propose(commands.encode(commands.finish("t1", 1, commit=False)), timeout=PATIENCE_S)
