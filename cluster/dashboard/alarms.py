@@ -51,8 +51,13 @@ RUNBOOKS_OF_FACTS = {
     "new certificates": Runbook.TLS_FILES,
     "security": Runbook.UNPROTECTED,
 }
-RUNBOOKS_OF_UNREADY = {"no leader": Runbook.NO_LEADER, "entries behind": Runbook.BEHIND, "catching up": Runbook.BEHIND}
-"""By words in the reason that /ready gives."""
+RUNBOOKS_OF_UNREADY = {
+    "no leader": Runbook.NO_LEADER,
+    "catching up": Runbook.BEHIND,
+    "to be promoted": Runbook.BEHIND,
+    "entries behind": Runbook.BEHIND,
+}
+"""By words in the reason that /ready gives. The last are those of nodes that run an older release."""
 
 
 class Alarm(NamedTuple):
@@ -72,6 +77,7 @@ class Group(NamedTuple):
     term: int
     spare: int | None
     """How many more voters may fail. It is negative if the leader cannot commit, and None without a leader."""
+    voter_count: int
     commit: int
     lag: int
     """The most entries that any node has not applied."""
@@ -86,12 +92,17 @@ class Group(NamedTuple):
     def is_available(self) -> bool:
         return self.spare is not None and self.spare >= 0
 
+    @property
+    def is_at_risk(self) -> bool:
+        """Whether the next failure stops the group. A single voter is a choice, and no runbook could end an alarm about it."""
+        return self.spare == 0 and self.voter_count > 1
+
 
 def of_groups(groups: Sequence[Group]) -> Iterator[Alarm]:
     """Yields one alarm for all groups with the same problem."""
     if names := [group.name for group in groups if not group.is_available]:
         yield Alarm(Runbook.NO_LEADER, f"No leader with a quorum in {_groups(names)}.", is_critical=True)
-    if names := [group.name for group in groups if group.spare == 0]:
+    if names := [group.name for group in groups if group.is_at_risk]:
         yield Alarm(Runbook.NODE_DOWN, f"The next failure of a voter stops {_groups(names)}.", is_critical=True)
     if names := [group.name for group in groups if group.is_low_on_disk]:
         text = f"A majority is low on disk, so new data is refused in {_groups(names)}. Reads and deletes continue."

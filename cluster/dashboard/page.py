@@ -98,6 +98,7 @@ def _group(whole: View, name: str) -> Group:
         leader=leader.name if leader is not None else "",
         term=max(replica.term for replica in replicas),
         spare=spare(view),
+        voter_count=sum(member.voter for member in view.members.values()),
         commit=view.commit,
         lag=max(map(view.lag, view.nodes)),
         behind=view.behind,

@@ -9,9 +9,13 @@ import yaml
 from quorate.cluster.cli.overview import NodeView, View
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeFact, NodeStatus
 from quorate.cluster.dashboard import page, runbooks
-from quorate.cluster.dashboard.alarms import Runbook
+from quorate.cluster.dashboard.alarms import Runbook, of_nodes
 from quorate.cluster.dashboard.charts import Histories
 from quorate.cluster.runtime.activity import SLOT_MS, Activity, Point, Totals
+from quorate.cluster.simulation.cluster import SimulatedCluster
+from quorate.cluster.simulation.settings import QUIET, RunSettings
+from quorate.protocols.simulation.schedule import MILLISECOND
+from tests.deterministic.cluster.simulation.steps import LIMIT
 from tests.support.paths import ROOT
 
 NOW_MS = 1_800_000_000_000
@@ -85,13 +89,36 @@ def test_an_alert_is_an_alarm_with_the_same_runbook(alert):
 @pytest.mark.parametrize(
     ("detail", "runbook"),
     [
-        ("default: no leader is known", Runbook.NO_LEADER),
-        ("default: catching up with the leader n1", Runbook.BEHIND),
+        ("default: 5000 entries behind", Runbook.BEHIND),
+        ("default: waiting to be promoted to a voter", Runbook.BEHIND),
         ("the log failed: no space", Runbook.NODE_DOWN),
     ],
 )
 def test_a_node_that_is_not_ready_leads_to_the_runbook_of_its_reason(detail, runbook):
     assert (f"n1 is not ready: {detail}", runbook.link) in alarms(cluster(ready_detail=detail), {})
+
+
+def test_the_reasons_of_a_real_node_lead_to_their_runbooks():
+    with SimulatedCluster(1, RunSettings(rule=replace(QUIET, delay_ns=20 * MILLISECOND))) as simulated:
+        simulated.start()
+        host, reasons = simulated.hosts["n1"], set()
+
+        def is_ready():
+            ready, reason = host.node.ready() if host.node is not None and host.node.groups else (False, "")
+            reasons.add(reason)
+            return ready
+
+        assert simulated.run_until(is_ready, LIMIT)
+
+    found = {alarm.runbook for reason in reasons for alarm in of_nodes([NodeStatus(ready_detail=reason)], {})}
+    assert {Runbook.NO_LEADER, Runbook.BEHIND} <= found
+
+
+@pytest.mark.parametrize(("voter_count", "alarm_count"), [(1, 0), (2, 1)])
+def test_a_single_voter_is_not_an_alarm(voter_count, alarm_count):
+    members = {"members": tuple(replace(member, voter=index < voter_count) for index, member in enumerate(MEMBERS))}
+
+    assert alarm_count == len(alarms(cluster(leader=members, follower=members), {}))
 
 
 def test_there_is_no_alarm_up_to_the_thresholds_or_for_what_is_long_past():
