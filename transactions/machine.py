@@ -14,6 +14,7 @@ A command is the time at which the leader took it in, and a msgpack array: see r
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import suppress
 from heapq import nsmallest
 from itertools import groupby
 from operator import itemgetter
@@ -51,6 +52,10 @@ KEYS_SHOWN = 3
 
 TRANSACTION_BYTES, BRANCH_BYTES, ROW_LOCK_BYTES = 500, 450, 200
 """The memory that an unfinished transaction takes, a branch beyond its arguments and details, and a row lock."""
+
+SMALL_COMMAND_BYTES = 1_024
+"""A transaction that has begun may add branches and row locks of up to this size even when there is no space. Larger ones count as new
+data, because a few hundred sagas with large arguments would otherwise exhaust a node's memory."""
 
 REGISTERED = (str, int, str, str, bytes, bytes, str, str)
 """Types of a branch's fields, up to what becomes of it."""
@@ -90,6 +95,15 @@ class Refusal(Exception):
 def stamped(now_ms: int, command: bytes) -> bytes:
     """What the log holds of a command."""
     return STAMP.pack(now_ms) + command
+
+
+def extends_transaction(command: bytes) -> bool:
+    """Returns whether the command adds branches or row locks to a transaction that has begun."""
+    with suppress(*MALFORMED):
+        match unpackb(command[STAMP.size :]):
+            case [Command.REGISTER, *_] | [Command.LOCK, _, _, 0, *_]:
+                return True
+    return False
 
 
 class CoordinatorMachine(StateMachine):
@@ -140,10 +154,11 @@ class CoordinatorMachine(StateMachine):
         return pack(result)
 
     def adds_data(self, command: bytes) -> bool:
-        """Whether it begins a transaction. Those that have begun hold locks in databases, and must be able to end."""
+        """Whether it begins a transaction or adds much to one. Those that have begun hold locks in databases, and must be able to end."""
+        if extends_transaction(command):
+            return len(command) > SMALL_COMMAND_BYTES
         try:
-            number, *arguments = unpackb(command[STAMP.size :])
-            return bool(number == Command.BEGIN or (number == Command.LOCK and arguments[2]))
+            return unpackb(command[STAMP.size :])[0] in (Command.BEGIN, Command.LOCK)
         except (*MALFORMED, LookupError):
             return True
 

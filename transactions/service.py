@@ -21,7 +21,7 @@ from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols import sessions
 from quorate.transactions.driver import Driver, Order, Worker
 from quorate.transactions.groups import GroupWorker, finish_prepared, roll_back_unknown
-from quorate.transactions.machine import CoordinatorMachine, Rules, stamped
+from quorate.transactions.machine import CoordinatorMachine, Rules, extends_transaction, stamped
 from quorate.transactions.metrics import fact, samples
 from quorate.transactions.records import GROUP, Command, State
 from quorate.transactions.settings import TransactionsSettings
@@ -83,6 +83,8 @@ class TransactionsService(Service):
         self._waiting: dict[str, list[Callable[[], None]]] = {}
         """What answers those that wait for the decision of a transaction."""
         self._waiting_count = 0
+
+    may_use_quota_reserve = staticmethod(extends_transaction)
 
     def replica(self) -> "Replica":
         """This node's part of the coordinator."""

@@ -37,7 +37,7 @@ MEMORY_PER_QUOTA = 4
 DEFAULT_BYTES_MIN = 16 * MIB
 
 RESERVE_SHARE = 1 / 16
-"""The fraction of the quota by which coordination commands may exceed it."""
+"""The fraction of the quota that coordination commands may add to a full store."""
 HISTORY_SHARE = 1 / 4
 """The fraction of the unused quota that history may take."""
 TRIMMED_SHARE = 3 / 4
@@ -136,6 +136,8 @@ class Quota(Admission):
         self._data_bytes = self._history_bytes = self._log_bytes = 0
         self._unchecked_bytes = 0
         self._was_exceeded = False
+        self._reserve_start_bytes: int | None = None
+        """The least data that a coordination command has found since the quota was exceeded."""
         self._next_unmeasured_snapshot_ms = 0
 
     def add(self, replica: Replica, service: Service) -> None:
@@ -172,20 +174,27 @@ class Quota(Admission):
     def admit(self, group: str, command: bytes, size: int) -> None:
         if self._measure():
             self._make_room()
-            self._log_change()
+            self._note_change()
         limit, service = self.limit_bytes, self._groups[group].service
         if self._data_bytes + self._history_bytes + self.in_flight_bytes + size > limit and service.may_use_quota_reserve(command):
-            limit += int(limit * RESERVE_SHARE)
+            limit = self._limit_with_reserve(self._groups[group].replica)
         if self._data_bytes >= limit:
             raise Overloaded(
                 f"the storage quota is exceeded: the data takes {self._data_bytes / MIB:,.1f} MiB, and the quota of {self.limiting_node} "
-                f"is {self.limit_bytes // MIB:,} MiB. Nothing was written; delete data, or raise store.quota_mib",
+                f"is {self.limit_bytes // MIB:,} MiB; delete data, or raise store.quota_mib",
                 quota_bytes=self.limit_bytes,
             )
         room = self._room(limit)
         # A single write may overshoot, or one that is larger than the room could never be admitted.
         if room <= 0 or (self.in_flight_bytes and self.in_flight_bytes + size > room):
             raise Overloaded(f"{self._node.name} is freeing memory to stay within its storage quota; retry after a pause")
+
+    def _limit_with_reserve(self, replica: Replica) -> int:
+        """The reserve lies on top of the data, which is far above the quota after an upgrade or a move to a smaller machine."""
+        start = max(self.limit_bytes, min(self._data_bytes, self._reserve_start_bytes or self._data_bytes))
+        if self._was_exceeded and replica.serving:  # A new leader may have yet to apply its log.
+            self._reserve_start_bytes = start
+        return start + int(self.limit_bytes * RESERVE_SHARE)
 
     def on_applied(self, size: int) -> None:
         # Growth through other leaders must use up the room too, so that the next proposal leads to a measurement.
@@ -217,7 +226,7 @@ class Quota(Admission):
         self._find_limit()
         self._measure()
         self._make_room()
-        self._log_change()
+        self._note_change()
 
     def _find_limit(self) -> None:
         voters = self._node.replica(DEFAULT_GROUP).core.configuration.voters
@@ -261,10 +270,10 @@ class Quota(Admission):
                 if group.machine is None and not group.replica.group.startswith(OWN_GROUP):
                     group.replica.snapshots.take_soon()
 
-    def _log_change(self) -> None:
+    def _note_change(self) -> None:
         if self._was_exceeded == self.is_exceeded:
             return
-        self._was_exceeded = self.is_exceeded
+        self._was_exceeded, self._reserve_start_bytes = self.is_exceeded, None
         log = self._log.bind(data_mib=self._data_bytes // MIB, quota_mib=self.limit_bytes // MIB, quota_of=self.limiting_node)
         if self._was_exceeded:
             log.warning("storage quota exceeded", remedy="writes that add data are refused: delete data, or raise store.quota_mib")

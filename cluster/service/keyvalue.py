@@ -290,6 +290,8 @@ def _adds_data(operation: object) -> bool:
     match operation:
         case [commands.SWAP, _, _, value, _]:
             return value is not None
+        case [commands.PREPARE, _, _, _, _, list(writes)]:
+            return any(type(write) is not list or write[1:2] != [None] for write in writes)
         case [number, *_]:
             return number in (commands.PUT, commands.LEASE_GRANT, commands.LEASE_GRANT_TO, commands.PREPARE)
         case _:
@@ -297,9 +299,10 @@ def _adds_data(operation: object) -> bool:
 
 
 def is_coordination(command: bytes) -> bool:
-    """Returns whether the command grants a lease, or is a transaction that deletes a key or puts one on a lease.
+    """Returns whether the command grants a lease, or is a transaction that deletes a single key or puts one on a lease.
 
-    Locks, elections, service registrations and queue workers write nothing else."""
+    Locks, elections, service registrations and queue workers write nothing else. Deleting a range does not count: the producers of a
+    queue do that with each job that has an ID, and would leave no reserve for its workers."""
     try:
         operation = unpackb(command)
     except MALFORMED:
@@ -316,7 +319,7 @@ def _is_transient(operation: object) -> bool:
     match operation:
         case [commands.PUT, _, _, lease, int(flags)]:
             return bool(lease or flags & commands.KEEP_LEASE)
-        case [commands.DELETE | commands.DELETE_RANGE, *_]:
+        case [commands.DELETE, *_]:
             return True
     return False
 

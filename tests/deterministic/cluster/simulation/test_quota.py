@@ -287,6 +287,33 @@ def test_a_transaction_that_is_under_way_finishes_and_a_new_one_is_refused() -> 
         do(cluster, work(client))
 
 
+def test_large_arguments_of_a_transaction_that_is_under_way_are_bounded_by_the_reserve() -> None:
+    async def work(client: Client) -> None:
+        tx, done = coordinator(client), []
+
+        @tx.action
+        async def reserve(argument: bytes) -> None:
+            done.append(argument)
+
+        @reserve.cancel
+        async def release(argument: bytes) -> None:
+            done.remove(argument)
+
+        async with tx:
+            with pytest.raises(Overloaded, match="storage quota"):
+                async with tx.begin():
+                    await reserve(b"first")
+                    await fill(client)
+                    for _ in range(10):
+                        await reserve(bytes(20_000))
+                        count = len(done)
+            assert count > 2, "the reserve takes some"
+            assert [] == done
+
+    with limited(1) as (cluster, client):
+        do(cluster, work(client))
+
+
 def test_a_refusal_after_an_attempt_without_an_answer_is_not_definite() -> None:
     with limited(1) as (cluster, client):
         tx = do(cluster, coordinator(client).__aenter__())
@@ -302,3 +329,58 @@ def test_a_refusal_after_an_attempt_without_an_answer_is_not_definite() -> None:
         with pytest.MonkeyPatch.context() as patch, pytest.raises(Uncertain, match="storage quota"):
             patch.setattr(type(replica.core), "propose", lambda core, *args: (propose.__func__(core, *args), lose_the_answer()))
             do(cluster, tx.send("orders", 2 * VALUE))
+
+
+def test_producers_with_job_ids_leave_the_reserve_to_workers() -> None:
+    async def work(client: Client) -> None:
+        queue = Queue("jobs", on=client)
+        stored = await until_refused(lambda number: queue.put(bytes(20_000), id=f"job-{number}"))
+        assert stored <= MIB / 20_000
+        async with await queue.get():
+            pass
+
+    with limited(1) as (cluster, client):
+        do(cluster, work(client))
+
+
+def test_locks_and_queue_workers_continue_in_a_store_that_is_far_above_its_quota() -> None:
+    async def work(client: Client) -> None:
+        lease = await client.lease(ttl=60)
+        leased = await until_refused(lambda number: client.transaction([], [commands.put(f"l{number}", bytes(10_000), lease=lease.id)]))
+        assert 0 < leased <= MIB * quota.RESERVE_SHARE / 10_000 + 1
+        await lease.revoke()
+        async with Lock("lock", on=client):
+            for _ in range(20):
+                async with await Queue("jobs", on=client).get():
+                    pass
+        await client.put("there is room", "again")
+
+    with limited(0) as (cluster, client):
+        for _ in range(20):
+            do(cluster, Queue("jobs", on=client).put(VALUE))
+        set_quota(cluster, 1)
+        restart(cluster)
+        assert do(cluster, client.status()).is_over_quota
+        do(cluster, work(client))
+
+
+def test_a_distributed_transaction_that_only_deletes_keys_commits_above_the_quota() -> None:
+    async def work(client: Client) -> None:
+        tx = coordinator(client)
+        keys, others = tx.keys("default"), tx.keys("g1")
+        await client.group("g1").put("index", "1")
+        await fill(client)
+        async with tx:
+            with pytest.raises(RolledBack, match="storage quota"):
+                async with tx.begin():
+                    await others.delete("index")
+                    await keys.put("new", "1")
+            assert await client.group("g1").get("index")
+            async with tx.begin():
+                await others.delete("index")
+                await keys.delete_range(prefix="fill/")
+        assert await client.group("g1").get("index") is None
+        await client.put("there is room", "again")
+
+    with limited(1, groups=1) as (cluster, client):
+        do(cluster, work(client))
