@@ -80,7 +80,8 @@ def ready_with_its_reason(server):
     return ready, {"ready": ready, "detail": detail}
 
 
-async def anybody(*_): ...
+async def anybody(*_):
+    return Login()
 
 
 ABLATIONS = {
