@@ -6,11 +6,13 @@ from aiohttp import web
 
 from quorate.cluster.admin.caller import CALLER
 from quorate.cluster.admin.exposition import METRICS_TYPE, exposition
-from quorate.cluster.admin.guard import METRICS, PROBES, HttpGuard, NotAllowed
+from quorate.cluster.admin.guard import METRICS, PROBES, HttpGuard, NotAllowed, is_navigation
 from quorate.cluster.admin.samples import Sample
 from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, TooLarge
 
 CHALLENGE = {"WWW-Authenticate": 'Basic realm="quorate", charset="UTF-8"'}
+REFRESH = "X-Quorate-Refresh"
+"""The header with which a page fetches itself again. A challenge would suspend that request behind a login dialog."""
 
 
 def make_application(
@@ -33,7 +35,7 @@ def make_application(
             CALLER.set(await guard.check(request, None if resource is None else paths[resource]))
             return await handler(request)
         except NotAllowed as refusal:
-            return error_response(refusal.status, "NotAllowed", str(refusal))
+            return _refusal_response(request, refusal)
         except QuorateError as error:
             return error_response(status_of(error), error.code, error.message, definite=error.definite)
 
@@ -41,6 +43,14 @@ def make_application(
     own = [*(web.get(path, serve_probe) for path in PROBES), web.get(METRICS, serve_metrics)]
     paths = {added.resource: route.path for route in (*own, *routes) for added in route.register(application.router)}
     return application
+
+
+def _refusal_response(request: web.Request, refusal: NotAllowed) -> web.Response:
+    """Returns JSON for a program, and plain text for a person at a browser."""
+    if is_navigation(request) or REFRESH in request.headers:
+        is_challenge = refusal.status == 401 and REFRESH not in request.headers
+        return web.Response(text=f"Quorate: {refusal}.\n", status=refusal.status, headers=CHALLENGE if is_challenge else None)
+    return error_response(refusal.status, "NotAllowed", str(refusal))
 
 
 def status_of(error: QuorateError) -> int:

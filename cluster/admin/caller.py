@@ -23,6 +23,8 @@ class HttpCaller:
     """True if the user logged in with a password or token, and not with a certificate."""
     why_keys_hidden: str = ""
     """Why no key may be shown over this connection, whatever the user's rights; empty if keys may be shown."""
+    is_navigation: bool = False
+    """True if a browser will display the answer as a page."""
 
     def check(self, needs: Iterable[Need]) -> None:
         """Raises Forbidden unless the caller has all these rights."""

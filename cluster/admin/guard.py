@@ -79,7 +79,8 @@ class HttpGuard:
             self._check_change(request)
         login = Login() if self.access is None else await self._check_user(self.access, request, path)
         asked = Request(login.user, request.remote or "", f"{request.method} {path}")
-        return HttpCaller(asked, self.access, has_secret=bool(login.secret), why_keys_hidden=self._why_keys_hidden(request))
+        hidden = self._why_keys_hidden(request)
+        return HttpCaller(asked, self.access, has_secret=bool(login.secret), why_keys_hidden=hidden, is_navigation=is_navigation(request))
 
     def _why_keys_hidden(self, request: "web.Request") -> str:
         """Returns why this caller must not see keys, whatever its rights, or "" if it may.
@@ -131,6 +132,11 @@ class HttpGuard:
         if principal is not None and principal.user.rate_max:
             principal.count_request(access.now_ms())
         return login
+
+
+def is_navigation(request: "web.Request") -> bool:
+    """Returns whether a browser will display the answer as a page. Browsers say so only over HTTPS and to localhost."""
+    return request.headers.get("Sec-Fetch-Mode") == "navigate"
 
 
 def _secret_in(authorization: str) -> tuple[str, str]:

@@ -58,8 +58,14 @@ class DashboardService(Service):
         return ANY_USER
 
     async def _overview(self, query: "Query") -> "Response":
+        """A browser whose user may not see the overview is sent to the keys, because this is the address that everybody opens first."""
+        from aiohttp import web
+
         from quorate.cluster.dashboard import layout, page
 
+        caller = current_caller()
+        if caller.is_navigation and not all(map(caller.may, OPERATOR)):
+            return web.Response(status=303, headers={"Location": layout.KEYS})
         view, details, notice, _ = await self._survey()
         node = self.node
         return layout.respond(page.render(view, node.facts(), node=node.name, unix_ms=node.unix_ms(), notice=notice, details=details))
@@ -89,7 +95,7 @@ class DashboardService(Service):
             )
             response.headers.update(CHALLENGE)
             return response
-        return web.Response(status=303, headers={"Location": layout.OVERVIEW if all(map(caller.may, OPERATOR)) else layout.KEYS})
+        return web.Response(status=303, headers={"Location": layout.OVERVIEW})
 
     async def _survey(self) -> _Survey:
         current_caller().check(OPERATOR)

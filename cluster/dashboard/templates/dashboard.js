@@ -52,12 +52,14 @@ async function refresh() {
   try {
     if (document.hidden) return;
     // An address that was typed with a user and password cannot be fetched.
-    const answer = await fetch(location.origin + location.pathname + location.search, {signal: AbortSignal.timeout(TIMEOUT_MS)});
+    const address = location.origin + location.pathname + location.search;
+    const answer = await fetch(address, {headers: {"X-Quorate-Refresh": "1"}, signal: AbortSignal.timeout(TIMEOUT_MS)});
     if (answer.status >= 500) throw new Error(answer.statusText);
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     // The login has ended, or the node was upgraded and has another script.
     if (!page.querySelector("main") || policyOf(page) !== policyOf(document)) {
       main.removeAttribute("data-live");
+      main.replaceChildren(); // The old page stays visible behind a login dialog.
       location.reload();
       return;
     }

@@ -231,9 +231,7 @@ async def test_a_user_logs_in_and_stops_seeing_its_keys_when_it_loses_the_right(
         tab.call("Security.setIgnoreCertificateErrors", ignore=True)
         # The node runs in this event loop. Credentials in the address answer the challenge as the login dialog would.
         await asyncio.to_thread(tab.open, f"https://{login}@{n1.node.status()['http_address']}/")
-        await shows("User shop may not operate")
-        for text in ("Keys", "the keys with prefix 'app/'"):
-            await asyncio.to_thread(follow, tab, text)
+        await asyncio.to_thread(follow, tab, "the keys with prefix 'app/'")
         await n1.admin.put("app/x", "a new value")
         await shows("a new value")
         await n1.change(Change.REVOKE, "shop", may("read", "app/"))
@@ -241,3 +239,24 @@ async def test_a_user_logs_in_and_stops_seeing_its_keys_when_it_loses_the_right(
 
         assert "a new value" not in tab.text()
         assert [] == tab.problems()
+
+
+async def test_an_open_page_stops_showing_keys_when_its_user_is_removed(tmp_path: Path, tab: Phone) -> None:
+    async with secured(tmp_path) as n1:
+        shop = await n1.add("shop", may("read", "app/"))
+        await n1.admin.put("app/x", "a value")
+        tab.call("Security.setIgnoreCertificateErrors", ignore=True)
+        # A hidden page does not refresh itself.
+        tab.call("Page.addScriptToEvaluateOnNewDocument", source='Object.defineProperty(document, "hidden", {value: true, writable: true})')
+        await asyncio.to_thread(tab.open, f"https://:{shop.token}@{n1.node.status()['http_address']}/dashboard/keys?prefix=app/")
+        await n1.change(Change.REMOVE_USER, "shop")
+        assert "a value" in tab.text()
+        # Nobody answers the login dialog that follows, so the page reports its text just before that.
+        last_text = f"""new Promise((done) => {{
+          const report = () => done(document.body.innerText);
+          addEventListener("beforeunload", report);
+          setTimeout(report, {PATIENCE_S * 1_000});
+          document.hidden = false;
+        }})"""
+
+        assert "a value" not in await asyncio.to_thread(tab.evaluate, last_text)

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from html import unescape
 
 import aiohttp
+import pytest
 from yarl import URL
 
 from quorate import Lock, connect
@@ -80,6 +81,7 @@ async def test_a_listing_has_each_key_and_folder_once_and_skips_the_keys_in_fold
         )
 
 
+@pytest.mark.full
 async def test_a_key_shows_its_metadata_and_the_beginning_of_any_value(tmp_path):
     longest, huge = b"\xfe" * 4_096, "€" * 349_000
     async with open_node(tmp_path, groups=["orders"]) as (node, client, get):
@@ -103,6 +105,7 @@ async def test_a_key_shows_its_metadata_and_the_beginning_of_any_value(tmp_path)
         assert [404, 404, 400, 400, 400] == [(await get(f"/dashboard/{path}"))[0] for path in wrong]
 
 
+@pytest.mark.full
 async def test_without_a_leader_the_local_replica_is_shown_with_a_warning(tmp_path, monkeypatch):
     async def no_leader(timeout):
         raise Unavailable("no leader")
@@ -116,6 +119,7 @@ async def test_without_a_leader_the_local_replica_is_shown_with_a_warning(tmp_pa
         assert ["x"] == names(page) and "No leader has confirmed" in page
 
 
+@pytest.mark.full
 async def test_pages_of_locks_never_split_a_queue_and_say_when_one_is_too_long(tmp_path, monkeypatch):
     for name, value in {"NAMES_MAX": 2, "READ_MAX": 2, "CONTENDERS_MAX": 6}.items():
         monkeypatch.setattr(lock_page, name, value)
@@ -139,6 +143,7 @@ async def test_an_open_cluster_shows_no_key_or_lock_through_a_reverse_proxy(tmp_
             assert status == answer[0] and "secret" not in answer[1], path
 
 
+@pytest.mark.full
 async def test_the_guard_knows_the_setting_and_where_the_client_port_listens(tmp_path):
     async with open_node(tmp_path, http={"show_keys": "never"}) as (node, _, get):
         assert 403 == (await get("/dashboard/keys"))[0]
@@ -193,3 +198,8 @@ async def test_a_browser_logs_in_with_a_token_as_its_password_and_can_switch_the
 
         assert 401 == (await n1.http(n1.nobody, switch, headers=basic))[0]
         assert "<b>other</b> at" in (await n1.http(await n1.add("other", may("read")), switch))[1]
+
+        browser = {"Sec-Fetch-Mode": "navigate"}
+        status, text = await n1.http(n1.nobody, "/", headers=browser)
+        assert 401 == status and text.startswith("Quorate: this needs a user")
+        assert [403, 200] == [(await n1.http(shop, "/", headers=headers))[0] for headers in ({}, browser)]
