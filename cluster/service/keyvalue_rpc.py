@@ -24,7 +24,7 @@ from quorate.cluster.service.watches import Watcher, WatchHub
 from quorate.cluster.wire.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, Method, ServerConnection
-from quorate.protocols.core import Clock
+from quorate.protocols.core import Clock, HearsPrimary
 
 if TYPE_CHECKING:  # see quorate.cluster.runtime.services
     from quorate.cluster.runtime.replica import Replica
@@ -201,6 +201,7 @@ class Watching:
         self._advance_due = False
         self._tick_count = 0
         """Calls of `tick` since progress was last reported."""
+        self._may_roll_back = isinstance(replica.core, HearsPrimary)
         replica.on_applied.append(self._advance)
 
     def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes) -> None:
@@ -290,6 +291,9 @@ class Watching:
 
     def tick(self) -> None:
         """Called every PROGRESS_S."""
+        # A failover of log shipping reuses the revisions of lost writes, and a watch that had passed them would skip their new changes.
+        if self._may_roll_back:
+            return
         self._tick_count += 1
         if self.hub.has_progress and self._tick_count * PROGRESS_WATCHES_MAX >= len(self.hub):
             self._report_progress()

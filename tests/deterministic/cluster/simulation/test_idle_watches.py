@@ -11,6 +11,7 @@ from quorate.cluster.service import history, watches
 from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
 from quorate.cluster.simulation.settings import RunSettings
 from quorate.cluster.wire.errors import Compacted
+from quorate.protocols.core import PromoteByHand
 from quorate.protocols.simulation.schedule import SECOND
 from tests.deterministic.cluster.simulation.steps import do
 
@@ -102,3 +103,22 @@ def test_a_change_that_left_the_history_while_it_was_disconnected_is_not_skipped
 
         with pytest.raises(Compacted):
             do(cluster, next_key(client, watch))
+
+
+@pytest.mark.full
+def test_with_log_shipping_it_does_not_advance_over_revisions_that_a_failover_reuses() -> None:
+    with quiet_cluster(1, RunSettings(engine="logship", timeout_ms=20_000)) as cluster:
+        old = cluster.hosts[cluster.leader()]
+        new = next(name for name in cluster.hosts if name != old.name)
+        client = do(cluster, cluster.client("c1")[0].start())
+        watch = do(cluster, client.watch("quiet", from_leader=True).__aenter__())
+        cluster.cut([pair for pair in cluster.links() if old.name in pair and set(pair) <= cluster.hosts.keys()])
+        do(cluster, write(client, 3))
+        cluster.run_for(2 * SECOND)
+        old.crash(power_loss=False)
+        do(cluster, client.reconfigure(PromoteByHand(new), timeout=20))
+        do(cluster, client.put("quiet", "first"))
+        do(cluster, write(client, 5))
+        do(cluster, client.put("quiet", "second"))
+
+        assert b"first" == do(cluster, anext(watch)).current.value
