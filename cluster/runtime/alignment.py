@@ -2,7 +2,8 @@
 
 The rule: the default group decides, as of a read barrier. The two are compared again and again, and one change follows another, so what an
 interrupted command or a crashed leader leaves undone is done later. `quorate member` changes one group after the other, the default one
-last: a difference is left alone until it has lasted longer than such a command takes.
+last: a difference is left alone until it has lasted longer than such a command takes. A member that has just joined the default group
+cannot be the work of an unfinished command, so it is added at once.
 """
 
 import asyncio
@@ -17,6 +18,8 @@ from quorate.cluster.wire.errors import ChangeRefused, QuorateError
 from quorate.protocols.core import AddLearner, Change, Configuration, Promote, Remove
 
 COMPARE_S = 5.0
+LOOKS_PER_COMPARISON = 10
+"""How often the default group is examined for a new member between two comparisons. Such a member is not ready until it is added."""
 BARRIER_S = 2.0
 CHANGE_S = 5.0
 SAME_MIN = 3
@@ -37,7 +40,11 @@ class MemberAlignment(Service):
         last: Change | None = None
         same = unheard = 0
         while True:
-            await asyncio.sleep(COMPARE_S)
+            before = default.applier.configuration
+            for _ in range(LOOKS_PER_COMPARISON):
+                await asyncio.sleep(COMPARE_S / LOOKS_PER_COMPARISON)
+                if _lacks_newcomer(replica, default, before):
+                    break
             try:
                 await default.barrier(timeout=BARRIER_S)
             except QuorateError:
@@ -50,9 +57,15 @@ class MemberAlignment(Service):
             change = next_change(replica.applier.configuration, default.applier.configuration)
             same = same + 1 if change == last else 1
             last = change
-            if change is not None and same >= SAME_MIN:
+            if change is not None and (same >= SAME_MIN or _lacks_newcomer(replica, default, before)):
                 with suppress(QuorateError):  # the next comparison shows what came of it
                     await _align(replica, default.applier.configuration)
+
+
+def _lacks_newcomer(replica: Replica, default: Replica, before: Configuration) -> bool:
+    """Whether the default group has gained a member, or a member's new disk, since `before`, and the replica's group lacks it."""
+    known = {(member.name, member.storage) for member in (*before.members, *replica.core.configuration.members)}
+    return any((member.name, member.storage) not in known for member in default.applier.configuration.members)
 
 
 async def _align(replica: Replica, default: Configuration) -> None:

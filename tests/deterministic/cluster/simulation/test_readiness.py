@@ -126,7 +126,27 @@ def test_a_new_member_is_ready_only_once_it_has_caught_up_in_every_group(engine:
 
 @pytest.mark.full
 @pytest.mark.parametrize("engine", CONSENSUS)
-def test_a_node_that_was_replaced_only_in_the_default_group_is_ready_after_one_alignment(engine: str) -> None:
+@pytest.mark.parametrize("promote", [True, False])
+def test_a_node_that_was_added_only_to_the_default_group_is_ready_at_once(engine: str, promote: bool) -> None:
+    with ready_cluster(RunSettings(engine=engine, joining=1)) as (cluster, client, _):
+        do(cluster, client.add_member("n4", peer_address="n4:7000", client_address="n4:7001", promote=promote))
+
+        assert cluster.run_until(lambda: is_ready(cluster.hosts["n4"]), 4 * SECOND)
+
+
+@pytest.mark.full
+def test_a_removal_that_has_not_reached_the_default_group_yet_is_not_undone() -> None:
+    with ready_cluster(RunSettings()) as (cluster, client, _):
+        leader = cluster.hosts[cluster.leader("_topics")]
+        leaving = next(name for name in cluster.hosts if name != leader.name)
+        do(cluster, client.group("_topics").remove_member(leaving))
+
+        assert not cluster.run_until(lambda: leaving in leader.node.groups["_topics"].core.configuration.names, 9 * SECOND)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("engine", CONSENSUS)
+def test_a_node_that_was_replaced_only_in_the_default_group_is_ready_at_once(engine: str) -> None:
     with ready_cluster(RunSettings(engine=engine)) as (cluster, client, follower):
         follower.crash(power_loss=False)
         follower.config = follower.config.model_copy(update={"data": Path("/empty")})
@@ -134,7 +154,7 @@ def test_a_node_that_was_replaced_only_in_the_default_group_is_ready_after_one_a
         cluster.run_for(2 * SECOND)
         do(cluster, client.replace_member(follower.name, timeout=20))
 
-        assert cluster.run_until(lambda: is_ready(follower), 22 * SECOND), follower.node and follower.node.ready()
+        assert cluster.run_until(lambda: is_ready(follower), 4 * SECOND), follower.node and follower.node.ready()
 
 
 @EVERY_ENGINE
