@@ -21,7 +21,7 @@ from operator import itemgetter
 from struct import Struct
 from typing import Any
 
-from msgpack import Unpacker, packb, unpackb
+from msgpack import Packer, Unpacker, packb, unpackb
 from msgpack.exceptions import UnpackException
 
 from quorate.protocols.core import Entry, MemoryUse, StateMachine
@@ -45,6 +45,8 @@ LIST_ITEMS_MAX = 1_000
 """Of one answer."""
 SLICE_ITEMS = 500
 """Transactions or outcomes that one step of a snapshot writes or reads."""
+CHUNK_BYTES = 1 << 20
+"""A slice of transactions with large arguments is written in chunks of about this size, because it can be most of a node's memory."""
 SNAPSHOT_VERSION = 2
 """1 has no locks, and is written where there are none: a node of an older release can read it."""
 KEYS_SHOWN = 3
@@ -395,7 +397,7 @@ class CoordinatorMachine(StateMachine):
             held = (len(locks.branches),) if locks.branches else ()
             yield packb((SNAPSHOT_VERSION if held else 1, id, len(unfinished), outcomes.forgotten_ms, len(outcomes), *held))
             for start in range(0, len(unfinished), SLICE_ITEMS):
-                yield packb(unfinished[start : start + SLICE_ITEMS])
+                yield from _packed_in_chunks(unfinished[start : start + SLICE_ITEMS])
             yield from outcomes.encode(SLICE_ITEMS)
             yield from map(packb, locks.encode(SLICE_ITEMS))
 
@@ -425,6 +427,17 @@ class CoordinatorMachine(StateMachine):
             yield
         self.id, self.unfinished, self.outcomes, self.locks = id, unfinished, outcomes, locks
         self._unfinished_bytes = unfinished_bytes
+
+
+def _packed_in_chunks(transactions: list[Transaction]) -> Iterator[bytes]:
+    """Yields the bytes of `packb(transactions)`, which the digests of existing backups depend on."""
+    chunk = bytearray(Packer().pack_array_header(len(transactions)))
+    for transaction in transactions:
+        if len(chunk) >= CHUNK_BYTES:
+            yield bytes(chunk)
+            chunk.clear()
+        chunk += packb(transaction)
+    yield bytes(chunk)
 
 
 def _memory_bytes(transaction: Transaction | None) -> int:

@@ -198,6 +198,17 @@ def test_a_snapshot_holds_everything() -> None:
     assert b"".join(log.machine.freeze()()) == b"".join(restored.freeze()())
 
 
+def test_a_snapshot_of_large_arguments_is_written_in_small_chunks() -> None:
+    log = Log()
+    for number in range(60):
+        log.write(Command.BEGIN, gid(number), "w1", 5_000, 2, [("a", Mode.XA, "a", "", bytes(60_000), b"", "w1", "")])
+
+    _, *chunks = log.machine.freeze()()
+
+    assert max(map(len, chunks)) < 1_200_000
+    assert packb(list(log.machine.unfinished.values())) == b"".join(chunks), "the digest of a backup depends on these bytes"
+
+
 def test_a_snapshot_of_the_first_release_is_read() -> None:
     restored = CoordinatorMachine()
     for _ in restored.restore([bytes.fromhex(FIRST_SNAPSHOT)]):
