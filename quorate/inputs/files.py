@@ -3,6 +3,7 @@
 import codecs
 import io
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
@@ -25,6 +26,7 @@ _MARKS = {
 _ZERO_PATTERNS = {"x000": "utf-32-le", "000x": "utf-32-be", "x0x0": "utf-16-le", "0x0x": "utf-16-be"}
 """Without a byte order mark, the zero bytes of the first ASCII characters identify the encoding (RFC 4627, section 3)."""
 _MARK = "\ufeff"
+_MARKS_AFTER_LINE_END = re.compile(f"\n{_MARK}+")
 
 
 class InputTooLarge(ValueError):
@@ -67,7 +69,13 @@ def read_text(path: str | os.PathLike[str], *, bytes_max: int = TEXT_BYTES_MAX) 
 
 def decode_text(data: bytes) -> str:
     """Decodes UTF-8, UTF-16 or UTF-32, removes byte order marks, and turns CRLF and CR into LF. Raises ValueError for anything else."""
-    return "".join(read_lines(io.BytesIO(data), line_length_max=len(data)))
+    # No loop over the lines: a node decodes request bodies in its event loop, and a body may consist of a million line ends.
+    encoding = _encoding_of(data)
+    try:
+        text = data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
+    except UnicodeDecodeError as error:
+        raise _undecodable(error, encoding, 1) from None
+    return _MARKS_AFTER_LINE_END.sub("\n", text.lstrip(_MARK))
 
 
 def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict") -> Iterator[str]:
@@ -82,11 +90,7 @@ def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict
         try:
             text = decoder.decode(chunk, final=not chunk)
         except UnicodeDecodeError as error:
-            number += error.object[: error.start].count(b"\n")
-            raise ValueError(
-                f"line {number} is not valid {encoding.upper()} (byte 0x{error.object[error.start]:02x}); "
-                "the file may be in a legacy code page such as Windows-1252, so save it as UTF-8"
-            ) from None
+            raise _undecodable(error, encoding, number) from None
         for part in io.StringIO(newlines.decode(text, final=not chunk), newline="\n"):
             parts.append(part)
             if (length := length + len(part)) > line_length_max:
@@ -99,6 +103,14 @@ def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict
         chunk = stream.read(CHUNK_BYTES)
     if rest := "".join(parts).lstrip(_MARK):
         yield rest
+
+
+def _undecodable(error: UnicodeDecodeError, encoding: str, first_line_number: int) -> ValueError:
+    number = first_line_number + error.object[: error.start].count(b"\n")
+    return ValueError(
+        f"line {number} is not valid {encoding.upper()} (byte 0x{error.object[error.start]:02x}); "
+        "the file may be in a legacy code page such as Windows-1252, so save it as UTF-8"
+    )
 
 
 def _encoding_of(start: bytes) -> str:

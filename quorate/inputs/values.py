@@ -37,6 +37,7 @@ BYTES = _table(
 """The bytes in each unit of size. A single letter is a power of 1,024, as in Docker and systemd."""
 
 _BOOLEANS = dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True) | dict.fromkeys(("false", "f", "no", "n", "off", "0"), False)
+_ABBREVIATIONS = {"warn": "warning"}
 _TERM = re.compile(r"(?P<digits>[0-9.,](?:[0-9.,_' ]*[0-9.])?)(?P<exponent>e[+-]?[0-9]{1,3})? *(?P<unit>[^\W\d_]+|%|) *")
 _GROUPED = re.compile(r"[0-9]{1,3}(?:([ '])[0-9]{3}(?:\1[0-9]{3})*|([,.])[0-9]{3}(?:\2[0-9]{3})+)")
 _THOUSANDS_OR_FRACTION = re.compile(r"\s*[+-]?([1-9][0-9]{0,2})([.,])([0-9]{3})(?![0-9.,eE])")
@@ -130,9 +131,12 @@ def boolean(value: object) -> bool:
 
 
 def choice(value: object, choices: Iterable[str]) -> str:
-    """Returns the one of `choices` that `value` names. Letter case, surrounding spaces, and `_` in place of `-` do not matter."""
+    """Returns the one of `choices` that `value` names. Letter case, surrounding spaces, `-` and `_` do not matter."""
     known = list(choices)
     found = [each for each in known if isinstance(value, str) and folded(each) == folded(value)]
+    if not found and isinstance(value, str):
+        word = folded(value).replace("-", "")
+        found = [each for each in known if folded(each).replace("-", "") in (word, _ABBREVIATIONS.get(word))]
     if value in found or len(found) == 1:
         return str(value) if value in found else found[0]
     raise ValueError(f"expected one of {', '.join(known)}, got {_shown(value)}")

@@ -1,5 +1,6 @@
 """The readers of quorate.inputs accept what people type and save, and refuse the rest with its cause."""
 
+import cProfile
 import io
 from functools import partial
 from pathlib import Path
@@ -84,12 +85,34 @@ def test_text_is_read_in_every_unicode_encoding_with_any_line_end(encoding: str,
     monkeypatch.setattr(files, "CHUNK_BYTES", 5)  # Chunks end inside characters and between CR and LF.
     text = "name = 'Zoë'\n\nlast 🙂"
 
-    assert text == files.decode_text(text.replace("\n", line_end).encode(encoding))
+    data = text.replace("\n", line_end).encode(encoding)
+
+    assert text == files.decode_text(data)
+    assert text == "".join(files.read_lines(io.BytesIO(data), line_length_max=100))
+
+
+def test_concatenated_files_lose_every_byte_order_mark() -> None:
+    data = "a\r\n".encode("utf-8-sig") * 2
+
+    assert "a\na\n" == files.decode_text(data) == "".join(files.read_lines(io.BytesIO(data), line_length_max=100))
+
+
+def test_decoding_makes_no_call_for_each_line() -> None:
+    profile = cProfile.Profile()
+    profile.runcall(files.decode_text, b"\n" * 10_000)
+
+    assert sum(entry.callcount for entry in profile.getstats()) < 100
 
 
 def test_a_legacy_code_page_is_refused_with_its_line() -> None:
     with pytest.raises(ValueError, match=r"line 2 is not valid UTF-8 \(byte 0xeb\).*save it as UTF-8"):
         files.decode_text("a\nZoë\n".encode("cp1252"))
+
+
+def test_a_choice_may_have_hyphens_or_its_usual_abbreviation() -> None:
+    assert "multipaxos" == values.choice("Multi-Paxos", ["raft", "multipaxos"])
+    assert "warning" == values.choice("WARN", ["info", "warning"])
+    assert "warn" == values.choice("WARN", ["warn", "warning"])
 
 
 def test_reading_stops_at_the_limit() -> None:
