@@ -32,8 +32,9 @@ from quorate.cluster.service.commands import (
     prefix,
     single,
 )
-from quorate.cluster.wire.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Uncertain
+from quorate.cluster.wire.errors import Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.blocks import Blocks
+from quorate.primitives.counts import checked_count
 from quorate.primitives.errors import BarrierBroken, Busy
 from quorate.primitives.interruption import Interruption
 from quorate.primitives.line import in_line
@@ -59,8 +60,7 @@ class Barrier:
     seconds after a party has died. A running block is not interrupted: it raises BarrierBroken when it ends."""
 
     def __init__(self, name: str, *, parties: int, on: Client | Place, ttl: float = TTL_S, timeout: float | None = None) -> None:
-        if not parties >= 1:  # NaN is refused too.
-            raise BadRequest(f"parties must be at least 1, got {parties}")
+        parties = checked_count("parties", parties)
         if timeout is not None:
             to_ms(timeout)  # Raises BadRequest if the timeout is out of range.
         self.name = name

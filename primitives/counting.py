@@ -11,6 +11,7 @@ from quorate.cluster.client.transaction import version
 from quorate.cluster.service import commands
 from quorate.cluster.service.commands import KeyValue, Operation, RangeResult, WatchEvent, single
 from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.primitives.counts import checked_count
 from quorate.primitives.errors import Busy
 from quorate.primitives.places.place import Place, prefix_of
 from quorate.primitives.waiting import change, key_place, time_limit
@@ -31,10 +32,8 @@ class Latch:
     It counts calls, not callers: a process that crashes after `count_down` and repeats its work counts twice."""
 
     def __init__(self, name: str, *, count: int, on: Client | Place) -> None:
-        if count < 1:
-            raise BadRequest(f"count must be at least 1, got {count}")
         self.name = name
-        self.count = count
+        self.count = checked_count("count", count)
         self._key = prefix_of("latch", name)
         self._opened = self._key + b"opened"
         """Written, with the count as its value, by the call that opens the latch. Watching it spares a waiter all the earlier calls."""

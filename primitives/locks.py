@@ -18,6 +18,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.runtime.timing import to_ms
 from quorate.cluster.wire.errors import BadRequest
 from quorate.primitives.blocks import BlockCancellation, Blocks
+from quorate.primitives.counts import checked_count
 from quorate.primitives.decorators import BlockProtection, protecting_block
 from quorate.primitives.errors import LockLost
 from quorate.primitives.places.keys import place_of
@@ -187,8 +188,7 @@ class Semaphore(Admission):
         owner: Grant | None = None,
         on_loss: OnLoss = "cancel",
     ) -> None:
-        if not permits >= 1:  # NaN is refused too.
-            raise BadRequest(f"a semaphore has at least one permit, not {permits}")
+        permits = checked_count("permits", permits, is_limit=True)
         super().__init__(Wanted("semaphore", name, ttl, timeout, permits=permits), on, owner=owner, on_loss=on_loss)
 
 

@@ -14,6 +14,7 @@ from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.runtime.timing import TIMEOUT_S_MAX
 from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.inputs.values import INTEGER_MAX
 from quorate.protocols.sessions import Status
 from quorate.transactions.errors import Closed, Outcome
 from quorate.transactions.gathering import Gathering
@@ -72,7 +73,7 @@ class CoordinatorLog:
         """`lasts`: seconds until it is rolled back, if nobody has decided."""
         await self.gathering.wait()
         rows = [_row(branch) for branch in branches]
-        await self._open_write(Command.BEGIN, gid, self.worker, max(1, int(lasts * 1000)), phases, rows, timeout=lasts)
+        await self._open_write(Command.BEGIN, gid, self.worker, _duration_ms(lasts), phases, rows, timeout=lasts)
 
     async def register(self, gid: str, branches: Sequence[Branch], *, timeout: float) -> None:
         """Closed if it has been decided."""
@@ -84,7 +85,7 @@ class CoordinatorLog:
         """Register a branch with the rows that it has changed; its place among the branches. Closed if it has been decided. `lasts` as in
         `begin`; None for a transaction that has begun."""
         await self.gathering.wait()
-        lasts_ms = max(1, int(lasts * 1000)) if lasts is not None else 0
+        lasts_ms = _duration_ms(lasts) if lasts is not None else 0
         match await self._open_write(Command.LOCK, gid, self.worker, lasts_ms, phases, _row(branch), list(keys), timeout=timeout):
             case [Answer.TAKEN, *fields]:
                 return Taken(*fields)
@@ -218,6 +219,11 @@ def _decision(answer: list[Any]) -> tuple[Outcome, str]:
             return Outcome.ROLLED_BACK, "the coordinator does not know it"
         case _:
             raise BadRequest("it is longer ago than outcomes are remembered")
+
+
+def _duration_ms(seconds: float) -> int:
+    """An infinite time is sent as the largest integer, so that the coordinator refuses it and names its limit."""
+    return max(1, int(min(seconds * 1000, INTEGER_MAX)))
 
 
 def _row(branch: Branch) -> tuple[object, ...]:

@@ -7,6 +7,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.service.commands import Text, to_bytes
 from quorate.cluster.service.limits import KEY_BYTES_MAX
 from quorate.cluster.wire.errors import BadRequest, TooLarge
+from quorate.primitives.counts import checked_count
 from quorate.primitives.errors import Busy
 from quorate.primitives.locks import TTL_S
 from quorate.primitives.places.place import Place
@@ -57,10 +58,9 @@ class Queue:
         backoff: float = BACKOFF_S,
         backoff_max: float = BACKOFF_S_MAX,
     ) -> None:
-        if not maxsize >= 1:  # NaN is refused too.
-            raise BadRequest(f"maxsize must be at least 1, got {maxsize}")
-        if max_attempts is not None and max_attempts < 1:
-            raise BadRequest(f"max_attempts must be at least 1, or None for no limit, got {max_attempts}")
+        maxsize = checked_count("maxsize", maxsize, is_limit=True)
+        if max_attempts is not None:
+            max_attempts = checked_count("max_attempts", max_attempts, is_limit=True)
         self.name = name
         self.maxsize = maxsize
         self.ttl = ttl

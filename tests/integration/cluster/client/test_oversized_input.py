@@ -1,11 +1,14 @@
 """A client call with an argument far beyond its limit gets a definite error, without copying the argument or losing the connection."""
 
+import json
 import tracemalloc
+from math import inf, nan
 from pathlib import Path
 
 import pytest
 
-from quorate import BadRequest, Lock, Queue, QuorateError, TooLarge, embedded, txn
+from quorate import BadRequest, Barrier, Latch, Lock, Queue, QuorateError, Semaphore, TooLarge, embedded, txn
+from quorate.primitives.places.place import prefix_of
 from quorate.transactions import Coordinator
 
 HUGE_BYTES = 32 << 20
@@ -79,3 +82,37 @@ async def test_a_number_that_cannot_be_sent_is_a_bad_request(tmp_path: Path) -> 
         ):
             with pytest.raises(BadRequest):
                 await call()
+
+
+async def test_a_wrong_count_or_timeout_is_refused_with_its_name(tmp_path: Path) -> None:
+    async with embedded(tmp_path) as client:
+        coordinator = Coordinator(client)
+
+        @coordinator.action
+        async def book() -> None: ...
+
+        @book.cancel
+        async def _() -> None: ...
+
+        for name, call, values in (
+            ("permits", lambda value: Semaphore("a", permits=value, on=client), ("2", None, nan, 0)),
+            ("maxsize", lambda value: Queue("a", maxsize=value, on=client), ("2", None, nan, 0)),
+            ("max_attempts", lambda value: Queue("a", max_attempts=value, on=client), ("2", nan, 0)),
+            ("parties", lambda value: Barrier("a", parties=value, on=client), ("2", None, nan, 0, inf, 1 << 64)),
+            ("count", lambda value: Latch("a", count=value, on=client), ("2", None, nan, 0, inf, 1 << 64)),
+            ("timeout", lambda value: coordinator.begin(timeout=value), ("2", None, nan)),
+        ):
+            for value in values:
+                with pytest.raises(BadRequest, match=f"{name} must be"):
+                    call(value)
+        with pytest.raises(BadRequest, match=r"timeout is .* to 30 days"):
+            async with coordinator, coordinator.begin(timeout=inf):
+                await book()
+
+
+async def test_an_infinite_limit_is_no_limit(tmp_path: Path) -> None:
+    async with embedded(tmp_path) as client, Semaphore("a", permits=inf, on=client):
+        (holder,) = (await client.range(prefix=prefix_of("semaphore", "a"))).items
+        await Queue("a", maxsize=inf, on=client).put("job")
+
+    assert json.loads(holder.value)["permits"] > 1 << 30
