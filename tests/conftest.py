@@ -1,10 +1,11 @@
-"""Set-up for every test: options, default signal handlers, the Hypothesis profile, and the ban on skips in CI."""
+"""Set-up for every test: options, signal handlers, a private state directory, the Hypothesis profile, and the ban on skips in CI."""
 
 import faulthandler
 import gc
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Generator
 
 import pytest
@@ -29,6 +30,13 @@ def _restore_default_signals() -> None:
 
 
 _restore_default_signals()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Nodes note their relative data paths in the user's state directory, and `quorate up` keeps its cluster there."""
+    state = tempfile.TemporaryDirectory(prefix="quorate-state-", ignore_cleanup_errors=True)
+    config.add_cleanup(state.cleanup)
+    os.environ["XDG_STATE_HOME"] = state.name
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
