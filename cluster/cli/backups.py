@@ -363,13 +363,12 @@ def restore(
     """
     from quorate.cluster.backup import restoring
     from quorate.cluster.runtime.config_loading import load_with_origin
-    from quorate.cluster.runtime.data_location import location_warning
     from quorate.cluster.runtime.services import settings_of_services
 
     settings, location, _ = load_with_origin(config, {}, settings_of_services())
     location.check()
     location.record()
-    if warning := location_warning(settings.data):
+    if warning := location.warning():
         output.error_line(f"warning: {warning}")
     if file == STDIO:
         restored = restoring.restore(sys.stdin.buffer.read, "standard input", settings, with_users=not without_users)

@@ -38,7 +38,7 @@ def create(
         list[str] | None, typer.Option("--node", metavar="NAME[=HOST,...]", help="With the hosts that browsers and curl check. Repeatable.")
     ] = None,
     users: Annotated[list[str] | None, typer.Option("--user", metavar="NAME", help="Repeatable.")] = None,
-    days: Annotated[int, typer.Option("--days", min=1, max=36_500, metavar="N", help="Until they end.")] = 365,
+    days: Annotated[int, typer.Option("--days", min=1, max=36_500, metavar="DAYS", help="Until they end.")] = 365,
     signed_by: Annotated[Path | None, typer.Option("--signed-by", metavar="DIR", help="Use the authority of that directory.")] = None,
     json: JsonOption = False,
 ) -> None:

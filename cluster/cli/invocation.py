@@ -56,13 +56,15 @@ class Invocation:
 
     def directory(self, data: str | None) -> Path:
         """The directory of the local cluster."""
-        chosen = data or self.data or self.environment.get("QUORATE_LOCAL")
+        chosen = data or self.data or self.environment.get("QUORATE_LOCAL", "").rstrip("\r\n")
         try:
             if chosen:
                 return Path(chosen).expanduser().absolute()
             state = self.environment.get("XDG_STATE_HOME")
             home = Path(state).expanduser() if state else Path(self.environment.get("HOME") or "~").expanduser() / ".local" / "state"
         except RuntimeError:  # a user id without an entry in the system's list of users
+            if chosen:
+                raise UsageError(f"{chosen!r} names no home directory on this machine; write the full path") from None
             raise UsageError("this user has no home directory to keep a local cluster in; give a directory with --data") from None
         return home / "quorate" / "local"
 

@@ -70,7 +70,6 @@ def run_node(options: NodeOptions) -> int:
     with hiding_module("rich"):
         import structlog  # noqa: F401
     from quorate.cluster.runtime.address_checks import reachability_problems
-    from quorate.cluster.runtime.data_location import location_warning
     from quorate.cluster.runtime.node_process import run
     from quorate.cluster.runtime.security import check_start
 
@@ -78,7 +77,7 @@ def run_node(options: NodeOptions) -> int:
     check_start(config)
     location.check()
     location.record()
-    return run(config, warnings=[*doubts, *filter(None, [location_warning(config.data)]), *reachability_problems(config)])
+    return run(config, warnings=[*doubts, *filter(None, [location.warning()]), *reachability_problems(config)])
 
 
 def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:

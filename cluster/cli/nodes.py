@@ -62,8 +62,10 @@ def _unit(file: Path | None, loaded: "Loaded") -> str:
     if file is None:
         raise UsageError("--print-unit needs --config FILE: the unit names it")
     loaded.location.check()
-    if not loaded.location.is_absolute:
-        raise UsageError(f"data: the unit runs as another user in another directory, so give the absolute path {config.data.absolute()}")
+    if config.data.is_absolute() and not loaded.location.is_absolute:
+        raise UsageError(f"data: the unit runs as another user, for whom `~` is another directory, so give the absolute path {config.data}")
+    if warning := loaded.location.warning():
+        output.error_line(f"warning: {warning}")
     return unit(Path(sys.argv[0]).absolute(), file, data=config.data, node=config.node, cluster=config.cluster, user="quorate")
 
 

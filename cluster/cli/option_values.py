@@ -4,6 +4,7 @@ The declaration of a parameter selects its reader, so a new command needs no cod
 
     float with the metavar SECONDS     a duration: 30, 30s, 1m30s
     int with the metavar BYTES or MIB  a size: 512, 1GiB
+    int with the metavar DAYS          a duration: 90, 90d, 4w
     any other int or float             a finite number of at most 64 bits
     Path, or the metavar FILE or OUT   a path, in which `~` is expanded
     Enum, Literal, or a metavar a|b|c  a choice in any letter case
@@ -81,6 +82,8 @@ def _reader_of(function: object, parameter: Any) -> Reader | None:
     metavar = (parameter.metavar or "").strip("[].")
     if kind is float:
         return values.duration if metavar == "SECONDS" else values.number
+    if kind is int and metavar == "DAYS":
+        return partial(values.whole_duration, unit="d")
     if kind is int:
         return partial(values.size, unit=SIZE_UNITS[metavar]) if metavar in SIZE_UNITS else values.whole_number
     if kind is Path or metavar in ("FILE", "OUT"):

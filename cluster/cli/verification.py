@@ -4,6 +4,7 @@ Its exit codes are the verdict's, so that scripts can rely on them: 0 valid, 1 i
 for a command that cannot be understood, 65 for a file that cannot be read or judged. Of several files the worst counts: an invalid one is a
 proof, whatever the others are; then one that could not be judged; then an unknown one."""
 
+import re
 import shlex
 import sys
 from collections.abc import Callable
@@ -77,7 +78,7 @@ def verify(
     ] = None,
     time_limit: Annotated[float, typer.Option("--time-limit", min=0.001, metavar="SECONDS", help="For each file.")] = TIME_LIMIT_S,
     memory_limit: Annotated[
-        str, typer.Option("--memory-limit", metavar="SIZE", help="For the states that the search keeps; as 512M or 2G.")
+        str, typer.Option("--memory-limit", metavar="SIZE", help="Memory for the search, such as 512M or 2GB, in powers of 1,024.")
     ] = MEMORY_LIMIT,
     json: JsonOption = False,
 ) -> None:
@@ -136,7 +137,7 @@ def _check_names(model: str | None, level: str | None) -> None:
 
 def _bytes_of(size: str) -> int:
     try:
-        return values.size(size)
+        return values.size(re.sub(r"(?i)(?<=[kmg])b\s*$", "", size))  # In this option, 2GB is 2 GiB.
     except ValueError as error:
         raise Misused(f"--memory-limit: {error}") from None
 

@@ -3,7 +3,9 @@
 The checks read the text alone. They resolve no name and dial nothing, so they give the same result on every machine.
 """
 
+import socket
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from quorate.cluster.runtime.config import MemberConfig, NodeConfig, checked_dialable, is_loopback
@@ -44,7 +46,13 @@ def address_problem(address: str, *, listening: bool = False) -> str:
             checked_dialable(address)
     except ValueError as error:
         return str(error)
-    host = _host(address)
+    host, written = _host(address), split_address(address)[0]
+    if isinstance(host, IPv4Address) and written != str(host) and not (host.is_loopback or host.is_unspecified):
+        return f"{written} is read as {host}; write an IPv4 address as four numbers without leading zeros"
+    if isinstance(host, IPv6Address) and host.is_link_local and not host.scope_id:
+        return f"{written} is a link-local address, which needs its interface, as in [{written}%eth0]"
+    if isinstance(host, IPv6Address) and host.ipv4_mapped and listening:
+        return f"{written} is an IPv4 address in IPv6 notation; write {host.ipv4_mapped}"
     if not isinstance(host, str) and (host.is_multicast or host == BROADCAST):
         return f"{address} is a multicast or broadcast address; give the address of one machine"
     return ""
@@ -96,8 +104,10 @@ def reachability_problems(config: NodeConfig) -> Iterator[str]:
 def _host(address: str) -> IPv4Address | IPv6Address | str:
     """Returns the host in a form that is equal for all its spellings."""
     host = split_address(address)[0].lower().rstrip(".")
+    with suppress(OSError, ValueError):  # Like the resolver, this reads "127.1" as 127.0.0.1, and "010" as an octal number.
+        return IPv4Address(socket.inet_aton("127.0.0.1" if host == "localhost" else host))
     try:
-        return ip_address({"localhost": "127.0.0.1", "0": "0.0.0.0"}.get(host, host))
+        return ip_address(host)
     except ValueError:
         return host
 

@@ -17,7 +17,7 @@ from pydantic_settings import EnvSettingsSource, SettingsError
 
 from quorate.cluster.runtime.address_checks import listener_problems, listeners_of
 from quorate.cluster.runtime.config import ENVIRONMENT_PREFIX, ConfigError, ExplicitConfig, NodeConfig, ServicesConfig
-from quorate.cluster.runtime.data_location import DataLocation, data_path, has_data
+from quorate.cluster.runtime.data_location import DataLocation, data_path, has_data, unexpanded_problem
 from quorate.cluster.runtime.setting_values import Converter, WrittenFloat, read_toml, trimmed_path
 from quorate.cluster.tls.credentials import VARIABLES
 from quorate.inputs.values import folded
@@ -65,7 +65,7 @@ def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, serv
         config = model(**settings)
     except ValidationError as error:
         raise ConfigError(f"{where}: {converter.explain(error, model)}") from None
-    doubts = [*converter.doubts, *listener_problems(listeners_of(config))]
+    doubts = [*converter.doubts, *listener_problems(listeners_of(config)), *filter(None, [unexpanded_problem(config.data)])]
     if doubts and not has_data(config.data):
         raise ConfigError(f"{where}: {'; '.join(doubts)}")
     return Loaded(config, DataLocation(config, written, path), doubts)
@@ -92,9 +92,20 @@ def _read_file(path: Path | None) -> Mapping[str, object]:
 
 def _read_environment(model: type[NodeConfig]) -> Mapping[str, object]:
     try:
-        return _EnvironmentSource(model)()
+        given = _EnvironmentSource(model)()
+        return {name: value if name == "services" else _unquoted(value) for name, value in given.items()}  # A service may want quotes.
+    except RecursionError:
+        raise ConfigError(f"{ENVIRONMENT_PREFIX}*: a JSON value is nested too deeply") from None
     except SettingsError as error:
         raise ConfigError(f"{ENVIRONMENT_PREFIX}*: {error}: not valid JSON; or give its fields one by one, as SECTION__FIELD") from None
+
+
+def _unquoted(value: object) -> object:
+    """Removes the quotes that Docker's `--env-file` leaves around a value, unless a file really has that name."""
+    if isinstance(value, dict):
+        return {name: _unquoted(each) for name, each in value.items()}
+    quoted = isinstance(value, str) and not os.path.exists(value) and re.fullmatch(r"""(["'])(.+)\1""", value.strip())
+    return quoted[2] if quoted else value
 
 
 def _merged(earlier: Mapping[str, Any], later: Mapping[str, object]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ refuses to start. Otherwise it starts, and warns that it creates a new directory
 
 import json
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
@@ -26,6 +27,13 @@ def data_path(written: str | os.PathLike[str]) -> Path:
 
 def has_data(directory: Path) -> bool:
     return os.path.exists(directory / IDENTITY)
+
+
+def unexpanded_problem(directory: Path) -> str:
+    """Returns why a path that begins with a variable or a quote does not lead where it seems to. Empty for any other path."""
+    if not re.match(r"""[$"']|%\w""", str(directory)):
+        return ""
+    return f"data: {str(directory)!r:.100} begins with a variable or a quote, which would become a directory's name; give the full path"
 
 
 def location_warning(directory: Path) -> str:
@@ -55,6 +63,13 @@ class DataLocation:
         """False if the directory depends on the working directory or on the user who runs the node."""
         return self._written.is_absolute()
 
+    def warning(self) -> str:
+        """Returns what to log before the node opens its directory. Empty if there is nothing to warn of."""
+        data = self._config.data
+        if self.is_absolute or not data.is_absolute() or has_data(data):
+            return location_warning(data)
+        return f"creating the new, empty data directory {data}, because `~` is the home directory of the user who runs the node"
+
     def data_elsewhere(self) -> Path | None:
         """Returns the directory with this node's data, if that is not the one to which the setting leads."""
         if self.is_absolute or has_data(self._config.data):
@@ -70,8 +85,8 @@ class DataLocation:
             )
 
     def record(self) -> None:
-        """Notes where a relative path has led. A user without a writable state directory does without the note."""
-        if not self._config.data.is_absolute():
+        """Notes where the path has led. A user without a writable state directory does without the note."""
+        if not self.is_absolute:
             with suppress(OSError, RuntimeError):
                 note = self._note()
                 note.parent.mkdir(parents=True, exist_ok=True)

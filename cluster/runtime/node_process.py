@@ -91,8 +91,10 @@ def run(
     conserve_address_space()
     for what in unknown_variables():
         logs.logger().warning("unknown variable", what=what)
+    # One of them may report a new, empty data directory, which no log level may hide.
+    report = logs.logger().error if config.logging.level == "error" else logs.logger().warning
     for what in warnings:
-        logs.logger().warning("check the settings", what=what)
+        report("check the settings", what=what)
     resume_garbage_collection()
     gc.set_threshold(YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS)
     sys.setswitchinterval(SWITCH_INTERVAL_S)

@@ -27,7 +27,7 @@ TimeoutStartSec=infinity
 ExecStart={program} node --config {config}
 ExecReload=/bin/sh -c 'kill -HUP $MAINPID'
 User={user}
-Restart=on-failure
+{working_directory}Restart=on-failure
 RestartSec=10
 # Wrong settings.
 RestartPreventExitStatus=2
@@ -44,7 +44,10 @@ WantedBy=multi-user.target
 
 
 def unit(program: Path, config: Path, *, data: Path, node: str, cluster: str, user: str) -> str:
-    return UNIT.format(program=_quoted(program), config=_quoted(config), data=_quoted(data), node=node, cluster=cluster, user=user)
+    """Returns the text of the unit. For a relative `data` it keeps the current working directory, which systemd reads without quotes."""
+    working_directory = "" if data.is_absolute() else f"WorkingDirectory={str(Path.cwd()).replace('%', '%%')}\n"
+    paths = {"program": _quoted(program), "config": _quoted(config), "data": _quoted(data)}
+    return UNIT.format(**paths, node=node, cluster=cluster, user=user, working_directory=working_directory)
 
 
 def _quoted(path: Path) -> str:

@@ -1,5 +1,6 @@
 """Every option of every command accepts the usual forms of its value, and refuses what is no finite number of 64 bits."""
 
+import cProfile
 import io
 import shlex
 from collections.abc import Iterator
@@ -13,7 +14,9 @@ import typer
 from quorate.cluster.cli.application import add_plugins, app
 from quorate.cluster.cli.dispatch import run
 from quorate.cluster.cli.exits import UsageError
+from quorate.cluster.cli.invocation import Invocation
 from quorate.cluster.cli.transaction_syntax import parse, split_words
+from quorate.cluster.cli.verification import _bytes_of
 from quorate.cluster.service import commands
 
 add_plugins()
@@ -88,6 +91,7 @@ def test_every_path_expands_the_home_directory(monkeypatch: pytest.MonkeyPatch, 
         ("transactions doctor", "mode", "XA", "xa"),
         ("transactions resolve", "outcome", "Rolled_Back", "rolled-back"),
         ("transactions messages keep", "mib", "1GiB", 1024),
+        ("certificates create", "days", "90d", 90),
         ("put", "key", "~/Key 30s", "~/Key 30s"),
     ],
 )
@@ -154,3 +158,23 @@ def test_the_keywords_of_a_transaction_may_have_any_letter_case() -> None:
 
     assert [commands.absent(b"Key")] == parsed.conditions
     assert [commands.put(b"Key", b"Value", lease=7)] == [operation for _, operation in parsed.then]
+
+
+@pytest.mark.parametrize("quote", ["", "'", '"'])
+def test_the_work_of_parsing_a_transaction_does_not_grow_with_each_character(quote: str) -> None:
+    """A parser that appends character by character, as shlex does, copies the word each time."""
+    value, profile = "v" * 20_000, cProfile.Profile()
+    parsed = profile.runcall(parse, [f"then put key {quote}{value}{quote}"])
+
+    assert [commands.put(b"key", value.encode())] == [operation for _, operation in parsed.then]
+    assert sum(entry.callcount for entry in profile.getstats()) < 1000
+
+
+def test_every_unit_of_the_memory_limit_is_a_power_of_1024() -> None:
+    assert {2 << 30} == set(map(_bytes_of, ("2G", "2GB", "2 gb", "2GiB", "2048MB")))
+
+
+def test_the_directory_of_a_local_cluster_is_read_as_people_give_it() -> None:
+    assert Path("/srv/local") == Invocation(environment={"QUORATE_LOCAL": "/srv/local\r"}).directory(None)
+    with pytest.raises(UsageError, match="'~nobody-of-this-name/x' names no home directory"):
+        Invocation(environment={}).directory("~nobody-of-this-name/x")

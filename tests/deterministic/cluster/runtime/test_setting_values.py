@@ -170,6 +170,11 @@ def test_an_ambiguous_size_is_refused_unless_the_node_has_run_with_it(file: Path
         ("127.0.0.1:7102", "127.0.0.1:0", "members.n2.peer: .* from 1 to 65535"),
         ("127.0.0.1:7102", "127.0.0.256:7102", "members.n2.peer: .* nor an IP address"),
         ("127.0.0.1:7002", "0.0.0.0:7002", "members.n2.client: .* others can dial"),
+        ("127.0.0.1:7201", "127.1:7001", "http.listen: .* already used by client.listen"),
+        ("127.0.0.1:7002", "192.168.1:7002", "members.n2.client: 192.168.1 is read as 192.168.0.1"),
+        ("127.0.0.1:7002", "192.168.001.010:7002", "members.n2.client: .* is read as 192.168.1.8"),
+        ("127.0.0.1:7201", "[fe80::1]:7201", "http.listen: .* needs its interface"),
+        ("127.0.0.1:7201", "[::ffff:127.0.0.1]:7201", "http.listen: .* write 127.0.0.1"),
         ("127.0.0.1:7002", "224.0.0.1:7002", "members.n2.client: .* multicast"),
         ("[members]", 'routes.n2 = "127.0.0.1:7101"\n[members]', "routes.n2: .* own peer address"),
     ],
@@ -242,6 +247,63 @@ def test_data_in_a_directory_named_like_the_tilde_stays_in_use(file: Path, tmp_p
     assert "not in the home directory" in location_warning(Path("~/n1"))
 
 
-def test_a_unit_is_not_printed_for_a_relative_data_path(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_home_directory_of_another_user_does_not_lead_to_a_second_directory(
+    file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    config, location, _ = load_with_origin(file, {"data": "~/n1"}, {})
+    assert f"creating the new, empty data directory {tmp_path / 'home/n1'}" in location.warning()
+    location.record()
+    start_once(config.data)
+    assert "" == location.warning()
+    monkeypatch.setenv("HOME", str(tmp_path / "second"))
+
+    with pytest.raises(ConfigError, match=f"n1 has data in {tmp_path / 'home/n1'}"):
+        load_with_origin(file, {"data": "~/n1"}, {}).location.check()
+
+
+@pytest.mark.parametrize("written", ["$HOME/n1", "${STATE_DIRECTORY}", "%h/n1", '"/var/lib/quorate'])
+def test_a_variable_in_the_data_path_is_refused_unless_the_node_has_run_with_it(file: Path, written: str) -> None:
+    with pytest.raises(ConfigError, match="begins with a variable or a quote"):
+        load(file, {"data": written})
+    start_once(Path(written))
+
+    assert Path(written) == load(file, {"data": written}).data
+
+
+def test_the_quotes_of_an_environment_file_are_removed(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"DATA": '"/var/lib/quorate"\r', "ENGINE": "'Zab'", "LOG__SEGMENT_MIB": '"1GiB"'}.items():
+        monkeypatch.setenv(f"QUORATE_{name}", value)
+    config = load(file)
+
+    assert (Path("/var/lib/quorate"), "zab", 1024) == (config.data, config.engine, config.log.segment_mib)
+
+
+def test_a_variable_that_is_nested_too_deeply_is_refused(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUORATE_LOG", "[" * 100_000)
+
+    with pytest.raises(ConfigError, match="nested too deeply"):
+        load(file)
+
+
+@pytest.mark.parametrize("value", ["true", "1.000"])
+def test_the_check_refuses_a_doubtful_size_although_the_node_has_data(file: Path, value: str, capsys: pytest.CaptureFixture[str]) -> None:
+    start_once(Path("n1"))
+
+    assert 2 == run(["node", "--config", str(file), "--check", "--set", f"log.segment_mib={value}"])
+    assert "log.segment_mib" in capsys.readouterr().err
+
+
+def test_a_unit_keeps_the_working_directory_of_a_relative_data_path(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert 0 == run(["node", "--config", str(file), "--print-unit"])
+    printed = capsys.readouterr()
+
+    assert f"WorkingDirectory={Path.cwd()}" in printed.out.splitlines()
+    assert "new, empty data directory" in printed.err
+
+
+def test_a_unit_is_not_printed_for_data_in_the_home_directory(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file.write_text(NODE.replace('data = "n1"', 'data = "~/n1"'))
+
     assert 2 == run(["node", "--config", str(file), "--print-unit"])
     assert "give the absolute path" in capsys.readouterr().err
