@@ -1,7 +1,6 @@
 """Checks the counts that programs give to the primitives: permits, parties and sizes."""
 
 import math
-from numbers import Real
 
 from quorate.cluster.wire.errors import BadRequest
 
@@ -11,7 +10,7 @@ COUNT_MAX = (1 << 31) - 1
 
 def checked_count(argument: str, count: float, *, is_limit: bool = False) -> int:
     """Returns the count, rounded up, or raises BadRequest. With `is_limit`, every number above COUNT_MAX, `inf` too, means COUNT_MAX."""
-    if not isinstance(count, Real) or not count >= 1:  # NaN is refused too.
+    if not hasattr(count, "__float__") or not count >= 1:  # NaN is refused too.
         raise BadRequest(f"{argument} must be a number of at least 1, got {count!r:.40}")
     if count > COUNT_MAX and not is_limit:
         raise BadRequest(f"{argument} must be at most {COUNT_MAX:,}, got {count!r:.40}")

@@ -4,7 +4,6 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
-from numbers import Real
 from secrets import token_hex
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, ParamSpec, TypeVar, overload
@@ -211,7 +210,7 @@ class Coordinator:
         back."""
         if phases not in (2, 3):
             raise BadRequest(f"a transaction has 2 or 3 phases, not {phases!r}")
-        if not isinstance(timeout, Real) or timeout != timeout:  # Only NaN differs from itself.
+        if not hasattr(timeout, "__float__") or timeout != timeout:  # Only NaN differs from itself.
             raise BadRequest(f"timeout must be a number of seconds, got {timeout!r:.40}")
         return Transaction(self._opened(), self._participants, timeout=timeout, phases=phases)
 
