@@ -117,6 +117,9 @@ def test_the_smallest_quota_of_the_voters_holds_even_while_that_node_is_down() -
         with pytest.raises(Overloaded, match="the quota of n3 is 1 MiB"):
             do(cluster, client.put("small", "1"))
 
+        do(cluster, client.remove_member("n3"))
+        assert cluster.run_until(lambda: not quota_of(cluster).is_exceeded, 5 * SECOND)
+
 
 def test_the_default_follows_the_memory_and_a_larger_store_still_opens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota, "DEFAULT_BYTES_MIN", MIB)
@@ -362,6 +365,15 @@ def test_locks_and_queue_workers_continue_in_a_store_that_is_far_above_its_quota
         restart(cluster)
         assert do(cluster, client.status()).is_over_quota
         do(cluster, work(client))
+
+
+def test_a_write_that_overshoots_the_quota_does_not_use_up_the_reserve() -> None:
+    with limited(1) as (cluster, client):
+        for value in VALUE, 5 * VALUE:
+            do(cluster, client.delete_prefix("fill/"))
+            do(cluster, until_refused(lambda number, value=value: client.put(f"fill/{number}", value)))
+
+            assert do(cluster, client.propose(commands.encode(commands.lease_grant(60_000)), timeout=5))
 
 
 def test_a_distributed_transaction_that_only_deletes_keys_commits_above_the_quota() -> None:
