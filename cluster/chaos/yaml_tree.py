@@ -135,6 +135,8 @@ def parsed(text: str, source: str) -> Place:
     if len(text) > SIZE_MAX:
         raise BadScenario(f"{source}: {len(text)} characters are no scenario; at most {SIZE_MAX}")
     text = text.replace("\xa0", " ")  # Text that was copied from a web page has non-breaking spaces.
+    # YAML forbids tabs only in the indentation, but PyYAML refuses them between and after values too.
+    text = re.sub(r"(?<=\S)[ \t]+", lambda spaces: " " * len(spaces[0]), text)
     try:
         _refuse_aliases(text, source)
         node = yaml.compose(text, Loader=yaml.SafeLoader)

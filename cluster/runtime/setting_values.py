@@ -181,7 +181,7 @@ def _scalar(kind: object, value: object, place: Location) -> object:
     if kind is Path and isinstance(value, str):
         return str(expand_path(trimmed_path(value)))
     with suppress(ValueError):  # Pydantic names the choices.
-        return values.choice(value, _choices(kind))
+        return values.choice("off" if value is False else value, _choices(kind))  # YAML reads `off` as false.
     return value
 
 

@@ -63,3 +63,11 @@ def test_a_history_may_have_whole_numbers_with_a_point_and_any_letter_case(tmp_p
     (tmp_path / "typed").write_text(JSON.replace(": 0", ": 0.0").replace('"ok"', '"OK"'), "utf-8")
 
     assert read(tmp_path / "plain").operations == read(tmp_path / "typed").operations
+
+
+def test_a_scenario_may_have_tabs_between_values_and_an_unquoted_off(tmp_path: Path) -> None:
+    plain = SCENARIO.replace("log: {keep_mib: 1024}", 'tls: {mode: "off"}')
+    (tmp_path / "plain").write_text(plain, "utf-8")
+    (tmp_path / "typed").write_text(plain.replace('"off"', "off").replace("engine: zab", "engine:\tzab\t"), "utf-8")
+
+    assert find(str(tmp_path / "plain")) == find(str(tmp_path / "typed"))
