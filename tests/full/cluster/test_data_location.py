@@ -1,4 +1,4 @@
-"""A node that creates a data directory at a relative path reports it."""
+"""A node that creates a data directory at a relative path reports it, and finds it again from another directory."""
 
 import os
 import subprocess
@@ -17,10 +17,24 @@ logging.level = "error"
 """
 
 
-def test_no_log_level_hides_a_new_data_directory(tmp_path: Path) -> None:
-    (tmp_path / "n1.toml").write_text(CONFIG)
-    os.mkfifo(tmp_path / "n1")  # The node cannot create its directory, so it ends by itself.
-    command = [Path(sys.executable).with_name("quorate"), "node", "--config", "n1.toml"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S)
+def failed_start(file: Path, directory: Path) -> str:
+    """Starts a node that ends by itself, because a pipe is in the place of its data directory. Returns its standard error."""
+    file.write_text(CONFIG)
+    directory.mkdir()
+    os.mkfifo(directory / "n1")
+    command = [Path(sys.executable).with_name("quorate"), "node", "--config", file]
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=PATIENCE_S).stderr
 
-    assert f"creating the new, empty data directory {tmp_path / 'n1'}" in done.stderr
+
+def test_no_log_level_hides_a_new_data_directory(tmp_path: Path) -> None:
+    assert f"creating the new, empty data directory {tmp_path / 'first/n1'}" in failed_start(tmp_path / "n1.toml", tmp_path / "first")
+
+
+def test_a_node_notes_where_its_relative_path_has_led(tmp_path: Path) -> None:
+    failed_start(tmp_path / "n1.toml", tmp_path / "first")
+    data = tmp_path / "first/n1"
+    data.unlink()
+    data.mkdir()
+    (data / "identity.json").write_text('{"cluster": "example", "node": "n1"}')
+
+    assert f"n1 has data in {data}" in failed_start(tmp_path / "n1.toml", tmp_path / "second")
