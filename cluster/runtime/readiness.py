@@ -28,8 +28,12 @@ SETTLING_HEARTBEATS = 3
 BARRIER_INTERVAL_MS = 500
 BARRIER_INTERVAL_MS_PER_GROUP = 20
 """A node with many groups checks each less often, about 50 per second in all. The default group keeps the shortest interval."""
+BARRIERS_MAX = 100
+"""Barriers under way at once. Without a bound, those of 1,000 groups delay each other on a busy node, and are repeated for being late."""
 POLL_S, CATCHING_UP_POLL_S = 0.25, 0.02
 """How often the groups are examined: normally, and while one that has a leader has not caught up."""
+POLL_S_PER_GROUP = 0.0001
+"""Many groups are examined less often while they catch up, so that the examination does not compete with them."""
 
 
 class Readiness:
@@ -58,8 +62,15 @@ class Readiness:
             self._notice_pause()
             self._polled_ms = self._clock.now_ms()
             interval_ms = max(BARRIER_INTERVAL_MS, BARRIER_INTERVAL_MS_PER_GROUP * len(self._lags))
-            waiting = [lag.poll(BARRIER_INTERVAL_MS if group == DEFAULT_GROUP else interval_ms) for group, lag in self._lags.items()]
-            await asyncio.sleep(CATCHING_UP_POLL_S if any(waiting) else POLL_S)
+            room, is_waiting = BARRIERS_MAX - sum(lag.is_under_way for lag in self._lags.values()), False
+            # The group whose last barrier is oldest comes first, so groups that keep failing cannot starve the others.
+            for group, lag in sorted(self._lags.items(), key=lambda item: item[1].began_ms):
+                if group == DEFAULT_GROUP:
+                    lag.poll(BARRIER_INTERVAL_MS, may_begin=True)
+                else:
+                    room -= lag.poll(interval_ms, may_begin=room > 0)
+                is_waiting |= lag.is_catching_up
+            await asyncio.sleep(min(POLL_S, max(CATCHING_UP_POLL_S, POLL_S_PER_GROUP * len(self._lags))) if is_waiting else POLL_S)
 
     def _notice_pause(self) -> None:
         """After a pause the node may be far behind although every group still knows its leader."""
@@ -86,7 +97,7 @@ class _Lag:
         self._examined_ms = 0
         self._position = (0, 0)
         """The last index of the log and the applied index when the latest barrier began."""
-        self._began_ms = 0
+        self.began_ms = 0
         """When the latest barrier began."""
         self._is_pending = False
         self._waiting_since_ms: int | None = None
@@ -103,14 +114,24 @@ class _Lag:
     def forget(self) -> None:
         self._is_caught_up &= self._leads_alone
 
-    def poll(self, interval_ms: int) -> bool:
-        """Begin a barrier if one is due. Returns whether the group has a leader and has not caught up with it."""
+    @property
+    def is_catching_up(self) -> bool:
+        return not self._is_caught_up and self._has_leader
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether a barrier counts against BARRIERS_MAX. One that is overdue does not: it may never be answered."""
+        return self._is_pending and self._clock.now_ms() - self.began_ms <= 2 * self._tolerance_ms
+
+    def poll(self, interval_ms: int, *, may_begin: bool) -> bool:
+        """Begin a barrier if one is due. Returns whether one began."""
         now_ms, is_caught_up = self._clock.now_ms(), self.check()
         if self._is_pending:
             next(self._steps, None)
-        elif self._has_leader and (not is_caught_up or self._waiting_since_ms is not None or self._is_due(now_ms, interval_ms)):
+            return False
+        if may_begin and self._has_leader and (not is_caught_up or self._waiting_since_ms is not None or self._is_due(now_ms, interval_ms)):
             self._begin(now_ms)
-        return self._has_leader and not is_caught_up
+        return self._is_pending
 
     def _is_due(self, now_ms: int, interval_ms: int) -> bool:
         if now_ms - self._examined_ms < interval_ms or self._leads_alone:
@@ -134,7 +155,7 @@ class _Lag:
 
     def _begin(self, now_ms: int) -> None:
         self._is_pending, self.was_asked = True, False
-        self._began_ms = self._examined_ms = now_ms
+        self.began_ms = self._examined_ms = now_ms
         self._position = self._current_position()
         if self._waiting_since_ms is None:
             self._waiting_since_ms = now_ms
@@ -165,7 +186,7 @@ class _Lag:
         self._is_pending = False
 
     def reply(self, request_id: int, result: object) -> None:
-        is_prompt = self._clock.now_ms() - self._began_ms <= self._tolerance_ms
+        is_prompt = self._clock.now_ms() - self.began_ms <= self._tolerance_ms
         self._is_caught_up = self.check() or is_prompt
         self._is_pending, self._waiting_since_ms = False, None
 

@@ -225,3 +225,21 @@ def test_a_built_in_group_that_has_stopped_makes_the_node_unready() -> None:
         follower.node.groups["_transactions"].fail(ValueError("broken"))
 
         assert (False, "_transactions: stopped: ValueError: broken") == follower.node.ready()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("engine", ["raft", *UNSAFE])
+def test_many_groups_take_turns_with_their_barriers(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_ready_again() -> bool:
+        counts.append(sum(lag.is_under_way for group, lag in follower.node._readiness._lags.items() if group != "default"))
+        return is_ready(follower)
+
+    monkeypatch.setattr("quorate.cluster.runtime.readiness.BARRIERS_MAX", 3)
+    counts: list[int] = []
+    with ready_cluster(RunSettings(engine=engine, groups=10)) as (cluster, _, follower):
+        follower.pause()
+        cluster.run_for(1500 * MILLISECOND)
+        follower.resume()
+
+        assert cluster.run_until(is_ready_again, LIMIT)
+        assert 3 == max(counts)
