@@ -180,11 +180,12 @@ def _warn_of_relative_path(config: NodeConfig) -> None:
     main_file = getattr(sys.modules.get("__main__"), "__file__", None)
     script = Path(main_file).resolve() if main_file else None
     location = DataLocation(config, str(config.data), script)
-    is_beside_script = script is not None and script.parent == Path.cwd()
+    # An interactive session, a notebook or `python -c` has no script, so the working directory is the only place that it belongs to.
+    is_at_home = script is None or script.parent == Path.cwd()
     warning, elsewhere = location_warning(config.data), location.data_elsewhere()
-    if warning and (elsewhere or not is_beside_script or has_data(config.data)):
+    if warning and (elsewhere or not is_at_home or has_data(config.data)):
         logs.program_logger().warning("check the data directory", what=f"{warning}; there is data in {elsewhere}" if elsewhere else warning)
-    if script is not None and not is_beside_script:
+    if not is_at_home:
         location.record()
 
 
