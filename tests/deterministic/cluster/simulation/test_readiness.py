@@ -243,3 +243,18 @@ def test_many_groups_take_turns_with_their_barriers(engine: str, monkeypatch: py
 
         assert cluster.run_until(is_ready_again, LIMIT)
         assert 3 == max(counts)
+
+
+@pytest.mark.full
+def test_a_barrier_that_completes_late_does_not_make_a_follower_ready() -> None:
+    async def hold() -> None:
+        async with follower.node.groups["default"].applier.paused():
+            await asyncio.sleep(5)
+            cluster.cut(links_of(cluster, follower))
+
+    with ready_cluster(RunSettings()) as (cluster, client, follower):
+        holding = follower.process.spawn(hold())
+        do(cluster, client.put("x", "1"))
+        assert cluster.run_until(holding.done, LIMIT)
+
+        assert not cluster.run_until(lambda: is_ready(follower), SECOND)
