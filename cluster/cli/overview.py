@@ -343,9 +343,9 @@ def low_disks(view: View) -> Iterator[str]:
 
 
 def _store_size(view: View) -> Iterator[str]:
-    """Yields a sentence about the store and its quota, unless the leader has no quota."""
+    """Yields a sentence about the store and its quota, once the store takes half of it."""
     reported = view.leader.reported if view.leader is not None else None
-    if reported is not None and reported.quota_bytes:
+    if reported is not None and 0 < reported.quota_bytes <= 2 * reported.store_bytes:
         size = f"{reported.store_bytes / (1 << 20):,.1f} of {reported.quota_bytes >> 20:,} MiB"
         if reported.is_over_quota:
             yield f"The storage quota of {reported.quota_node} is exceeded ({size}): writes that add data are refused; deletes continue."

@@ -23,6 +23,7 @@ class Connection:
         self.replies: dict[int, object] = {}
         self.errors: dict[int, QuorateError] = {}
         self.takes_more = True
+        self.caller = None
 
     def reply(self, id: int, result: object) -> None:
         self.replies[id] = result
