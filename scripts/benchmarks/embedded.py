@@ -1,6 +1,7 @@
-"""What a node inside a program costs: `python scripts/benchmarks/embedded.py`, on each event loop. Takes half a minute."""
+"""What a node inside a program costs: `python -m scripts.benchmarks.embedded`, on each event loop. Takes half a minute."""
 
 import asyncio
+import os
 import statistics
 import tempfile
 import time
@@ -59,7 +60,7 @@ def main() -> None:
     runs: dict[str, Callable[[Awaitable[None]], None]] = {"asyncio": asyncio.run, "uvloop": uvloop.run}
     for name, run in runs.items():
         print(name)
-        with tempfile.TemporaryDirectory(dir=".") as folder:
+        with tempfile.TemporaryDirectory(dir=os.getcwd()) as folder:
             run(measure(Path(folder)))
 
 

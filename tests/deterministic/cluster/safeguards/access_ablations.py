@@ -101,7 +101,7 @@ ABLATIONS = {
     "UsesAnySession": Ablation([log_needs], "_being", lambda owner: Need(None), 2, SERVED + "touch"),
     "ConnectionStaysOpen": Ablation([ConnectedCaller], "end", lambda *_: None, 0, SERVED),
     "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 0, SERVED + "event"),
-    "RetiredTokenStays": Ablation([AccessControl], "_has_secret", any_former_secret, 4, SERVED),
+    "RetiredTokenStays": Ablation([AccessControl], "_has_secret", any_former_secret, 1, SERVED),
     "ConfirmsAtOnce": Ablation([NodeSecurity], "_catch_up", confirm_at_once, 0, SERVED),
     "TrustsItsDisk": Ablation([NodeSecurity], "_learn_users", trust_the_disk, 2, SERVED + "login"),
     "RightsNeedQuorum": Ablation([NodeSecurity], "_login", only_with_a_leader, 4, "rights forgotten"),

@@ -139,13 +139,22 @@ def test_the_runtime_keeps_its_word_on_every_engine(engine: EngineName, seed: in
 
 @pytest.mark.full
 def test_what_is_whole_passes_the_settings_that_ablations_fail_in() -> None:
-    """The control: otherwise the rejections below would say nothing. With it, the recovery of the real log is seen on what the simulated
-    disk leaves of a write of several sectors."""
+    """The control: otherwise the rejections below would say nothing."""
     cut = [run(seed, power_cuts(), check=judged) for seed in ABLATIONS.values()]
     led = run(0, lost_leaders(), check=judged)
 
     assert [""] * 3 == [result.violation for result in (*cut, led)]
-    assert any("torn tail cut" in event for result in cut for event in result.events)
+
+
+@pytest.mark.full
+def test_the_real_log_recovers_from_a_write_that_a_power_cut_has_torn() -> None:
+    """Which seed tears a write changes with every timer of a node, so the test searches for one."""
+    for seed in range(20):
+        result = run(seed, power_cuts(), check=judged)
+        assert "" == result.violation, result.replay
+        if any("torn tail cut" in event for event in result.events):
+            return
+    pytest.fail("no seed has torn a write")
 
 
 class Repeats(Client):
