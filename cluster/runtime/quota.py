@@ -10,7 +10,6 @@ stored or replicated. The rules:
 """
 
 import asyncio
-import ipaddress
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,12 +17,12 @@ from typing import NamedTuple
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.runtime.applying import ENTRY_BYTES
-from quorate.cluster.runtime.config import NodeConfig
+from quorate.cluster.runtime.config import NodeConfig, is_loopback
 from quorate.cluster.runtime.logs import logger
 from quorate.cluster.runtime.memory_limits import MemoryLimit
 from quorate.cluster.runtime.metrics import Reading
 from quorate.cluster.runtime.replica import Replica
-from quorate.cluster.runtime.request_handling import Admission
+from quorate.cluster.runtime.request_handling import AdmissionControl
 from quorate.cluster.runtime.services import HostingNode, Service
 from quorate.cluster.wire.errors import Overloaded, QuorateError
 from quorate.cluster.wire.tcp import split_address
@@ -77,11 +76,7 @@ def own_limit(config: NodeConfig, memory: Iterable[MemoryLimit]) -> Limit:
 
 def _machine(address: str) -> str:
     """Returns a name that is equal for addresses that are known to be on one machine."""
-    host = split_address(address)[0]
-    with suppress(ValueError):
-        if ipaddress.ip_address(host).is_loopback:
-            return "localhost"
-    return host
+    return "localhost" if is_loopback(address) else split_address(address)[0]
 
 
 def with_bounded_log(config: NodeConfig, limit: Limit) -> NodeConfig:
@@ -120,7 +115,7 @@ class _Group:
         return True
 
 
-class Quota(Admission):
+class Quota(AdmissionControl):
     """Measures the store of one node, and admits or refuses the proposals of the groups that it leads."""
 
     def __init__(self, node: HostingNode, own: Limit, peer_limits: Callable[[], Mapping[NodeId, int]]) -> None:
@@ -224,7 +219,8 @@ class Quota(Admission):
     def _check(self) -> None:
         self._unchecked_bytes = 0
         self._find_limit()
-        self._measure()
+        if not self._measure():
+            self._count_in_flight()  # The limit may have changed, and proposals may have timed out.
         self._make_room()
         self._note_change()
 
@@ -250,7 +246,6 @@ class Quota(Admission):
 
     def _make_room(self) -> None:
         """Starts the snapshots and the trimming of history that are due."""
-        self._count_in_flight()
         if not self.limit_bytes:
             return
         groups = self._groups.values()

@@ -84,7 +84,7 @@ class Snapshots(Protocol):
     async def free_space(self, free_bytes: int) -> None: ...
 
 
-class Admission:
+class AdmissionControl:
     """Decides whether there is memory for a proposal. This base class admits everything; see quota.py."""
 
     in_flight_bytes = 0
@@ -124,7 +124,7 @@ class RequestHandler:
         self.machine = machine.inner if isinstance(machine, sessions.Sessions) else machine
         """The state machine of the group, without the sessions of its clients."""
         self._shrinking = self.machine if isinstance(self.machine, ShrinkingMachine) else None
-        self.admission = Admission()
+        self.admission = AdmissionControl()
         self._clock = clock
         self._log = logger().bind(group=group)
         self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, work_s)
