@@ -15,11 +15,13 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
+from quorate import logs
 from quorate.cluster.client.client import TIMEOUT_S, Client
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.scheduling import wait_until_ended
-from quorate.cluster.runtime import engines, logs
-from quorate.cluster.runtime.config import (
+from quorate.cluster.config.data_location import DataLocation, data_path, has_data, location_warning
+from quorate.cluster.config.setting_values import load_values
+from quorate.cluster.config.settings import (
     DiskConfig,
     ExplicitConfig,
     HttpConfig,
@@ -29,13 +31,12 @@ from quorate.cluster.runtime.config import (
     NodeConfig,
     StoreConfig,
 )
-from quorate.cluster.runtime.data_location import DataLocation, data_path, has_data, location_warning
-from quorate.cluster.runtime.environment import Environment
-from quorate.cluster.runtime.node import Node
-from quorate.cluster.runtime.setting_values import load_values
-from quorate.cluster.tls.credentials import Credentials
-from quorate.cluster.wire.errors import BadRequest
+from quorate.cluster.node import engines
+from quorate.cluster.node.environment import Environment
+from quorate.cluster.node.node import Node
+from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.tcp import Address
+from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, Core, Idling, Recovered
 from quorate.protocols.raft import RaftOptions, raft
 

@@ -18,7 +18,7 @@ from threading import get_ident
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any, Generic, TypeVar
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 
 T = TypeVar("T")
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
 
-from quorate.cluster.runtime.clock import boot_ns
+from quorate.clock import boot_ns
 from quorate.protocols.core import Clock
 
 

@@ -2,7 +2,7 @@
 
 import math
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 
 COUNT_MAX = (1 << 31) - 1
 """More than any cluster can hold, and small enough for sums in 64 bits and for the numbers of Redis's Lua."""

@@ -16,7 +16,7 @@ from functools import cached_property, partial, wraps
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
 from typing import Any, Generic, ParamSpec, TypeVar, cast
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 from quorate.primitives.blocks import Blocks, resumed
 
 P = ParamSpec("P")

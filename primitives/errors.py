@@ -1,6 +1,6 @@
 """What can go wrong with a primitive, beside the errors of where it lives."""
 
-from quorate.cluster.wire.errors import QuorateError, Refused
+from quorate.errors import QuorateError, Refused
 
 
 class Busy(Refused, TimeoutError):

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Generic, TypeVar
 
-from quorate.cluster.wire.errors import Overloaded
+from quorate.errors import Overloaded
 
 UNREAD_MAX = 1_000
 """A reader that falls further behind gets Overloaded, so that it cannot use unbounded memory."""

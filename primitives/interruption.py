@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from quorate.cluster.runtime.timing import Timing, to_ms
+from quorate.timing import Timing, to_ms
 
 
 class Interruption:

@@ -10,13 +10,13 @@ first "/".
 
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
 
+from quorate.primitives.backends import waiter
+from quorate.primitives.backends.interface import Hold, Wanted
 from quorate.primitives.balancing import balancer
 from quorate.primitives.balancing.balancer import BalancerEvent
-from quorate.primitives.guarding import breaker
-from quorate.primitives.guarding.breaker import State
-from quorate.primitives.limiting import limiter
-from quorate.primitives.places import waiter
-from quorate.primitives.places.place import Hold, Wanted
+from quorate.primitives.ratelimit import limiter
+from quorate.primitives.resilience import breaker
+from quorate.primitives.resilience.breaker import State
 
 BUCKETS_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100)
 

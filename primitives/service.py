@@ -4,14 +4,14 @@ holder of a lock. All other state is stored in the keys of the key-value service
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from quorate.cluster.admin.caller import CALLER
+from quorate.cluster.http.caller import CALLER
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.node.services import Fact, HostingNode, Service
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.runtime.services import Fact, HostingNode, Service
-from quorate.cluster.service.keyvalue import KeyValueMachine
 from quorate.cluster.wire.needs import ANY_USER, Need
 from quorate.cluster.wire.rpc import Method
-from quorate.primitives.limiting.owner import METHOD, OwnedLimits
-from quorate.primitives.lock_methods import LockMethods
+from quorate.primitives.coordination.lock_methods import LockMethods
+from quorate.primitives.ratelimit.owner import METHOD, OwnedLimits
 
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 class PrimitivesService(Service):
     name = "primitives"
-    http_modules = ("quorate.primitives.lock_page",)
+    http_modules = ("quorate.primitives.coordination.lock_page",)
 
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
@@ -32,7 +32,7 @@ class PrimitivesService(Service):
         return {METHOD: self._limits.method(), **self._locks.methods()}
 
     def routes(self) -> "Iterable[RouteDef]":
-        from quorate.primitives.lock_page import route
+        from quorate.primitives.coordination.lock_page import route
 
         return [route(self.node)]
 
@@ -41,7 +41,7 @@ class PrimitivesService(Service):
         return ANY_USER
 
     def facts(self) -> Iterable[Fact]:
-        from quorate.primitives.lock_page import fact
+        from quorate.primitives.coordination.lock_page import fact
 
         for replica in self.node.replicas:
             if replica.group == DEFAULT_GROUP and isinstance(replica.machine, KeyValueMachine):
@@ -49,17 +49,15 @@ class PrimitivesService(Service):
 
     @classmethod
     def add_commands(cls, app: "Typer") -> None:
-        from quorate.primitives import commands, queue_commands
-        from quorate.primitives.discovery import command as discovery
-        from quorate.primitives.gossip import command as gossip
-        from quorate.primitives.hashing import command as ring
-        from quorate.primitives.limiting import command as limit
+        from quorate.cli.primitives import discovery, gossip, limit, ring
+        from quorate.cli.primitives import locks as commands
+        from quorate.cli.primitives import queues as queue_commands
 
         for part in (commands, discovery, gossip, limit, queue_commands, ring):
             part.add_to(app)
 
     @classmethod
     def workloads(cls) -> Mapping[str, type]:
-        from quorate.primitives.chaos import LocksWorkload, QueuesWorkload, SemaphoresWorkload
+        from quorate.testkit.chaos.workloads.primitives import LocksWorkload, QueuesWorkload, SemaphoresWorkload
 
         return {"locks": LocksWorkload, "semaphores": SemaphoresWorkload, "queues": QueuesWorkload}

@@ -12,14 +12,16 @@ command line, a node and the simulator do not need what a client needs.
 
 from typing import TYPE_CHECKING
 
+from quorate import _moved
+
+_moved.install()
+
 if TYPE_CHECKING:
     from quorate.cluster.client import Client, Connecting, Lease, LeaseRequest, Subscription, Transaction, Watch, connect
     from quorate.cluster.client import transaction as txn
     from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeFact, NodeIdentity, NodeStatus, SnapshotInfo
     from quorate.cluster.embedded import embedded
-    from quorate.cluster.replicated_log import Consistency, Leadership, ReplicatedLog
-    from quorate.cluster.runtime.timing import Cancellable, Timing
-    from quorate.cluster.service.commands import (
+    from quorate.cluster.kv.commands import (
         CompactResult,
         DeleteResult,
         FutureRevision,
@@ -38,8 +40,9 @@ if TYPE_CHECKING:
         TxnResult,
         WatchEvent,
     )
-    from quorate.cluster.tls.credentials import Credentials
-    from quorate.cluster.wire.errors import (
+    from quorate.cluster.replicated_log import Consistency, Leadership, ReplicatedLog
+    from quorate.cluster.security.tls.credentials import Credentials
+    from quorate.errors import (
         BadRequest,
         ChangeRefused,
         Compacted,
@@ -55,15 +58,21 @@ if TYPE_CHECKING:
         Unavailable,
         Uncertain,
     )
+    from quorate.primitives.backends.interface import Contender, Hold, Place, Wanted
+    from quorate.primitives.backends.memory import Here
+    from quorate.primitives.backends.redis.backend import RedisPlace
+    from quorate.primitives.backends.zookeeper.backend import ZooKeeperPlace
     from quorate.primitives.balancing.balancer import Balancer, Ejected, PanicEnded, Panicking, Pick, Readmitted
     from quorate.primitives.balancing.instances import Instance
-    from quorate.primitives.barrier import Barrier
     from quorate.primitives.clock import ManualClock, ManualTimer
-    from quorate.primitives.counting import Counter, Latch
+    from quorate.primitives.coordination.barrier import Barrier
+    from quorate.primitives.coordination.counting import Counter, Latch
+    from quorate.primitives.coordination.election import Candidacy, Election, LeadershipEnded, LeadershipStarted, Term
+    from quorate.primitives.coordination.locks import Admission, Grant, Lock, ReadWriteLock, Semaphore
+    from quorate.primitives.coordination.queue import DeadLetter, Job, Queue, QueueStats
     from quorate.primitives.discovery.dns.server import DnsServer
     from quorate.primitives.discovery.registration import Registration
     from quorate.primitives.discovery.service import Service
-    from quorate.primitives.election import Candidacy, Election, LeadershipEnded, LeadershipStarted, Term
     from quorate.primitives.errors import (
         BarrierBroken,
         BreakerOpen,
@@ -77,27 +86,22 @@ if TYPE_CHECKING:
     )
     from quorate.primitives.gossip.collections import GossipCounter, GossipMap, GossipSet
     from quorate.primitives.gossip.gossip import Gossip
-    from quorate.primitives.guarding.breaker import Breaker, BreakerChanged, Call
-    from quorate.primitives.guarding.bulkhead import Bulkhead
-    from quorate.primitives.guarding.guard import Guard
-    from quorate.primitives.guarding.retrying import Retry, RetryBudget, retry
-    from quorate.primitives.guarding.throttle import Throttle
     from quorate.primitives.hashing.maglev import Maglev
     from quorate.primitives.hashing.rendezvous import Rendezvous, jump
     from quorate.primitives.hashing.ring import Ketama, Ring
-    from quorate.primitives.limiting.asgi import RateLimit, client_host
-    from quorate.primitives.limiting.concurrency import ConcurrencyLimiter, LimitedRequest, RequestBlock
-    from quorate.primitives.limiting.limiter import Decision, Limiter, LimitingEnded, LimitingStarted
-    from quorate.primitives.limiting.rate import Rate
-    from quorate.primitives.limiting.shared import LimiterCutOff, LimiterReconnected, SharedLimiter
-    from quorate.primitives.locks import Admission, Grant, Lock, ReadWriteLock, Semaphore
-    from quorate.primitives.places.here import Here
-    from quorate.primitives.places.place import Contender, Hold, Place, Wanted
-    from quorate.primitives.places.redis import RedisPlace
-    from quorate.primitives.places.zookeeper import ZooKeeperPlace
-    from quorate.primitives.queue import DeadLetter, Job, Queue, QueueStats
+    from quorate.primitives.ratelimit.asgi import RateLimit, client_host
+    from quorate.primitives.ratelimit.concurrency import ConcurrencyLimiter, LimitedRequest, RequestBlock
+    from quorate.primitives.ratelimit.limiter import Decision, Limiter, LimitingEnded, LimitingStarted
+    from quorate.primitives.ratelimit.rate import Rate
+    from quorate.primitives.ratelimit.shared import LimiterCutOff, LimiterReconnected, SharedLimiter
+    from quorate.primitives.resilience.breaker import Breaker, BreakerChanged, Call
+    from quorate.primitives.resilience.bulkhead import Bulkhead
+    from quorate.primitives.resilience.guard import Guard
+    from quorate.primitives.resilience.retrying import Retry, RetryBudget, retry
+    from quorate.primitives.resilience.throttle import Throttle
     from quorate.protocols.core import AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
     from quorate.protocols.gossip import Changed, Died, GossipOptions, Joined, Left, NameTaken, Peer
+    from quorate.timing import Cancellable, Timing
 
 __all__ = [
     "AddLearner",
@@ -249,10 +253,10 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
     _PLACES = {
         "quorate.cluster.client": ("Client", "Connecting", "Lease", "LeaseRequest", "Subscription", "Transaction", "Watch", "connect"),
         "quorate.cluster.client.status": ("GroupStatus", "MemberStatus", "NodeFact", "NodeIdentity", "NodeStatus", "SnapshotInfo"),
-        "quorate.cluster.tls.credentials": ("Credentials",),
+        "quorate.cluster.security.tls.credentials": ("Credentials",),
         "quorate.cluster.embedded": ("embedded",),
         "quorate.cluster.replicated_log": ("Consistency", "Leadership", "ReplicatedLog"),
-        "quorate.cluster.service.commands": (
+        "quorate.cluster.kv.commands": (
             "CompactResult",
             "DeleteResult",
             "FutureRevision",
@@ -271,13 +275,13 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
             "TxnResult",
             "WatchEvent",
         ),
-        "quorate.primitives.barrier": ("Barrier",),
+        "quorate.primitives.coordination.barrier": ("Barrier",),
         "quorate.primitives.clock": ("ManualClock", "ManualTimer"),
-        "quorate.primitives.counting": ("Counter", "Latch"),
+        "quorate.primitives.coordination.counting": ("Counter", "Latch"),
         "quorate.primitives.discovery.dns.server": ("DnsServer",),
         "quorate.primitives.discovery.registration": ("Registration",),
         "quorate.primitives.discovery.service": ("Service",),
-        "quorate.primitives.election": ("Candidacy", "Election", "LeadershipEnded", "LeadershipStarted", "Term"),
+        "quorate.primitives.coordination.election": ("Candidacy", "Election", "LeadershipEnded", "LeadershipStarted", "Term"),
         "quorate.primitives.errors": (
             "BarrierBroken",
             "BreakerOpen",
@@ -292,11 +296,11 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
         "quorate.primitives.hashing.maglev": ("Maglev",),
         "quorate.primitives.hashing.rendezvous": ("Rendezvous", "jump"),
         "quorate.primitives.hashing.ring": ("Ketama", "Ring"),
-        "quorate.primitives.limiting.asgi": ("RateLimit", "client_host"),
-        "quorate.primitives.limiting.concurrency": ("ConcurrencyLimiter", "LimitedRequest", "RequestBlock"),
-        "quorate.primitives.limiting.limiter": ("Decision", "Limiter", "LimitingEnded", "LimitingStarted"),
-        "quorate.primitives.limiting.rate": ("Rate",),
-        "quorate.primitives.limiting.shared": ("LimiterCutOff", "LimiterReconnected", "SharedLimiter"),
+        "quorate.primitives.ratelimit.asgi": ("RateLimit", "client_host"),
+        "quorate.primitives.ratelimit.concurrency": ("ConcurrencyLimiter", "LimitedRequest", "RequestBlock"),
+        "quorate.primitives.ratelimit.limiter": ("Decision", "Limiter", "LimitingEnded", "LimitingStarted"),
+        "quorate.primitives.ratelimit.rate": ("Rate",),
+        "quorate.primitives.ratelimit.shared": ("LimiterCutOff", "LimiterReconnected", "SharedLimiter"),
         "quorate.primitives.balancing.balancer": (
             "Balancer",
             "Ejected",
@@ -306,29 +310,29 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
             "Readmitted",
         ),
         "quorate.primitives.balancing.instances": ("Instance",),
-        "quorate.primitives.guarding.breaker": (
+        "quorate.primitives.resilience.breaker": (
             "Breaker",
             "BreakerChanged",
             "Call",
         ),
-        "quorate.primitives.guarding.bulkhead": ("Bulkhead",),
-        "quorate.primitives.guarding.throttle": ("Throttle",),
-        "quorate.primitives.guarding.retrying": (
+        "quorate.primitives.resilience.bulkhead": ("Bulkhead",),
+        "quorate.primitives.resilience.throttle": ("Throttle",),
+        "quorate.primitives.resilience.retrying": (
             "Retry",
             "RetryBudget",
             "retry",
         ),
-        "quorate.primitives.guarding.guard": ("Guard",),
-        "quorate.cluster.runtime.timing": (
+        "quorate.primitives.resilience.guard": ("Guard",),
+        "quorate.timing": (
             "Cancellable",
             "Timing",
         ),
-        "quorate.primitives.locks": ("Admission", "Grant", "Lock", "ReadWriteLock", "Semaphore"),
-        "quorate.primitives.places.here": ("Here",),
-        "quorate.primitives.places.place": ("Contender", "Hold", "Place", "Wanted"),
-        "quorate.primitives.queue": ("DeadLetter", "Job", "Queue", "QueueStats"),
-        "quorate.primitives.places.redis": ("RedisPlace",),
-        "quorate.primitives.places.zookeeper": ("ZooKeeperPlace",),
+        "quorate.primitives.coordination.locks": ("Admission", "Grant", "Lock", "ReadWriteLock", "Semaphore"),
+        "quorate.primitives.backends.memory": ("Here",),
+        "quorate.primitives.backends.interface": ("Contender", "Hold", "Place", "Wanted"),
+        "quorate.primitives.coordination.queue": ("DeadLetter", "Job", "Queue", "QueueStats"),
+        "quorate.primitives.backends.redis.backend": ("RedisPlace",),
+        "quorate.primitives.backends.zookeeper.backend": ("ZooKeeperPlace",),
         "quorate.primitives.gossip.collections": ("GossipCounter", "GossipMap", "GossipSet"),
         "quorate.primitives.gossip.gossip": ("Gossip",),
         "quorate.protocols.gossip": ("Changed", "Died", "GossipOptions", "Joined", "Left", "NameTaken", "Peer"),
@@ -345,7 +349,7 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
         if name == "txn":
             found = import_module("quorate.cluster.client.transaction")
         else:
-            found = getattr(import_module(_PLACE.get(name, "quorate.cluster.wire.errors")), name)
+            found = getattr(import_module(_PLACE.get(name, "quorate.errors")), name)
         globals()[name] = found
         return found
 

@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
-from quorate.cluster.admin.samples import Distribution, Sample
-from quorate.cluster.runtime.services import HostingNode, Service
+from quorate.cluster.http.samples import Distribution, Sample
+from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.wire.needs import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Need, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols.core import Clock, Entry, MemoryUse, StateMachine
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from typer import Context
 
     from quorate.cluster.client import Client
-    from quorate.cluster.runtime.replica import Replica
+    from quorate.cluster.replica.replica import Replica
 
 __all__ = [
     "ADMINISTRATOR",
@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 def with_client(context: "Context", work: "Callable[[Client], Awaitable[T]]", *, timeout: float = 5.0) -> T:
     """For a sub-command of `quorate`: connect to the cluster and group that the command line means, do the work, give its result."""
-    from quorate.cluster.cli import invocation
+    from quorate.cli import invocation
 
     return invocation.with_client(context, None, None, timeout, work)
 
@@ -53,6 +53,6 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
         """Replica is wanted for annotations, and takes long to import: commands of services do without."""
         if name != "Replica":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from quorate.cluster.runtime.replica import Replica
+        from quorate.cluster.replica.replica import Replica
 
         return Replica

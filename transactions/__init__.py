@@ -28,10 +28,14 @@ How to choose among the kinds of transactions, and all about each: docs/transact
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from quorate.cluster.wire.errors import Refused as Refused
-    from quorate.transactions.actions import branch_key as branch_key
-    from quorate.transactions.coordinator import Coordinator as Coordinator
-    from quorate.transactions.database import Database as Database
+    from quorate.errors import Refused as Refused
+    from quorate.transactions.actions.actions import branch_key as branch_key
+    from quorate.transactions.client.coordinator import Coordinator as Coordinator
+    from quorate.transactions.client.database import Database as Database
+    from quorate.transactions.client.http import Join as Join
+    from quorate.transactions.client.joining import Joined as Joined
+    from quorate.transactions.client.keys import Keys as Keys
+    from quorate.transactions.client.transaction import Transaction as Transaction
     from quorate.transactions.errors import Closed as Closed
     from quorate.transactions.errors import InDoubt as InDoubt
     from quorate.transactions.errors import Mixed as Mixed
@@ -40,9 +44,6 @@ if TYPE_CHECKING:
     from quorate.transactions.errors import Outcome as Outcome
     from quorate.transactions.errors import RolledBack as RolledBack
     from quorate.transactions.errors import RollingBack as RollingBack
-    from quorate.transactions.http import Join as Join
-    from quorate.transactions.joining import Joined as Joined
-    from quorate.transactions.keys import Keys as Keys
     from quorate.transactions.outbox.jetstream import JetStream as JetStream
     from quorate.transactions.outbox.message import MessageRejected as MessageRejected
     from quorate.transactions.outbox.message import OutboxMessage as OutboxMessage
@@ -51,17 +52,16 @@ if TYPE_CHECKING:
     from quorate.transactions.outbox.rabbitmq import RabbitMQ as RabbitMQ
     from quorate.transactions.outbox.redis_streams import RedisStreams as RedisStreams
     from quorate.transactions.topics.client import Message as Message
-    from quorate.transactions.transaction import Transaction as Transaction
 
 _PLACES = {
-    "quorate.cluster.wire.errors": ("Refused",),
-    "quorate.transactions.actions": ("branch_key",),
-    "quorate.transactions.coordinator": ("Coordinator",),
-    "quorate.transactions.database": ("Database",),
+    "quorate.errors": ("Refused",),
+    "quorate.transactions.actions.actions": ("branch_key",),
+    "quorate.transactions.client.coordinator": ("Coordinator",),
+    "quorate.transactions.client.database": ("Database",),
     "quorate.transactions.errors": ("Closed", "InDoubt", "Mixed", "NoTransaction", "NotJoined", "Outcome", "RolledBack", "RollingBack"),
-    "quorate.transactions.http": ("Join",),
-    "quorate.transactions.joining": ("Joined",),
-    "quorate.transactions.keys": ("Keys",),
+    "quorate.transactions.client.http": ("Join",),
+    "quorate.transactions.client.joining": ("Joined",),
+    "quorate.transactions.client.keys": ("Keys",),
     "quorate.transactions.outbox.jetstream": ("JetStream",),
     "quorate.transactions.outbox.message": ("MessageRejected", "OutboxMessage"),
     "quorate.transactions.outbox.outbox": ("Outbox",),
@@ -69,7 +69,7 @@ _PLACES = {
     "quorate.transactions.outbox.rabbitmq": ("RabbitMQ",),
     "quorate.transactions.outbox.redis_streams": ("RedisStreams",),
     "quorate.transactions.topics.client": ("Message",),
-    "quorate.transactions.transaction": ("Transaction",),
+    "quorate.transactions.client.transaction": ("Transaction",),
 }
 _PLACE = {name: place for place, names in _PLACES.items() for name in names}
 

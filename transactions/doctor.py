@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.cluster.wire.errors import BadRequest, QuorateError
-from quorate.transactions.administration import Administration, Known
-from quorate.transactions.databases.database import Mode, SqlDatabase
-from quorate.transactions.databases.tables import Tables
+from quorate.errors import BadRequest, QuorateError
+from quorate.transactions.client.administration import Administration, Known
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import Answer
 from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.database import Mode, SqlDatabase
+from quorate.transactions.sql.tables import Tables
 
 PASSES_S = 1.0
 """Between the two looks: a branch that is just being finished is gone by then."""
@@ -98,8 +98,8 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
 
 async def _rehearse_undo(database: SqlDatabase, tables: Tables, connection: AsyncConnection) -> None:
     """Raises BadRequest, with advice that covers every table, if the user may not create or use `quorate_undo`."""
-    from quorate.transactions.automatic.database import IMAGES  # Only AT mode needs sqlglot.
-    from quorate.transactions.automatic.undo_table import UndoTable
+    from quorate.transactions.at.database import IMAGES  # Only AT mode needs sqlglot.
+    from quorate.transactions.at.undo_table import UndoTable
 
     undo = UndoTable(database.dialect, IMAGES[database.engine.dialect.name](), tables)
     try:

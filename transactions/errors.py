@@ -2,7 +2,7 @@
 
 from enum import Enum
 
-from quorate.cluster.wire.errors import BadRequest, QuorateError, Refused, Uncertain
+from quorate.errors import BadRequest, QuorateError, Refused, Uncertain
 
 
 class Outcome(Enum):

@@ -11,7 +11,7 @@ from enum import Enum
 from hashlib import blake2b
 from typing import Any, NamedTuple, TypeVar
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 
 T = TypeVar("T")
 

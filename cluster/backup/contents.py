@@ -7,9 +7,9 @@ whichever release wrote it.
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from quorate.cluster.access.accounts import Accounts
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP
-from quorate.cluster.runtime.group_machine import GroupMachine
+from quorate.cluster.security.access.accounts import Accounts
 
 
 class Users(StrEnum):

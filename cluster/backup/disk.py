@@ -11,11 +11,11 @@ from os import PathLike
 from typing import NoReturn
 
 from quorate.cluster.backup.contents import Contents
+from quorate.cluster.config.settings import NodeConfig
+from quorate.cluster.node import engines
+from quorate.cluster.node.services import KEYVALUE, groups_of_services, make_machine
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
-from quorate.cluster.runtime import engines
-from quorate.cluster.runtime.config import NodeConfig
-from quorate.cluster.runtime.group_machine import GroupMachine
-from quorate.cluster.runtime.services import KEYVALUE, groups_of_services, make_machine
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import WrongDirectory

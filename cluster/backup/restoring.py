@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 from zlib import crc32
 
 from quorate.cluster.backup.contents import Contents
+from quorate.cluster.config.settings import UNSAFE, ConfigError, NodeConfig
+from quorate.cluster.node.restored import renumbered_state
+from quorate.cluster.node.services import make_machine
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, OWN_GROUP
-from quorate.cluster.runtime.config import UNSAFE, ConfigError, NodeConfig
-from quorate.cluster.runtime.group_machine import GroupMachine
-from quorate.cluster.runtime.restored import renumbered_state
-from quorate.cluster.runtime.services import make_machine
 from quorate.cluster.storage.backups import BackupHeader, BackupReader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
 

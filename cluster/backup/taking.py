@@ -11,11 +11,11 @@ from contextlib import suppress
 from quorate.cluster.backup.contents import Contents
 from quorate.cluster.client import Client
 from quorate.cluster.client.status import GroupStatus, NodeStatus
+from quorate.cluster.config.settings import UNSAFE
+from quorate.cluster.replica.group_machine import founded_in
 from quorate.cluster.replicated_log import ACCESS_GROUP, BUILT_IN_GROUPS, DEFAULT_GROUP
-from quorate.cluster.runtime.config import UNSAFE
-from quorate.cluster.runtime.group_machine import founded_in
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
-from quorate.cluster.wire.errors import Forbidden, NotLeader, ProtocolError, QuorateError, Unavailable, Uncertain
+from quorate.errors import Forbidden, NotLeader, ProtocolError, QuorateError, Unavailable, Uncertain
 
 LOOK_S = 1.0
 """For a follower to say that it is there; then the next is asked."""

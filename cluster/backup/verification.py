@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from xxhash import xxh3_128
 
 from quorate.cluster.backup.contents import Contents
-from quorate.cluster.runtime.group_machine import GroupMachine
-from quorate.cluster.runtime.restored import rebuild
-from quorate.cluster.runtime.services import make_machine
+from quorate.cluster.node.restored import rebuild
+from quorate.cluster.node.services import make_machine
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage.backups import BackupHeader, BackupReader, GroupHeader
 
 

@@ -8,7 +8,7 @@ from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.client.transaction import Transaction
 from quorate.cluster.client.watches import Watch
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.tls.credentials import Credentials
+from quorate.cluster.security.tls.credentials import Credentials
 
 __all__ = ["Client", "Connecting", "Lease", "LeaseRequest", "Subscription", "Transaction", "Watch", "connect"]
 

@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 from msgpack import packb, unpackb
 
-from quorate.cluster.access.changes import Change, grant_of
-from quorate.cluster.access.rights import Grant
 from quorate.cluster.client.client import Client
 from quorate.cluster.replicated_log import ACCESS_GROUP
-from quorate.cluster.wire.errors import BadRequest, ProtocolError, QuorateError
+from quorate.cluster.security.access.changes import Change, grant_of
+from quorate.cluster.security.access.rights import Grant
+from quorate.errors import BadRequest, ProtocolError, QuorateError
 
 
 class UserInfo(NamedTuple):

@@ -20,8 +20,8 @@ from quorate.cluster.client.status import (
     decode_snapshot,
     decode_status,
 )
-from quorate.cluster.wire.errors import BadRequest, ChangeRefused, Unavailable, Uncertain
 from quorate.cluster.wire.tcp import join_address
+from quorate.errors import BadRequest, ChangeRefused, Unavailable, Uncertain
 from quorate.protocols.core import AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
 from quorate.protocols.core.values import NUMBER_MAX
 

@@ -26,10 +26,8 @@ from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.client.transaction import Transaction
 from quorate.cluster.client.watches import Watch, Watches
 from quorate.cluster.client.writes import Writes
-from quorate.cluster.forks import call_in_forked_child
-from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency, Leadership
-from quorate.cluster.service import commands
-from quorate.cluster.service.commands import (
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import (
     LOCKED,
     PUT,
     CompactResult,
@@ -51,12 +49,14 @@ from quorate.cluster.service.commands import (
     decode_put,
     to_bytes,
 )
-from quorate.cluster.service.limits import INTEGER_MAX, KEY_BYTES_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
-from quorate.cluster.tls.credentials import Credentials
-from quorate.cluster.wire.errors import BadRequest, Overloaded, TooLarge, Unavailable
+from quorate.cluster.kv.limits import INTEGER_MAX, KEY_BYTES_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
+from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency, Leadership
+from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
+from quorate.errors import BadRequest, Overloaded, TooLarge, Unavailable
+from quorate.forks import call_in_forked_child
 from quorate.protocols.core import Change, Member, Move, Promote, Remove
 
 TIMEOUT_S = 5.0

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from quorate.cluster.tls.names import is_encrypted
-from quorate.cluster.wire.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
+from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
+from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 
 IN_FLIGHT_MAX = 2048
 """Requests of one connection; below what a node accepts of one, and below the results it keeps for one session."""

@@ -11,7 +11,7 @@ from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint, Network
 from quorate.cluster.client.scheduling import Waiters, backoff_ms, sleep
 from quorate.cluster.client.status import NodeStatus, decode_status
-from quorate.cluster.wire.errors import Forbidden, NotLeader, QuorateError, Unavailable
+from quorate.errors import Forbidden, NotLeader, QuorateError, Unavailable
 
 STATUS_MS_MAX = 2000
 """A node that takes longer to tell its status counts as silent."""

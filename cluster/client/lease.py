@@ -14,10 +14,10 @@ from quorate.cluster.client.locked_keys import repeat_while_locked
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import Cancellable, sleep
 from quorate.cluster.client.writes import Writes
-from quorate.cluster.forks import call_in_forked_child
-from quorate.cluster.service import commands
-from quorate.cluster.service.commands import decode_lease_grant, decode_lease_revoke
-from quorate.cluster.wire.errors import LeaseNotFound, QuorateError
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import decode_lease_grant, decode_lease_revoke
+from quorate.errors import LeaseNotFound, QuorateError
+from quorate.forks import call_in_forked_child
 
 ROUNDING_MS = 1
 """Both clocks are read in whole milliseconds, rounded down: by so much a lease may be over before its TTL."""

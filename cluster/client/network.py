@@ -11,11 +11,11 @@ from random import Random
 
 from quorate.cluster.client.connection import Connection, ConnectionLost
 from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing, backoff_ms
-from quorate.cluster.tls.connecting import CLOSED_AT_ONCE
-from quorate.cluster.tls.credentials import Credentials, connector_to
-from quorate.cluster.tls.names import is_encrypted
-from quorate.cluster.wire.errors import BadRequest, Forbidden, Overloaded, QuorateError
+from quorate.cluster.security.tls.connecting import CLOSED_AT_ONCE
+from quorate.cluster.security.tls.credentials import Credentials, connector_to
+from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, NotResolved, Resolve, connect, join_address, resolve
+from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError
 from quorate.inputs.addresses import endpoints as read_endpoints
 
 ENDPOINTS_MAX = 64

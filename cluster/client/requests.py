@@ -9,7 +9,7 @@ from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.network import Network
 from quorate.cluster.client.scheduling import backoff_ms, sleep
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.errors import ChangeRefused, Forbidden, NotLeader, Overloaded, QuorateError, Superseded, Unavailable, Uncertain
+from quorate.errors import ChangeRefused, Forbidden, NotLeader, Overloaded, QuorateError, Superseded, Unavailable, Uncertain
 
 IMMEDIATE_RETRIES = 2
 """Attempts without a pause: a redirect or a lost connection should cost nothing."""

@@ -9,12 +9,12 @@ from functools import partial
 from random import Random
 from typing import Generic, TypeVar
 
-from quorate.cluster.runtime.timing import Cancellable as Cancellable
-from quorate.cluster.runtime.timing import LoopTiming as LoopTiming
-from quorate.cluster.runtime.timing import Timing as Timing
-from quorate.cluster.runtime.timing import sleep as sleep
-from quorate.cluster.runtime.timing import to_ms as to_ms
-from quorate.cluster.wire.errors import Overloaded, QuorateError
+from quorate.errors import Overloaded, QuorateError
+from quorate.timing import Cancellable as Cancellable
+from quorate.timing import LoopTiming as LoopTiming
+from quorate.timing import Timing as Timing
+from quorate.timing import sleep as sleep
+from quorate.timing import to_ms as to_ms
 
 BACKOFF_MS_MIN = 10
 """The first pause: an election takes a few tens of milliseconds, and every pause adds to the gap that callers see."""

@@ -15,8 +15,8 @@ from contextlib import suppress
 
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import Waiters, sleep
-from quorate.cluster.wire.errors import Overloaded, QuorateError, Unavailable, Uncertain
-from quorate.protocols.sessions import NONCE_BYTES, RESULTS_MAX, Status, close, in_session, open_session, opened, plain, touch
+from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain
+from quorate.protocols.shared.sessions import NONCE_BYTES, RESULTS_MAX, Status, close, in_session, open_session, opened, plain, touch
 
 OPEN_MS_MAX = 5_000
 """One opening; callers with a later deadline start another."""

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar, get_args, get_origin, get_type_hints
 
-from quorate.cluster.wire.errors import ProtocolError
+from quorate.errors import ProtocolError
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.status import decode_status
-from quorate.cluster.wire.errors import BadRequest, Overloaded, QuorateError, Unavailable, Uncertain
+from quorate.errors import BadRequest, Overloaded, QuorateError, Unavailable, Uncertain
 
 WAITING_MAX = 10_000
 """Notifications that wait for a slow reader."""

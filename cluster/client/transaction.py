@@ -16,8 +16,8 @@ All conditions hold, or `otherwise` runs: one write, one revision. Each operatio
 
 from collections.abc import Awaitable, Callable
 
-from quorate.cluster.service import commands
-from quorate.cluster.service.commands import (
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import (
     Comparison,
     Operation,
     Relation,
@@ -33,7 +33,7 @@ from quorate.cluster.service.commands import (
     range,
     to_bytes,
 )
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 
 __all__ = [
     "Subject",

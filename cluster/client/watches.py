@@ -19,9 +19,9 @@ from quorate.cluster.client.network import Endpoint
 from quorate.cluster.client.requests import ATTEMPT_MS_MAX, RETRYABLE, Requests
 from quorate.cluster.client.scheduling import backoff_ms, sleep
 from quorate.cluster.client.status import decode_status
-from quorate.cluster.service import commands
-from quorate.cluster.service.commands import FutureRevision, WatchEvent, decode_batch
-from quorate.cluster.wire.errors import BadRequest, Compacted, ProtocolError, QuorateError, Unavailable, Uncertain, from_wire
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import FutureRevision, WatchEvent, decode_batch
+from quorate.errors import BadRequest, Compacted, ProtocolError, QuorateError, Unavailable, Uncertain, from_wire
 
 BUFFER_EVENTS_MAX = 10_000
 """Events that wait for a slow caller; with more the watch is dropped at the node, and taken up again once these are read."""

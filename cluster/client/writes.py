@@ -9,10 +9,10 @@ from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.client.sessions import NoSession, Session, SessionKeeper
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
-from quorate.cluster.wire.errors import BadRequest, Overloaded, QuorateError, SessionExpired, Unavailable, Uncertain
 from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
-from quorate.protocols.sessions import Status
+from quorate.errors import BadRequest, Overloaded, QuorateError, SessionExpired, Unavailable, Uncertain
+from quorate.protocols.shared.sessions import Status
 
 WINDOW_PAUSE_MS = 5
 """The pause before a full session is checked again: it is full only when one write is stuck and thousands after it are done."""

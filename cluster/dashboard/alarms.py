@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.dashboard.layout import RUNBOOKS, size
-from quorate.cluster.runtime.activity import LEADER_CHANGES_COUNT, SLOT_MS, Activity, Totals
-from quorate.cluster.runtime.services import Fact
+from quorate.cluster.node.monitoring.activity import LEADER_CHANGES_COUNT, SLOT_MS, Activity, Totals
+from quorate.cluster.node.services import Fact
 
 DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN = 1 << 30, 0.2
 QUOTA_FRACTION_MAX = 0.8

@@ -6,7 +6,7 @@ from itertools import groupby
 from statistics import median_low
 from typing import NamedTuple
 
-from quorate.cluster.runtime.activity import SLOT_COUNT, SLOT_MS, Activity, Point
+from quorate.cluster.node.monitoring.activity import SLOT_COUNT, SLOT_MS, Activity, Point
 from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS
 
 LATE_SLOTS_MAX = 2

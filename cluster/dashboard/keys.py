@@ -10,15 +10,15 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from quorate.cluster.admin.application import status_of
 from quorate.cluster.dashboard import layout
 from quorate.cluster.dashboard.layout import Query
 from quorate.cluster.dashboard.reading import KeyReader
-from quorate.cluster.runtime.services import HostingNode
-from quorate.cluster.service import commands
-from quorate.cluster.service.commands import KeyValue
-from quorate.cluster.wire.errors import Forbidden
+from quorate.cluster.http.application import status_of
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import KeyValue
+from quorate.cluster.node.services import HostingNode
 from quorate.cluster.wire.needs import describe_range
+from quorate.errors import Forbidden
 
 SEPARATOR = b"/"
 ROWS_MAX = 50

@@ -11,10 +11,10 @@ from urllib.parse import parse_qsl, urlencode
 
 from aiohttp import web
 
-from quorate.cluster.admin.application import status_of
-from quorate.cluster.admin.caller import CALLER
-from quorate.cluster.wire.errors import QuorateError
+from quorate.cluster.http.application import status_of
+from quorate.cluster.http.caller import CALLER
 from quorate.cluster.wire.needs import OPERATOR
+from quorate.errors import QuorateError
 
 PACKAGE = "quorate.cluster.dashboard"
 OVERVIEW = "/"
@@ -43,7 +43,7 @@ def route(path: str, handler: Callable[[Query], Awaitable[web.Response]], *, nod
     """Returns the route of a page. A thread imports `module` before the first call of `handler`, whose QuorateError becomes a page."""
 
     async def serve(request: web.Request) -> web.Response:
-        for name in {"quorate.cluster.verify.report.templating", module} - _loaded - {""}:
+        for name in {"quorate.cluster.http.templating", module} - _loaded - {""}:
             await asyncio.to_thread(import_module, name)
             _loaded.add(name)
         pairs = parse_qsl(request.rel_url.raw_query_string, keep_blank_values=True, encoding="latin-1")
@@ -63,7 +63,7 @@ def render(template: str, *, tab: str, node: str, package: str = PACKAGE, proble
     """Renders a template of `package` for the current caller. A page with a `problem` shows it, and does not refresh itself."""
     from markupsafe import Markup
 
-    from quorate.cluster.verify.report import templating
+    from quorate.cluster.http import templating
 
     style, script = (templating.source(name, PACKAGE) for name in ("dashboard.css", "dashboard.js"))
     caller = CALLER.get()
@@ -97,7 +97,7 @@ def link(path: str, **parameters: str | bytes | int | None) -> str:
 
 def visible(text: str | bytes) -> str:
     """Escapes invalid UTF-8, control characters and those that change the direction of text."""
-    from quorate.cluster.verify.report import formatting
+    from quorate.testkit.reports import formatting
 
     return formatting.visible(text.decode("utf-8", "backslashreplace") if isinstance(text, bytes) else text)
 

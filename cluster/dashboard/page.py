@@ -10,17 +10,17 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import NamedTuple
 
-from quorate.cluster.cli.output import duration
-from quorate.cluster.cli.overview import NodeView, View, sentence, spare, view_endpoints
+from quorate.cli.cluster.overview import NodeView, View, sentence, spare, view_endpoints
+from quorate.cli.output import duration
 from quorate.cluster.dashboard import alarms, layout
 from quorate.cluster.dashboard.alarms import Alarm, Group
 from quorate.cluster.dashboard.charts import Histories
 from quorate.cluster.local.probe import call
+from quorate.cluster.node.monitoring.activity import METHOD, Activity
+from quorate.cluster.node.services import Fact
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
-from quorate.cluster.runtime.activity import METHOD, Activity
-from quorate.cluster.runtime.services import Fact
-from quorate.cluster.tls.credentials import Credentials
-from quorate.cluster.wire.errors import QuorateError
+from quorate.cluster.security.tls.credentials import Credentials
+from quorate.errors import QuorateError
 
 BACKUP_AGE_MS_MAX = 26 * 3_600_000
 """A daily backup is overdue after this time."""

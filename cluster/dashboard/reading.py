@@ -6,16 +6,16 @@ for it, exactly as they would at the client port.
 
 import asyncio
 
-from quorate.cluster.admin.caller import current_caller
 from quorate.cluster.dashboard.layout import Query
+from quorate.cluster.http.caller import current_caller
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import RangeResult
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.node.rpc.client_rpc import ServingNode
+from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
-from quorate.cluster.runtime.client_rpc import ServingNode
-from quorate.cluster.runtime.services import HostingNode
-from quorate.cluster.service import commands
-from quorate.cluster.service.commands import RangeResult
-from quorate.cluster.service.keyvalue import KeyValueMachine
-from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError
 from quorate.cluster.wire.needs import Need, Verb
+from quorate.errors import BadRequest, Forbidden, QuorateError
 
 BARRIER_S = 1.0
 """Without a leader's confirmation in this time, the page shows the local replica and says that it may be out of date."""

@@ -8,7 +8,7 @@ from markdown_it import MarkdownIt
 from markupsafe import Markup
 
 from quorate.cluster.dashboard import layout
-from quorate.cluster.verify.report import templating
+from quorate.cluster.http import templating
 
 LINK_TO_OTHER_PAGE = re.compile(r"\[([^\]]+)\]\(([\w-]+\.md)[^)]*\)")
 

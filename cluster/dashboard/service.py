@@ -5,17 +5,17 @@ from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from quorate.cluster.admin.caller import current_caller
+from quorate.cluster.http.caller import current_caller
+from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.runtime.services import HostingNode, Service
-from quorate.cluster.wire.errors import QuorateError
 from quorate.cluster.wire.needs import ANY_USER, OPERATOR, Need
+from quorate.errors import QuorateError
 
 if TYPE_CHECKING:
     from aiohttp.web import Response, RouteDef
     from pydantic import BaseModel
 
-    from quorate.cluster.cli.overview import View
+    from quorate.cli.cluster.overview import View
     from quorate.cluster.dashboard.charts import Histories
     from quorate.cluster.dashboard.layout import Query
     from quorate.cluster.dashboard.page import Details
@@ -85,8 +85,8 @@ class DashboardService(Service):
         """Rejects the user `instead_of`. That is the only way to make a browser forget a password and ask for another."""
         from aiohttp import web
 
-        from quorate.cluster.admin.application import CHALLENGE
         from quorate.cluster.dashboard import layout
+        from quorate.cluster.http.application import CHALLENGE
 
         caller = current_caller()
         if caller.has_secret and caller.request.user.encode() == query.get("instead_of"):

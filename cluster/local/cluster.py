@@ -15,7 +15,6 @@ from pathlib import Path
 from types import TracebackType
 
 from quorate.cluster.client.status import NodeStatus
-from quorate.cluster.forks import call_in_forked_child
 from quorate.cluster.local.directory import (
     ADMINISTRATOR,
     NODES_MAX,
@@ -38,9 +37,10 @@ from quorate.cluster.local.probe import TIMEOUT_S, Silent, call, has_stopped, st
 from quorate.cluster.local.process import identity_of, leave_to_parent, node_command, send, spawn, wait_gone
 from quorate.cluster.local.proxy import LocalProxy, new_proxy, ports_needed
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.tls.contexts import TlsFiles
-from quorate.cluster.tls.credentials import Credentials
-from quorate.cluster.wire.errors import QuorateError
+from quorate.cluster.security.tls.contexts import TlsFiles
+from quorate.cluster.security.tls.credentials import Credentials
+from quorate.errors import QuorateError
+from quorate.forks import call_in_forked_child
 from quorate.inputs.files import expand_path
 
 READY_S = 30.0
@@ -450,7 +450,7 @@ class LocalCluster:
 
 
 def _make_certificates(directory: Path, nodes: Iterable[str], users: list[str]) -> None:
-    from quorate.cluster.tls import authority  # its library takes long to import
+    from quorate.cluster.security.tls import authority  # its library takes long to import
 
     authority.create(directory, nodes=dict.fromkeys(nodes, ("127.0.0.1", "localhost")), users=users)
 

@@ -20,9 +20,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from quorate.cluster.local.process import Identity, is_paused, is_running, process_of
-from quorate.cluster.tls.contexts import TlsFiles
-from quorate.cluster.tls.credentials import Credentials
-from quorate.cluster.wire.errors import QuorateError
+from quorate.cluster.security.tls.contexts import TlsFiles
+from quorate.cluster.security.tls.credentials import Credentials
+from quorate.errors import QuorateError
 
 FORMAT = 1
 NODES_MAX = 15

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from quorate.clock import BootClock
 from quorate.cluster.local.directory import NodeRecord
 from quorate.cluster.local.logs import is_error, readable, tail
 from quorate.cluster.local.process import Identity, is_running
-from quorate.cluster.runtime.clock import BootClock
 
 LINES = 8
 """Lines of its log: enough for the last error, its context, and the lost connections after it."""

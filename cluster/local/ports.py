@@ -9,7 +9,7 @@ import random
 import socket
 from pathlib import Path
 
-from quorate.cluster.wire.errors import QuorateError
+from quorate.errors import QuorateError
 
 PORTS = range(21_000, 32_000)
 """Below the ports that Linux gives to outgoing connections (from 32768), so that a reserved port is still free at the next start."""

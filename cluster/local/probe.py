@@ -10,11 +10,11 @@ from collections.abc import Mapping
 import msgpack
 
 from quorate.cluster.client.status import NodeStatus, decode_status
-from quorate.cluster.tls.connecting import CLOSED_AT_ONCE
-from quorate.cluster.tls.credentials import Credentials, connector_to
-from quorate.cluster.wire.errors import Unavailable, from_wire
+from quorate.cluster.security.tls.connecting import CLOSED_AT_ONCE
+from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, pack
 from quorate.cluster.wire.tcp import NotResolved, connect_blocking
+from quorate.errors import Unavailable, from_wire
 
 RECEIVE_BYTES = 65_536
 TIMEOUT_S = 1.0

@@ -115,6 +115,7 @@ def leave_to_parent(child: "subprocess.Popen[bytes]") -> None:
 
 def node_command(config: Path, *, attached: bool) -> list[str]:
     """The command that runs one node, with this Python interpreter."""
+    # Every release has this module, so the node's environment may select another release than that of this process.
     command = [sys.executable, "-m", "quorate.cluster.cli.main", "node", "--config", str(config)]
     return [*command, "--until-stdin-closes"] if attached else command
 

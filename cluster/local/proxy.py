@@ -14,7 +14,7 @@ from itertools import permutations
 from quorate.cluster.local.directory import ClusterRecord, Directory, ProxyRecord, Settings, toml
 from quorate.cluster.local.logs import tail
 from quorate.cluster.local.process import identity_of, is_running, leave_to_parent, send, spawn, wait_gone
-from quorate.cluster.tls.credentials import VARIABLES
+from quorate.cluster.security.tls.credentials import VARIABLES
 
 STOP_S = 5.0
 """It has nothing to flush."""

@@ -12,7 +12,7 @@ QuorateError
     └── NewerFormat         it was written by a newer version
 """
 
-from quorate.cluster.wire.errors import QuorateError
+from quorate.errors import QuorateError
 
 REPLACE = "If the disk is lost, wipe the data directory and run `quorate member replace` for this node; never copy another node's files."
 

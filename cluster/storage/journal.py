@@ -23,7 +23,7 @@ from quorate.cluster.storage.segments import SEGMENT_BYTES, Segments
 from quorate.cluster.storage.wal import LogPosition, Wal
 from quorate.cluster.wire.codec import encode, pack_value, unpack_value
 from quorate.protocols.core import Effects, Entry, Recovered, Snapshot
-from quorate.protocols.log import pack
+from quorate.protocols.shared.log import pack
 
 # With more segments than this, what idle groups have in the oldest ones is copied into the newest.
 SEGMENTS_MAX = 4

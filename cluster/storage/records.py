@@ -11,7 +11,7 @@ from struct import Struct, error
 
 from quorate.cluster.wire.codec import decode, unpack_value
 from quorate.protocols.core import Entry, Recovered, Snapshot
-from quorate.protocols.log import unpack
+from quorate.protocols.shared.log import unpack
 
 # length of all, flags, name length, reserved, serial, truncate, first index, last index, mark length, promise length
 HEADER = Struct("<IBBHQQQQII")

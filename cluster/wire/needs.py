@@ -1,4 +1,4 @@
-"""What a request needs of its user's rights. Every method says so; cluster/access decides."""
+"""What a request needs of its user's rights. Every method says so; cluster/security/access decides."""
 
 from collections.abc import Callable, Iterable
 from enum import StrEnum

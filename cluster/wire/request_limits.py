@@ -1,7 +1,7 @@
 """Refuses a request that is too large, or cannot be encoded, before it is copied or sent. Such an error is always definite."""
 
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
-from quorate.cluster.wire.errors import BadRequest, TooLarge
+from quorate.errors import BadRequest, TooLarge
 from quorate.inputs.values import format_size
 
 UNENCODABLE = (OverflowError, TypeError, ValueError)

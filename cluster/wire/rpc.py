@@ -15,11 +15,11 @@ from typing import NamedTuple, Protocol, cast
 
 import msgpack
 
-from quorate.cluster.wire.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, to_wire
 from quorate.cluster.wire.meters import RequestMeters, Timing
 from quorate.cluster.wire.needs import Needs
 from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.tcp import descriptor, end_if_silent, join_address
+from quorate.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, to_wire
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
 CLOSING_ID = -1

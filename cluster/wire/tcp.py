@@ -19,7 +19,7 @@ from typing import TypeVar, cast
 
 from aiohappyeyeballs import start_connection
 
-from quorate.cluster.forks import call_in_forked_child
+from quorate.forks import call_in_forked_child
 
 NEXT_ADDRESS_S = 0.25
 """The next address of a name is tried while the one before it has been silent for so long: RFC 8305, section 8."""

@@ -21,16 +21,16 @@ from random import Random
 from types import TracebackType
 from typing import Protocol, TypeVar, TypeVarTuple
 
-from quorate.cluster.forks import call_in_forked_child
-from quorate.cluster.wire.errors import BadRequest, Unavailable
+from quorate.errors import BadRequest, Unavailable
+from quorate.forks import call_in_forked_child
 from quorate.primitives.balancing.instances import Instance, Member
 from quorate.primitives.balancing.policies import PolicyName, policy_of
 from quorate.primitives.balancing.pools import Pool
 from quorate.primitives.clock import reader
 from quorate.primitives.events import Events
-from quorate.primitives.guarding.timeouts import has_failed
 from quorate.primitives.hashing.nodes import check_weight
 from quorate.primitives.hashing.rendezvous import Rendezvous
+from quorate.primitives.resilience.timeouts import has_failed
 from quorate.primitives.threads import STATE_LOCK, drained
 from quorate.protocols.core import Clock
 

@@ -6,7 +6,7 @@ from math import ceil, exp
 from random import Random
 from typing import Any, Generic, Literal, TypeVar
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 from quorate.primitives.balancing.instances import Instance, Member
 from quorate.primitives.balancing.pools import LoadPool, Pool, RotatingPool, SummingPool, WeightedPool
 from quorate.primitives.hashing.maglev import Maglev

@@ -20,7 +20,7 @@ from aiohttp.tracing import Trace
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.service import Service
-from quorate.primitives.guarding.timeouts import Expired
+from quorate.primitives.resilience.timeouts import Expired
 
 INTERRUPTIONS = (TimeoutError, asyncio.CancelledError, aiohttp.ClientConnectionError, aiohttp.ClientPayloadError)
 """The exceptions that end a request early. Any other comes from the code that uses the response."""

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable
 
-from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
+from quorate.logs import program_logger
 
 ANSWER_S_MAX = 3.0
 """An instance that takes longer to answer a check does not work."""

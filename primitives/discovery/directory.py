@@ -12,15 +12,15 @@ from operator import attrgetter
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms, sleep
-from quorate.cluster.service import commands
-from quorate.cluster.service.commands import KeyValue, WatchEvent
-from quorate.cluster.wire.errors import BadRequest, Forbidden, QuorateError, Unavailable
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import KeyValue, WatchEvent
+from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable
+from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.keys.store import Store
 from quorate.primitives.balancing.instances import Instance
+from quorate.primitives.coordination.waiting import is_running, key_place, time_limit
 from quorate.primitives.discovery.records import SERVICES, Record, by_service, check_address, check_service, decode
 from quorate.primitives.gossip.gossip import Gossip
-from quorate.primitives.places.place import Place
-from quorate.primitives.places.store import Store
-from quorate.primitives.waiting import is_running, key_place, time_limit
 from quorate.protocols.gossip import Peer
 
 FIRST_S_MAX = 5.0

@@ -5,11 +5,11 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from quorate.cluster.wire.errors import BadRequest
 from quorate.cluster.wire.tcp import split_address
+from quorate.errors import BadRequest
+from quorate.primitives.backends.interface import PREFIX
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.hashing.nodes import check_weight
-from quorate.primitives.places.place import PREFIX
 
 SERVICES = f"{PREFIX}service/".encode()
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")

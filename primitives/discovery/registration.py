@@ -16,18 +16,18 @@ from types import TracebackType
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms, sleep, to_ms
-from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.service import commands
-from quorate.cluster.wire.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
+from quorate.cluster.kv import commands
 from quorate.cluster.wire.request_limits import check_size
+from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
+from quorate.logs import program_logger
+from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.keys.sessions import Joined, Session
+from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.balancing.instances import Instance
+from quorate.primitives.coordination.waiting import key_place
 from quorate.primitives.discovery.checks import check_of
 from quorate.primitives.discovery.records import SERVICES, Record, check_address, check_service
 from quorate.primitives.hashing.nodes import check_weight
-from quorate.primitives.places.place import Place
-from quorate.primitives.places.sessions import Joined, Session
-from quorate.primitives.places.waiter import this_process
-from quorate.primitives.waiting import key_place
 
 FAILURES_MAX = 2
 """So many checks in a row have to fail until it is taken out: one may have met a pause."""

@@ -21,22 +21,22 @@ from random import Random
 from typing import TYPE_CHECKING, TypeVar
 
 from quorate.cluster.client import Client
-from quorate.cluster.runtime.timing import LoopTiming, Timing
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
+from quorate.primitives.backends.interface import Place
 from quorate.primitives.balancing.balancer import Balancer
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.directory import Directory, Given, directory_of
 from quorate.primitives.discovery.records import Record, check_service
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.gossip.gossip import Gossip
-from quorate.primitives.guarding.breaker import Breaker
-from quorate.primitives.guarding.bulkhead import Bulkhead
-from quorate.primitives.guarding.guard import Guard
-from quorate.primitives.guarding.retrying import Retry, RetryBudget
-from quorate.primitives.guarding.timeouts import TimeLimit
-from quorate.primitives.limiting.limiter import Limiter
-from quorate.primitives.limiting.rate import Rate
-from quorate.primitives.places.place import Place
+from quorate.primitives.ratelimit.limiter import Limiter
+from quorate.primitives.ratelimit.rate import Rate
+from quorate.primitives.resilience.breaker import Breaker
+from quorate.primitives.resilience.bulkhead import Bulkhead
+from quorate.primitives.resilience.guard import Guard
+from quorate.primitives.resilience.retrying import Retry, RetryBudget
+from quorate.primitives.resilience.timeouts import TimeLimit
+from quorate.timing import LoopTiming, Timing
 
 if TYPE_CHECKING:
     import aiohttp

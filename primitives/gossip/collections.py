@@ -5,7 +5,7 @@ Names and keys are text. Values are text, bytes, numbers or truth values: larger
 
 from collections.abc import Iterable, Iterator, MutableMapping, MutableSet
 
-from quorate.cluster.wire.errors import BadRequest, TooLarge
+from quorate.errors import BadRequest, TooLarge
 from quorate.primitives.gossip.format import Value, decode_value, encode_value
 from quorate.protocols.gossip import Store
 

@@ -17,10 +17,10 @@ from io import BytesIO
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from quorate.cluster.runtime.clock import unix_ms
-from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import BadRequest
+from quorate.clock import unix_ms
+from quorate.errors import BadRequest
 from quorate.inputs.files import TEXT_BYTES_MAX, expand_path, read_bytes, read_lines
+from quorate.logs import program_logger
 
 MARK = b"\xc1"
 """No msgpack value begins with this byte, so no unencrypted packet does."""

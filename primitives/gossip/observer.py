@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
-from quorate.cluster.wire.errors import BadRequest, Unavailable
 from quorate.cluster.wire.tcp import split_address
+from quorate.errors import BadRequest, Unavailable
 from quorate.primitives.gossip.format import decode, encode
 from quorate.primitives.gossip.keyring import Keyring
 from quorate.primitives.gossip.sockets import FRAME_BYTES_MAX, LENGTH_BYTES, frame

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from xxhash import xxh64_intdigest
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 from quorate.primitives.hashing.nodes import no_nodes, weights_of
 
 SIZE = 65_537

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from math import inf
 
-from quorate.cluster.wire.errors import BadRequest, Unavailable
+from quorate.errors import BadRequest, Unavailable
 
 Nodes = Iterable[str] | Mapping[str, float]
 """Names, or names with their weights."""

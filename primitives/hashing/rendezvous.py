@@ -6,7 +6,7 @@ from math import log
 
 from xxhash import xxh64_intdigest
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 from quorate.primitives.hashing.nodes import Nodes, check_weight, no_nodes, spread, weights_of
 
 

@@ -12,7 +12,7 @@ from struct import pack, unpack
 
 from xxhash import xxh64_intdigest
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 from quorate.primitives.hashing.nodes import Nodes, check_weight, no_nodes, spread, weights_of
 
 POINTS = 160

@@ -13,11 +13,11 @@ from quorate.protocols.fastpaxos.proposing import FastProposals
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.votes import Value, Vote, vote_of
 from quorate.protocols.fastpaxos.voting import FastVoting
-from quorate.protocols.log import unpack_votes
 from quorate.protocols.multipaxos.changes import Changes
 from quorate.protocols.multipaxos.handover import Handover
 from quorate.protocols.multipaxos.roles import Leader
-from quorate.protocols.progress import REPLICATE, SNAPSHOT
+from quorate.protocols.shared.log import unpack_votes
+from quorate.protocols.shared.progress import REPLICATE, SNAPSHOT
 
 # The pause after a fast round that lost votes doubles up to this many times.
 PAUSE_DOUBLINGS_MAX = 6

@@ -14,7 +14,7 @@ from quorate.protocols.multipaxos.leading import Leading
 from quorate.protocols.multipaxos.messages import Accept, Heartbeat
 from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Follower, Leader
-from quorate.protocols.reads import Reads
+from quorate.protocols.shared.reads import Reads
 
 
 class FastAcceptor(Acceptor):

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from quorate.protocols.multipaxos.options import MultiPaxosOptions
-from quorate.protocols.options import require, require_positive
+from quorate.protocols.shared.options import require, require_positive
 
 
 @dataclass(frozen=True, slots=True)

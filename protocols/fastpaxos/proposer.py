@@ -12,7 +12,7 @@ from quorate.protocols.fastpaxos.messages import Values
 from quorate.protocols.fastpaxos.stage import Stage
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.voting import FastVoting
-from quorate.protocols.log import HEADER_SIZE, pack, packed_size
+from quorate.protocols.shared.log import HEADER_SIZE, pack, packed_size
 
 # A value that found no place for so many election timeouts is given up; what becomes of it is uncertain.
 GIVE_UP_TIMEOUTS = 10

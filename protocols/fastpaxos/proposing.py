@@ -6,11 +6,11 @@ from quorate.protocols.core import Entry, Kind, NodeId, Reason, Token
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.votes import vote_of
 from quorate.protocols.fastpaxos.voting import FastVoting
-from quorate.protocols.log import HEADER_SIZE
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.preparing import Prepares
 from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Leader, PhaseOne, Preparing
+from quorate.protocols.shared.log import HEADER_SIZE
 
 
 class FastPrepares(Prepares):

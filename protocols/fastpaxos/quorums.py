@@ -6,7 +6,7 @@ them, to a coordinator that heard from a classic quorum only. With majorities as
 
 from functools import cache
 
-from quorate.protocols.quorum import majority
+from quorate.protocols.shared.quorum import majority
 
 
 def classic(count: int) -> int:

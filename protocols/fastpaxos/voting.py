@@ -11,10 +11,10 @@ from quorate.protocols.fastpaxos.picking import pick
 from quorate.protocols.fastpaxos.stage import Stage
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.votes import Value, Vote, fast_vote, stage_of
-from quorate.protocols.log import pack, packed_size, unpack_received
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.roles import Follower, Leader
 from quorate.protocols.multipaxos.slots import proposed_in
+from quorate.protocols.shared.log import pack, packed_size, unpack_received
 
 # Votes are told as runs of slots; a longer gap between two begins another message.
 GAP_MAX = 64

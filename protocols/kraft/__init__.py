@@ -2,7 +2,7 @@
 
 Sources: KIP-595 (the protocol), KIP-630 (snapshots), KIP-853 (membership), KIP-996 (pre-vote), KIP-1166 (high watermark in Fetch);
 for what Raft has too, Ongaro's thesis. Kafka's words: epoch is the term, high watermark the commit index, end offset the log's last
-index, voters and observers the voters and learners; the shared parts of protocols/terms keep Raft's.
+index, voters and observers the voters and learners; the shared parts of protocols/shared/voting keep Raft's.
 
 Phases of an epoch
     pre-vote      would a majority vote for me? with the current epoch      PreCandidate, in the old epoch (KIP-996)
@@ -14,7 +14,7 @@ Phases of an epoch
     end           a majority stopped fetching, the leader is removed        EndQuorumEpoch names who holds the most; that one
                   or hands over                                             asks for votes at once
 
-Messages (messages.py, protocols/terms/ballots, protocols/reads). All but those of reads carry the sender's epoch, votes as their term
+Messages (messages.py, shared/voting/ballots, shared/reads). All but those of reads carry the sender's epoch, votes as their term
     message           from -> to              when                                            carries
     PreVote           precandidate -> voters  no leader is heard any more                     last_index, last_term, priority
     PreVoteReply      any -> precandidate     at once; binds nobody                           asked: the question's epoch; granted
@@ -47,9 +47,9 @@ the snapshot and is learned from the leader.
 
 Invariants: epochs and the high watermark never fall; one leader per epoch; a majority has reached the high watermark; the log begins
 after a snapshot; what is committed at an offset is the same everywhere. Every rule that keeps them is one method, of rules.py or
-protocols/terms/rules.py.
+protocols/shared/voting/rules.py.
 
-Modules: engine (the transition table) over leading and fetching, which move entries; all else is shared with Raft (protocols/terms).
+Modules: engine (the transition table) over leading and fetching, which move entries; all else is shared with Raft (shared/voting).
 """
 
 from random import Random
@@ -58,7 +58,7 @@ from quorate.protocols.core import Configuration, Entry, Message, NodeId, Snapsh
 from quorate.protocols.kraft.engine import KRaft
 from quorate.protocols.kraft.options import KRaftOptions
 from quorate.protocols.kraft.rules import Rules
-from quorate.protocols.terms.ballots import HardState
+from quorate.protocols.shared.voting.ballots import HardState
 
 __all__ = ["HardState", "KRaft", "KRaftOptions", "Rules", "kraft"]
 

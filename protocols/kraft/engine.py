@@ -1,4 +1,4 @@
-"""The KRaft core: the transition table of what followers fetch. Elections, requests and the turn are those of protocols/terms/core.
+"""The KRaft core: the transition table of what followers fetch. Elections, requests and the turn are those of protocols/shared/voting/core.
 
 Rule kept here: nothing is sent under an epoch that this node created before that epoch and its own vote are durable; so a leader
 exists only with a durable epoch, and may answer fetches while its own log is being synced.
@@ -22,13 +22,13 @@ from quorate.protocols.kraft.messages import (
 from quorate.protocols.kraft.options import KRaftOptions
 from quorate.protocols.kraft.roles import Fetcher, Follower, KRaftState
 from quorate.protocols.kraft.rules import Rules
-from quorate.protocols.progress import CatchUp
-from quorate.protocols.snapshots import Snapshots
-from quorate.protocols.terms.ballots import HardState
-from quorate.protocols.terms.commit_tracker import CommitTracker
-from quorate.protocols.terms.core import TermCore
-from quorate.protocols.terms.handover import Handover
-from quorate.protocols.terms.roles import Leader
+from quorate.protocols.shared.progress import CatchUp
+from quorate.protocols.shared.snapshots import Snapshots
+from quorate.protocols.shared.voting.ballots import HardState
+from quorate.protocols.shared.voting.commit_tracker import CommitTracker
+from quorate.protocols.shared.voting.core import TermCore
+from quorate.protocols.shared.voting.handover import Handover
+from quorate.protocols.shared.voting.roles import Leader
 
 
 class KRaft(TermCore[Fetcher]):

@@ -10,9 +10,9 @@ from dataclasses import replace
 from quorate.protocols.core import COUNTER_BITS, NodeId
 from quorate.protocols.kraft.messages import Diverging, Fetch, Fetched, FetchSnapshot, SnapshotId
 from quorate.protocols.kraft.roles import Follower, KRaftState
-from quorate.protocols.log import unpack_run
-from quorate.protocols.snapshots import Snapshots
-from quorate.protocols.terms import core
+from quorate.protocols.shared.log import unpack_run
+from quorate.protocols.shared.snapshots import Snapshots
+from quorate.protocols.shared.voting import core
 
 
 class Fetching(core.Following):

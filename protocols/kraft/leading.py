@@ -1,5 +1,5 @@
 """A leader's work: tell everybody to fetch, park fetches and answer them, transfer snapshots, resign. KIP-595, KIP-630.
-What it counts is in protocols/terms/commit_tracker.
+What it counts is in protocols/shared/voting/commit_tracker.
 
 A fetch is parked until there are records, the high watermark moved, or a round began, which it does every heartbeat_ticks and
 for reads. Answers carry the round, and the fetches that follow them bring it back: that proves, for reads and the lease, that a
@@ -10,9 +10,9 @@ under way.
 from quorate.protocols.core import Entry, InvalidMessage, NodeId
 from quorate.protocols.kraft.messages import BeginQuorumEpoch, Diverging, EndQuorumEpoch, Fetch, Fetched, FetchSnapshot, SnapshotId
 from quorate.protocols.kraft.roles import Fetcher, KRaftLeader, KRaftState
-from quorate.protocols.log import pack
-from quorate.protocols.terms import core
-from quorate.protocols.terms.commit_tracker import CommitTracker
+from quorate.protocols.shared.log import pack
+from quorate.protocols.shared.voting import core
+from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 
 
 class Leading(core.Leading[Fetcher]):

@@ -1,5 +1,5 @@
-"""The messages of KRaft. Tags 100 to 149; those of elections (1 to 5) stand in protocols/terms/ballots, those of reads (13, 14) in
-protocols/reads; a tag is never reused.
+"""The messages of KRaft. Tags 100 to 149; those of elections (1 to 5) stand in protocols/shared/voting/ballots, those of reads (13, 14) in
+protocols/shared/reads; a tag is never reused.
 
 KIP-595 (Fetch, Begin- and EndQuorumEpoch), KIP-630 (snapshot id, FetchSnapshot), KIP-1166 (the high watermark in Fetch). An offset here is
 the index of the last entry that it covers, where Kafka's is the one after it.

@@ -1,9 +1,9 @@
-"""The figures of a KRaft node: those of terms (protocols/terms/options) and those of its fetches, in ticks and bytes."""
+"""The figures of a KRaft node: those of terms (protocols/shared/voting/options) and those of its fetches, in ticks and bytes."""
 
 from dataclasses import dataclass
 
-from quorate.protocols.options import require, require_positive
-from quorate.protocols.terms.options import TermOptions
+from quorate.protocols.shared.options import require, require_positive
+from quorate.protocols.shared.voting.options import TermOptions
 
 
 @dataclass(frozen=True, slots=True)

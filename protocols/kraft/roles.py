@@ -1,14 +1,14 @@
-"""What a KRaft follower knows, what its leader knows of it, and the state of a node; the other roles are those of protocols/terms."""
+"""What a KRaft follower knows, what its leader knows of it, and the state of a node; the other roles are in shared/voting."""
 
 from dataclasses import dataclass, field
 
 from quorate.protocols.kraft.messages import Fetch
 from quorate.protocols.kraft.options import KRaftOptions
 from quorate.protocols.kraft.rules import Rules
-from quorate.protocols.progress import CatchUp, SnapshotTransfer
-from quorate.protocols.terms import roles
-from quorate.protocols.terms.roles import Leader
-from quorate.protocols.terms.state import TermState
+from quorate.protocols.shared.progress import CatchUp, SnapshotTransfer
+from quorate.protocols.shared.voting import roles
+from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import TermState
 
 
 @dataclass(slots=True)

@@ -1,12 +1,12 @@
-"""Every safety rule of KRaft, each one method: those of epochs, votes, reads and membership on the page of protocols/terms/rules,
+"""Every safety rule of KRaft, each one method: those of epochs, votes, reads and membership on the page of protocols/shared/voting/rules,
 those of fetching here. A test switches one off by overriding it:
 
     class AcksBeforeSync(Rules):
         def acknowledged(self, log): return log.last
 """
 
-from quorate.protocols.log import Log
-from quorate.protocols.terms.rules import TermRules
+from quorate.protocols.shared.log import Log
+from quorate.protocols.shared.voting.rules import TermRules
 
 
 class Rules(TermRules):

@@ -9,7 +9,7 @@ mode is only as good as that timeout.
 from quorate.protocols.logship.roles import Primary
 from quorate.protocols.logship.shipping import Shipping
 from quorate.protocols.logship.state import State
-from quorate.protocols.progress import CatchUp
+from quorate.protocols.shared.progress import CatchUp
 
 
 class Committing:

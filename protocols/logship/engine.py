@@ -16,7 +16,6 @@ from quorate.protocols.core import (
     Status,
     Token,
 )
-from quorate.protocols.leader_based import NodeCore
 from quorate.protocols.logship.committing import Committing
 from quorate.protocols.logship.following import Following
 from quorate.protocols.logship.messages import Heartbeat, HeartbeatReply, Mismatch, Ship, Shipped, StartOver, TakeOver, Tenure
@@ -26,8 +25,9 @@ from quorate.protocols.logship.rules import Rules
 from quorate.protocols.logship.shipping import Shipping
 from quorate.protocols.logship.state import State
 from quorate.protocols.logship.succession import Succession
-from quorate.protocols.membership import LogMembership
-from quorate.protocols.state import check_term
+from quorate.protocols.shared.leader_based import NodeCore
+from quorate.protocols.shared.membership import LogMembership
+from quorate.protocols.shared.state import check_term
 
 _FROM_PRIMARY = (Ship, Heartbeat, StartOver)
 

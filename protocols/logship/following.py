@@ -5,10 +5,10 @@ whose log differs truncates it, rolls its state back, and says so.
 """
 
 from quorate.protocols.core import NodeId, Snapshot
-from quorate.protocols.log import unpack_run
 from quorate.protocols.logship.messages import Heartbeat, HeartbeatReply, Mismatch, Ship, Shipped, StartOver
 from quorate.protocols.logship.roles import UNALIGNED, Replica
 from quorate.protocols.logship.state import State
+from quorate.protocols.shared.log import unpack_run
 
 
 class Following:

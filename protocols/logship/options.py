@@ -1,8 +1,8 @@
-"""The figures of a log shipping node: those of every log (protocols/options), and whom a primary waits for, and how long."""
+"""The figures of a log shipping node: those of every log (protocols/shared/options), and whom a primary waits for, and how long."""
 
 from dataclasses import dataclass
 
-from quorate.protocols.options import LogOptions, require, require_positive
+from quorate.protocols.shared.options import LogOptions, require, require_positive
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,8 @@
 from dataclasses import dataclass, field
 
 from quorate.protocols.core import NodeId, Token
-from quorate.protocols.progress import CatchUp, Peer
-from quorate.protocols.state import LeaderRole
+from quorate.protocols.shared.progress import CatchUp, Peer
+from quorate.protocols.shared.state import LeaderRole
 
 UNALIGNED = -1
 

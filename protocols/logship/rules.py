@@ -6,8 +6,8 @@ None of them keeps an acknowledged write across a promotion by hand: there is no
 from collections.abc import Sequence
 
 from quorate.protocols.core import Entry, NodeId
-from quorate.protocols.log import Log
-from quorate.protocols.rules import ChangeRules
+from quorate.protocols.shared.log import Log
+from quorate.protocols.shared.rules import ChangeRules
 
 
 class Rules(ChangeRules):

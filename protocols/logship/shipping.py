@@ -6,12 +6,12 @@ lost ones show in the answers to heartbeats.
 """
 
 from quorate.protocols.core import Entry, Message, NodeId
-from quorate.protocols.log import pack
 from quorate.protocols.logship.messages import Heartbeat, HeartbeatReply, Mismatch, Ship, Shipped, StartOver
 from quorate.protocols.logship.roles import Primary
 from quorate.protocols.logship.state import State
-from quorate.protocols.membership import Followers
-from quorate.protocols.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, Pushing
+from quorate.protocols.shared.log import pack
+from quorate.protocols.shared.membership import Followers
+from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, Pushing
 
 
 class Shipping(Pushing, Followers[Primary]):

@@ -5,13 +5,13 @@ learns it from its primary, a primary counts anew.
 """
 
 from quorate.protocols.core import NOTHING, Configuration, Entry, Message, NodeId, Note, Progress, Snapshot, Status
-from quorate.protocols.log import Blobs
 from quorate.protocols.logship.messages import Tenure
 from quorate.protocols.logship.options import LogshipOptions
 from quorate.protocols.logship.roles import Heir, Primary, Replica, Retired, Role
 from quorate.protocols.logship.rules import Rules
-from quorate.protocols.progress import progress_of
-from quorate.protocols.state import LogState
+from quorate.protocols.shared.log import Blobs
+from quorate.protocols.shared.progress import progress_of
+from quorate.protocols.shared.state import LogState
 
 
 class State(LogState[Primary]):

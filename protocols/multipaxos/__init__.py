@@ -11,7 +11,7 @@ Phases of a ballot
     phase 2       one accept round per slot, alpha slots open, chosen in any order, applied in order                   Leader
     end           another is promised more (preempted), no quorum answers, hands over, or governs no slot any more
 
-Messages (messages.py, protocols/reads). All but Ask and those of reads carry the sender's ballot
+Messages (messages.py, protocols/shared/reads). All but Ask and those of reads carry the sender's ballot
     message         from -> to             when                                            carries
     Ask             asking -> acceptors    no leader is heard any more                     asked: the ballot promised; commit
     AskReply        any -> asking          at once; binds nobody                           asked, granted

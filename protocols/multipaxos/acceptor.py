@@ -4,12 +4,12 @@
 """
 
 from quorate.protocols.core import FAST, NUMBER_MAX, Entry, InvalidMessage, Message, NodeId, Reason, Snapshot, first_term, proposed_again
-from quorate.protocols.log import Blobs, pack, packed_size, unpack_received
 from quorate.protocols.multipaxos.messages import Accept, Accepted, Chosen, Heartbeat, HeartbeatReply, Preempted, Prepare, Promise
 from quorate.protocols.multipaxos.roles import Follower, Leader
 from quorate.protocols.multipaxos.state import State
-from quorate.protocols.progress import SnapshotTransfer
-from quorate.protocols.snapshots import Orphans
+from quorate.protocols.shared.log import Blobs, pack, packed_size, unpack_received
+from quorate.protocols.shared.progress import SnapshotTransfer
+from quorate.protocols.shared.snapshots import Orphans
 
 
 class Acceptor:

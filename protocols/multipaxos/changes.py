@@ -8,11 +8,11 @@ of the slots that are open at most two neighbouring configurations decide.
 from dataclasses import replace
 
 from quorate.protocols.core import Configuration, Entry
-from quorate.protocols.membership import Followers, Membership
 from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Leader
 from quorate.protocols.multipaxos.state import State
-from quorate.protocols.quorum import majority
+from quorate.protocols.shared.membership import Followers, Membership
+from quorate.protocols.shared.quorum import majority
 
 
 class Changes(Membership[Leader]):

@@ -2,16 +2,16 @@
 
 Paxos lets anybody prepare at any time; that alone is a livelock of duelling proposers. So: a node asks before it prepares (thesis 9.6),
 who hears a leader refuses (4.2.3), and who was preempted waits for a random time that doubles. The timers are those of
-protocols/election_timer.
+protocols/shared/election_timer.
 """
 
 from quorate.protocols.core import NodeId
-from quorate.protocols.election_timer import ElectionTimer
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.messages import Ask, AskReply
 from quorate.protocols.multipaxos.roles import Asking
 from quorate.protocols.multipaxos.state import State
-from quorate.protocols.quorum import granted_count, majority
+from quorate.protocols.shared.election_timer import ElectionTimer
+from quorate.protocols.shared.quorum import granted_count, majority
 
 # The random delay doubles up to this many times.
 BACKOFF_DOUBLINGS_MAX = 5

@@ -7,8 +7,6 @@ durable ballot, and may send accepts while its own votes are being synced.
 from random import Random
 
 from quorate.protocols.core import Configuration, Effects, Entry, InvalidMessage, Message, NodeId, Progress, Reason, Snapshot, Status, Token
-from quorate.protocols.leader_based import LeaderBasedCore
-from quorate.protocols.log import HEADER_SIZE
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.ballots import next_ballot
 from quorate.protocols.multipaxos.changes import Changes
@@ -36,9 +34,11 @@ from quorate.protocols.multipaxos.roles import Asking, Follower, Leader, Prepari
 from quorate.protocols.multipaxos.rules import Rules
 from quorate.protocols.multipaxos.state import State
 from quorate.protocols.multipaxos.turn import Turn
-from quorate.protocols.progress import progress_of
-from quorate.protocols.reads import ReadIndex, ReadIndexReply, Reads
-from quorate.protocols.state import check_term
+from quorate.protocols.shared.leader_based import LeaderBasedCore
+from quorate.protocols.shared.log import HEADER_SIZE
+from quorate.protocols.shared.progress import progress_of
+from quorate.protocols.shared.reads import ReadIndex, ReadIndexReply, Reads
+from quorate.protocols.shared.state import check_term
 
 
 class MultiPaxos(LeaderBasedCore[Leader]):

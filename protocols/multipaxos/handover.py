@@ -1,10 +1,10 @@
 """Leadership transfer between ballots: bring the target up to date, drop the lease, send TakeOver."""
 
 from quorate.protocols.core import Configuration, NodeId
-from quorate.protocols.handover import LeadershipTransfer
 from quorate.protocols.multipaxos.messages import TakeOver
 from quorate.protocols.multipaxos.roles import Leader
 from quorate.protocols.multipaxos.state import State
+from quorate.protocols.shared.handover import LeadershipTransfer
 
 
 class Handover(LeadershipTransfer):

@@ -5,15 +5,15 @@ to every follower. Lost accepts show in the answers to heartbeats; what a learne
 """
 
 from quorate.protocols.core import Entry, NodeId, proposed_again
-from quorate.protocols.log import pack, packed_size
-from quorate.protocols.membership import Followers
 from quorate.protocols.multipaxos.messages import Accept, Accepted, Chosen, Heartbeat, HeartbeatReply
 from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Leader
 from quorate.protocols.multipaxos.state import State
-from quorate.protocols.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, Pushing
-from quorate.protocols.quorum import reached
-from quorate.protocols.reads import Rounds
+from quorate.protocols.shared.log import pack, packed_size
+from quorate.protocols.shared.membership import Followers
+from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, Pushing
+from quorate.protocols.shared.quorum import reached
+from quorate.protocols.shared.reads import Rounds
 
 
 class Leading(Pushing, Rounds[Leader], Followers[Leader]):

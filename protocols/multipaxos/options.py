@@ -1,9 +1,9 @@
-"""The figures of a Multi-Paxos node: those of leases (protocols/options), and those of its slots and of its way to a ballot."""
+"""The figures of a Multi-Paxos node: those of leases (protocols/shared/options), and those of its slots and of its way to a ballot."""
 
 from dataclasses import dataclass
 
-from quorate.protocols.log import HEADER_SIZE
-from quorate.protocols.options import LeaseOptions, require, require_positive
+from quorate.protocols.shared.log import HEADER_SIZE
+from quorate.protocols.shared.options import LeaseOptions, require, require_positive
 
 
 @dataclass(frozen=True, slots=True)

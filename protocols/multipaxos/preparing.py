@@ -5,12 +5,12 @@
 """
 
 from quorate.protocols.core import Configuration, Entry, NodeId
-from quorate.protocols.log import unpack_votes
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.messages import Prepare, Promise
 from quorate.protocols.multipaxos.roles import Leader, PhaseOne, Preparing
 from quorate.protocols.multipaxos.state import State
-from quorate.protocols.quorum import majority
+from quorate.protocols.shared.log import unpack_votes
+from quorate.protocols.shared.quorum import majority
 
 
 class Prepares:

@@ -6,12 +6,12 @@ chosen counts, and is applied, as far as it has no gap ("Paxos Made Simple", 3).
 """
 
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, NodeId, Reason, proposed_again
-from quorate.protocols.log import HEADER_SIZE
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.preparing import Prepares
 from quorate.protocols.multipaxos.roles import Leader
 from quorate.protocols.multipaxos.state import State
-from quorate.protocols.quorum import majority
+from quorate.protocols.shared.log import HEADER_SIZE
+from quorate.protocols.shared.quorum import majority
 
 
 class Proposals:

@@ -4,8 +4,8 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from quorate.protocols.core import Entry, NodeId, Token
-from quorate.protocols.leadership import Leadership
-from quorate.protocols.progress import Peer
+from quorate.protocols.shared.leadership import Leadership
+from quorate.protocols.shared.progress import Peer
 
 
 @dataclass(slots=True)

@@ -8,8 +8,8 @@ Malkhi & Zhou, "Reconfiguring a State Machine" (2010) for alpha; Ongaro's thesis
 from collections.abc import Mapping, Sequence
 
 from quorate.protocols.core import Configuration, Entry, Snapshot
-from quorate.protocols.quorum import granted_count
-from quorate.protocols.rules import ElectionRules
+from quorate.protocols.shared.quorum import granted_count
+from quorate.protocols.shared.rules import ElectionRules
 
 
 class Rules(ElectionRules):

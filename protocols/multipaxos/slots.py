@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from quorate.protocols.core import FAST, PROPOSED_AGAIN, Entry, Kind, first_term
-from quorate.protocols.log import packed_size
+from quorate.protocols.shared.log import packed_size
 
 
 def proposed_in(entry: Entry | None, ballot: int) -> bool:

@@ -9,13 +9,13 @@ from collections.abc import Iterable
 from random import Random
 
 from quorate.protocols.core import Configuration, Entry, Message, NodeId, Note, Snapshot, original
-from quorate.protocols.leadership import ElectedState
 from quorate.protocols.multipaxos.messages import Promised
 from quorate.protocols.multipaxos.options import MultiPaxosOptions
 from quorate.protocols.multipaxos.roles import Follower, Leader, Role
 from quorate.protocols.multipaxos.rules import Rules
 from quorate.protocols.multipaxos.slots import Slots
-from quorate.protocols.state import check_term, lived_before
+from quorate.protocols.shared.leadership import ElectedState
+from quorate.protocols.shared.state import check_term, lived_before
 
 
 class State(ElectedState[Leader]):

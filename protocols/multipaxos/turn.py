@@ -4,7 +4,6 @@ Everything that arrived in a turn shares one batch in the log and one accept per
 """
 
 from quorate.protocols.core import FAST, Effects, original
-from quorate.protocols.log import pack
 from quorate.protocols.multipaxos.acceptor import Acceptor
 from quorate.protocols.multipaxos.changes import Changes
 from quorate.protocols.multipaxos.handover import Handover
@@ -13,7 +12,8 @@ from quorate.protocols.multipaxos.messages import Chosen
 from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Follower, Leader
 from quorate.protocols.multipaxos.state import State
-from quorate.protocols.reads import Reads
+from quorate.protocols.shared.log import pack
+from quorate.protocols.shared.reads import Reads
 
 
 class Turn:

@@ -9,7 +9,7 @@ Phases of a term
     replication   probe, then pipeline, or snapshot            Leader (3.5, 10.2.1, 5)
     end           no quorum answers (6.2), a higher term is heard, the leader is removed (4.2.2) or hands over (3.10)
 
-Messages (messages.py, protocols/terms/ballots, protocols/reads). All but those of reads carry the sender's term
+Messages (messages.py, protocols/shared/voting/ballots, protocols/shared/reads). All but those of reads carry the sender's term
     message         from -> to              when                                               carries
     PreVote         precandidate -> voters  no leader is heard any more                        last_index, last_term, priority
     PreVoteReply    any -> precandidate     at once; binds nobody                              asked: the question's term; granted
@@ -34,7 +34,7 @@ Invariants: at most one leader per term; a leader never overwrites its own log; 
 there; a leader's log holds every committed entry; what is applied at an index is the same everywhere (figure 3.2).
 Every rule that keeps them is one method in rules.py.
 
-Modules: engine (the transition table) over leading and following, which move entries; all else is shared with KRaft (protocols/terms).
+Modules: engine (the transition table) over leading and following, which move entries; all else is shared with KRaft (shared/voting).
 """
 
 from random import Random

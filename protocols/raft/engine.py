@@ -1,4 +1,4 @@
-"""The Raft core: the transition table of what a leader pushes. Elections, requests and the turn are those of protocols/terms/core.
+"""The Raft core: the transition table of what a leader pushes. Elections, requests and the turn are those of protocols/shared/voting/core.
 
 Rule kept here: nothing is sent under a term that this node created before that term and its own vote are durable; so a leader
 exists only with a durable term, and may send appends while its own log is being synced.
@@ -7,18 +7,18 @@ exists only with a durable term, and may send appends while its own log is being
 from random import Random
 
 from quorate.protocols.core import Configuration, Entry, InvalidMessage, Message, NodeId, Snapshot
-from quorate.protocols.progress import CatchUp, Peer
 from quorate.protocols.raft.following import Following
 from quorate.protocols.raft.leading import Leading
 from quorate.protocols.raft.messages import Append, Appended, Commit, HardState, Heartbeat, HeartbeatReply, Rejected, TimeoutNow
 from quorate.protocols.raft.options import RaftOptions
 from quorate.protocols.raft.roles import Follower, RaftState
 from quorate.protocols.raft.rules import Rules
-from quorate.protocols.snapshots import Snapshots
-from quorate.protocols.terms.commit_tracker import CommitTracker
-from quorate.protocols.terms.core import TermCore
-from quorate.protocols.terms.handover import Handover
-from quorate.protocols.terms.roles import Leader
+from quorate.protocols.shared.progress import CatchUp, Peer
+from quorate.protocols.shared.snapshots import Snapshots
+from quorate.protocols.shared.voting.commit_tracker import CommitTracker
+from quorate.protocols.shared.voting.core import TermCore
+from quorate.protocols.shared.voting.handover import Handover
+from quorate.protocols.shared.voting.roles import Leader
 
 
 class Raft(TermCore[Peer]):

@@ -4,11 +4,11 @@ AppendEntries with the log matching check and conflict hints (thesis 3.5); a suf
 """
 
 from quorate.protocols.core import InvalidMessage, NodeId
-from quorate.protocols.log import unpack_run
 from quorate.protocols.raft.messages import Append, Appended, Commit, Heartbeat, HeartbeatReply, Rejected
 from quorate.protocols.raft.roles import Follower, RaftState
-from quorate.protocols.snapshots import Snapshots
-from quorate.protocols.terms import core
+from quorate.protocols.shared.log import unpack_run
+from quorate.protocols.shared.snapshots import Snapshots
+from quorate.protocols.shared.voting import core
 
 
 class Following(core.Following):

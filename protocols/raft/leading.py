@@ -1,17 +1,17 @@
-"""A leader's work: replicate, and hear what became of it; heartbeat rounds. What it counts is in protocols/terms/commit_tracker.
+"""A leader's work: replicate, and hear what became of it; heartbeat rounds. What it counts is in protocols/shared/voting/commit_tracker.
 
 Appends are pipelined per follower (thesis 10.2.1) and leave before our own log is durable. A batch is packed once: the same
 bytes go to the log and to every follower that is where the batch starts. Lost appends show in the answers to heartbeats.
 """
 
 from quorate.protocols.core import Entry, NodeId
-from quorate.protocols.log import pack
-from quorate.protocols.progress import PROBE, REPLICATE, SNAPSHOT, Peer, Pushing
 from quorate.protocols.raft.messages import Append, Appended, Commit, Heartbeat, HeartbeatReply, Rejected
 from quorate.protocols.raft.roles import RaftLeader, RaftState
-from quorate.protocols.terms import core
-from quorate.protocols.terms.commit_tracker import CommitTracker
-from quorate.protocols.terms.handover import Handover
+from quorate.protocols.shared.log import pack
+from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, Peer, Pushing
+from quorate.protocols.shared.voting import core
+from quorate.protocols.shared.voting.commit_tracker import CommitTracker
+from quorate.protocols.shared.voting.handover import Handover
 
 
 class Leading(Pushing, core.Leading[Peer]):

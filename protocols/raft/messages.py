@@ -1,15 +1,15 @@
-"""The messages of Raft. Tags 1 to 49 are Raft's (1 to 5, of elections, stand in protocols/terms/ballots; 13 and 14, of reads,
-in protocols/reads); a tag is never reused.
+"""The messages of Raft. Tags 1 to 49 are Raft's (1 to 5, of elections, stand in protocols/shared/voting/ballots; 13 and 14, of reads,
+in protocols/shared/reads); a tag is never reused.
 
 Ongaro & Ousterhout 2014, figure 2; thesis 3.10 (TimeoutNow).
 """
 
 from quorate.protocols.core import Message, message
-from quorate.protocols.terms.ballots import HardState as HardState
-from quorate.protocols.terms.ballots import PreVote as PreVote
-from quorate.protocols.terms.ballots import PreVoteReply as PreVoteReply
-from quorate.protocols.terms.ballots import Vote as Vote
-from quorate.protocols.terms.ballots import VoteReply as VoteReply
+from quorate.protocols.shared.voting.ballots import HardState as HardState
+from quorate.protocols.shared.voting.ballots import PreVote as PreVote
+from quorate.protocols.shared.voting.ballots import PreVoteReply as PreVoteReply
+from quorate.protocols.shared.voting.ballots import Vote as Vote
+from quorate.protocols.shared.voting.ballots import VoteReply as VoteReply
 
 
 @message(6)

@@ -1,11 +1,11 @@
-"""The figures of a Raft node: those of terms (protocols/terms/options) and those of its pipeline, in messages and bytes."""
+"""The figures of a Raft node: those of terms (protocols/shared/voting/options) and those of its pipeline, in messages and bytes."""
 
 from dataclasses import dataclass
 
-from quorate.protocols.options import require_positive
-from quorate.protocols.terms.options import NEVER_ELECTED as NEVER_ELECTED
-from quorate.protocols.terms.options import NO_PRIORITY as NO_PRIORITY
-from quorate.protocols.terms.options import TermOptions
+from quorate.protocols.shared.options import require_positive
+from quorate.protocols.shared.voting.options import NEVER_ELECTED as NEVER_ELECTED
+from quorate.protocols.shared.voting.options import NO_PRIORITY as NO_PRIORITY
+from quorate.protocols.shared.voting.options import TermOptions
 
 
 @dataclass(frozen=True, slots=True)

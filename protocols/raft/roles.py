@@ -1,15 +1,15 @@
-"""What a Raft follower knows, and the state of a Raft node; the other roles are those of protocols/terms."""
+"""What a Raft follower knows, and the state of a Raft node; the other roles are those of protocols/shared/voting."""
 
 from dataclasses import dataclass
 
-from quorate.protocols.progress import Peer
 from quorate.protocols.raft.options import RaftOptions
 from quorate.protocols.raft.rules import Rules
-from quorate.protocols.terms import roles
-from quorate.protocols.terms.roles import Candidate as Candidate
-from quorate.protocols.terms.roles import Leader
-from quorate.protocols.terms.roles import PreCandidate as PreCandidate
-from quorate.protocols.terms.state import TermState
+from quorate.protocols.shared.progress import Peer
+from quorate.protocols.shared.voting import roles
+from quorate.protocols.shared.voting.roles import Candidate as Candidate
+from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.roles import PreCandidate as PreCandidate
+from quorate.protocols.shared.voting.state import TermState
 
 
 @dataclass(slots=True)

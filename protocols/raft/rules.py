@@ -1,4 +1,4 @@
-"""Every safety rule of Raft, each one method: those of terms, votes, reads and membership on the page of protocols/terms/rules,
+"""Every safety rule of Raft, each one method: those of terms, votes, reads and membership on the page of protocols/shared/voting/rules,
 those of replication here.
 
 The engine asks these and nobody else, so a test can switch off exactly one safeguard by overriding one method, and show
@@ -14,8 +14,8 @@ the invariant that breaks without it:
 from collections.abc import Sequence
 
 from quorate.protocols.core import Entry
-from quorate.protocols.log import Log
-from quorate.protocols.terms.rules import TermRules
+from quorate.protocols.shared.log import Log
+from quorate.protocols.shared.voting.rules import TermRules
 
 
 class Rules(TermRules):

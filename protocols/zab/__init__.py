@@ -18,7 +18,7 @@ cut one way, or not between all (election.py says more). And a leader stays whil
 election_ticks counts, as in ZooKeeper's LearnerHandler.synced(). There a proposal that waits too long for its acknowledgement closes the
 link all the same; here a slow disk delays commits, and ends no leadership.
 
-Messages (messages.py, protocols/reads). F: on the FIFO channel, in order: each with its link and sequence, and what was received
+Messages (messages.py, protocols/shared/reads). F: on the FIFO channel, in order: each with its link and sequence, and what was received
       message         from -> to           when                                             carries
       Notification    looking -> voters    its vote changed, and again ever more seldom;    state of the sender, round of the election;
                                            others answer one who looks; a leader invites    leader voted for or followed, with number,
@@ -53,7 +53,7 @@ Reads: a leader confirms its commit index by a round of pings, sent after the re
 answers follows its epoch and had accepted none later. No no-op is proposed, and followers ask the leader for the index. The lease
 is that of Raft here: after a pong a voter accepts no later epoch for lease_ticks and a tenth, and none for as long after a restart.
 
-Membership: changes as protocols/membership has them. The configuration in force is the log's latest, from its proposal on; an
+Membership: changes as protocols/shared/membership has them. The configuration in force is the log's latest, from its proposal on; an
 established leader has committed all that was before it, and its current epoch at a quorum shuts out leaders who have not.
 
 Invariants (III; each rule that keeps them is one method in rules.py): at most one established leader per epoch; commits in zxid

@@ -6,8 +6,8 @@ When `Discovery.failed` says why it cannot lead, the node returns to the electio
 """
 
 from quorate.protocols.core import InvalidMessage, NodeId
-from quorate.protocols.election_timer import Promises
-from quorate.protocols.state import check_term
+from quorate.protocols.shared.election_timer import Promises
+from quorate.protocols.shared.state import check_term
 from quorate.protocols.zab.leading import Leading
 from quorate.protocols.zab.messages import AckEpoch, AckNewLeader, Closed, FollowerInfo, LeaderInfo
 from quorate.protocols.zab.roles import BROADCAST, DISCOVERY, SYNC, Leader, Peer

@@ -7,12 +7,12 @@ channel; whatever breaks a channel, or a leader's claim, leads back to the elect
 from random import Random
 
 from quorate.protocols.core import Configuration, Effects, Entry, Message, NodeId, Progress, Reason, Snapshot, Status, Token
-from quorate.protocols.election_timer import Promises
-from quorate.protocols.leader_based import LeaderBasedCore
-from quorate.protocols.membership import LogMembership
-from quorate.protocols.progress import progress_of
-from quorate.protocols.reads import ReadIndex, ReadIndexReply, Reads
-from quorate.protocols.snapshots import Snapshots
+from quorate.protocols.shared.election_timer import Promises
+from quorate.protocols.shared.leader_based import LeaderBasedCore
+from quorate.protocols.shared.membership import LogMembership
+from quorate.protocols.shared.progress import progress_of
+from quorate.protocols.shared.reads import ReadIndex, ReadIndexReply, Reads
+from quorate.protocols.shared.snapshots import Snapshots
 from quorate.protocols.zab.discovery import Discovery
 from quorate.protocols.zab.election import Elections
 from quorate.protocols.zab.following import Following

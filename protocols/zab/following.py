@@ -6,11 +6,11 @@ When `channel.broken` is set the node returns to the election; `anew` asks for a
 """
 
 from quorate.protocols.core import COUNTER_BITS, InvalidMessage, Message, NodeId, Snapshot
-from quorate.protocols.election_timer import Promises
-from quorate.protocols.fifo import Channel
-from quorate.protocols.log import unpack_run
-from quorate.protocols.snapshots import Snapshots
-from quorate.protocols.state import check_term
+from quorate.protocols.shared.election_timer import Promises
+from quorate.protocols.shared.fifo import Channel
+from quorate.protocols.shared.log import unpack_run
+from quorate.protocols.shared.snapshots import Snapshots
+from quorate.protocols.shared.state import check_term
 from quorate.protocols.zab.messages import (
     Ack,
     AckEpoch,

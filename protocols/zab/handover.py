@@ -5,7 +5,7 @@ it and this node follows too. No election: whoever leads is checked in discovery
 """
 
 from quorate.protocols.core import NodeId
-from quorate.protocols.handover import LeadershipTransfer
+from quorate.protocols.shared.handover import LeadershipTransfer
 from quorate.protocols.zab.following import opened_by
 from quorate.protocols.zab.messages import HandOver
 from quorate.protocols.zab.roles import Leader

@@ -5,12 +5,12 @@ packed once: the same bytes go to the log and to every follower that is where th
 """
 
 from quorate.protocols.core import Entry, NodeId
-from quorate.protocols.fifo import Channel
-from quorate.protocols.log import pack
-from quorate.protocols.membership import Followers
-from quorate.protocols.progress import CatchUp, SnapshotTransfer
-from quorate.protocols.quorum import reached
-from quorate.protocols.reads import Rounds
+from quorate.protocols.shared.fifo import Channel
+from quorate.protocols.shared.log import pack
+from quorate.protocols.shared.membership import Followers
+from quorate.protocols.shared.progress import CatchUp, SnapshotTransfer
+from quorate.protocols.shared.quorum import reached
+from quorate.protocols.shared.reads import Rounds
 from quorate.protocols.zab.election import Elections
 from quorate.protocols.zab.following import Following
 from quorate.protocols.zab.messages import (

@@ -1,6 +1,7 @@
 """The messages of ZAB, and what it persists besides entries. Tags 50 to 79 are ZAB's; a tag is never reused.
 
-Those whose first fields are `link, sequence, received` travel on FIFO channels (protocols/fifo); `received` confirms the other direction.
+Those whose first fields are `link, sequence, received` travel on FIFO channels (protocols/shared/fifo); `received` confirms the other
+direction.
 Junqueira, Reed & Serafini, DSN 2011, section V; the election is ZooKeeper's fast leader election.
 """
 

@@ -1,4 +1,4 @@
-"""The figures of a ZAB node: those of leases (protocols/options), and those of its election and its channels.
+"""The figures of a ZAB node: those of leases (protocols/shared/options), and those of its election and its channels.
 
 In ZooKeeper's words: election_ticks is syncLimit, discovery_ticks initLimit, settle_ticks finalizeWait, and half of
 heartbeat_ticks is its tick.
@@ -6,7 +6,7 @@ heartbeat_ticks is its tick.
 
 from dataclasses import dataclass
 
-from quorate.protocols.options import LeaseOptions, require, require_positive
+from quorate.protocols.shared.options import LeaseOptions, require, require_positive
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,9 @@
 from dataclasses import dataclass, field
 
 from quorate.protocols.core import NodeId
-from quorate.protocols.fifo import Channel
-from quorate.protocols.leadership import Leadership
-from quorate.protocols.progress import CatchUp, SnapshotTransfer
+from quorate.protocols.shared.fifo import Channel
+from quorate.protocols.shared.leadership import Leadership
+from quorate.protocols.shared.progress import CatchUp, SnapshotTransfer
 from quorate.protocols.zab.messages import AckEpoch, Notification
 
 DISCOVERY, SYNC, BROADCAST = "discovery", "synchronization", "broadcast"

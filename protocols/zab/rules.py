@@ -7,9 +7,9 @@ the invariant that breaks without it. Steps: Junqueira, Reed & Serafini, DSN 201
 from collections.abc import Collection, Sequence
 
 from quorate.protocols.core import Configuration, NodeId
-from quorate.protocols.fifo import Channel
-from quorate.protocols.log import Log
-from quorate.protocols.rules import LeaseRules
+from quorate.protocols.shared.fifo import Channel
+from quorate.protocols.shared.log import Log
+from quorate.protocols.shared.rules import LeaseRules
 
 
 class Rules(LeaseRules):

@@ -7,8 +7,8 @@ index starts at the snapshot. An entry's term is the epoch of its zxid, its inde
 from random import Random
 
 from quorate.protocols.core import COUNTER_BITS, Configuration, Entry, Message, NodeId, Note, Snapshot
-from quorate.protocols.leadership import ElectedState
-from quorate.protocols.state import LogState, lived_before
+from quorate.protocols.shared.leadership import ElectedState
+from quorate.protocols.shared.state import LogState, lived_before
 from quorate.protocols.zab.messages import Epochs, FollowerInfo
 from quorate.protocols.zab.options import ZabOptions
 from quorate.protocols.zab.roles import BROADCAST, Ballot, Follower, Leader, Looking, Role

@@ -3,10 +3,10 @@
 Everything that arrived in a turn shares one batch in the log and one proposal per follower; its entries are packed once.
 """
 
-from quorate.protocols.membership import LogMembership
-from quorate.protocols.outcomes import Outcomes, take_removed
-from quorate.protocols.reads import Reads
-from quorate.protocols.snapshots import Snapshots
+from quorate.protocols.shared.membership import LogMembership
+from quorate.protocols.shared.outcomes import Outcomes, take_removed
+from quorate.protocols.shared.reads import Reads
+from quorate.protocols.shared.snapshots import Snapshots
 from quorate.protocols.zab.discovery import Discovery
 from quorate.protocols.zab.following import Following
 from quorate.protocols.zab.handover import Handover

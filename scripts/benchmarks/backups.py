@@ -24,8 +24,8 @@ from statistics import mean
 import uvloop
 
 from quorate import Client, connect
+from quorate.cluster.kv import commands
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.service import commands
 from scripts.benchmarks.processes import cpu_seconds
 
 VALUE = b"v" * 100

@@ -10,9 +10,9 @@ from pathlib import Path
 from benchmarks.cluster import MEMBERS, Cluster
 from benchmarks.http import call, samples
 from benchmarks.processes import Children
-from quorate.cluster.compare.engines import REFERENCE
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.testkit.comparison.engines import REFERENCE
 
 ROOT = Path(__file__).resolve().parents[2]
 NODE = (sys.executable, "-m", "quorate.cluster.cli.main", "node", "--config")

@@ -23,7 +23,7 @@ from benchmarks.options import LOCK_CLIENTS, LOCK_OPS, QUORATE_OPS, Options
 from benchmarks.processes import BenchError, Children, LoadGenerator
 from benchmarks.quorate_cluster import CLIENT, Quorate, environment, system_name
 from benchmarks.report import Report
-from quorate.cluster.compare.engines import REFERENCE, elects
+from quorate.testkit.comparison.engines import REFERENCE, elects
 
 WARM_UP_IN_FLIGHT = 64
 VERIFY_WITHIN_S = 120.0

@@ -17,12 +17,12 @@ from statistics import median
 import uvloop
 
 from quorate import Client, Credentials, connect
-from quorate.cluster.access.changes import Change
-from quorate.cluster.access.rights import Grant
 from quorate.cluster.client.access import AccessAdministration
+from quorate.cluster.kv.commands import prefix
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.service.commands import prefix
-from quorate.cluster.tls import authority
+from quorate.cluster.security.access.changes import Change
+from quorate.cluster.security.access.rights import Grant
+from quorate.cluster.security.tls import authority
 from quorate.services import Verb
 
 IN_FLIGHT = (1, 64, 256)

@@ -40,11 +40,11 @@ from benchmarks.quorate_cluster import Quorate
 from quorate import QuorateError, connect
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.testkit.databases import servers
 from quorate.transactions import Coordinator, Database, Outcome, RolledBack
-from quorate.transactions.databases import servers
-from quorate.transactions.databases.dialect import CONNECTIONS_MAX
-from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.client.log import CoordinatorLog
 from quorate.transactions.records import GROUP, Branch, BranchState, Mode
+from quorate.transactions.sql.dialect import CONNECTIONS_MAX
 
 ACCOUNTS = 10_000
 """So many that two transactions hardly ever want the same row."""

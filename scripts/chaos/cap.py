@@ -25,10 +25,10 @@ from copies import Copies
 from laboratory import Laboratory, run, table
 
 from quorate import Client, QuorateError
-from quorate.cluster.chaos.vocabulary import parse
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.verify.recorded_client import RecordedClient
-from quorate.cluster.verify.verdict import Answer, Verdict
+from quorate.testkit.chaos.faults.vocabulary import parse
+from quorate.testkit.checkers.histories.recorded_client import RecordedClient
+from quorate.testkit.checkers.verdict import Answer, Verdict
 
 KEY, PATIENCE_S = "who-was-here", 3.0
 

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 
 from quorate import Gossip
 from quorate.primitives.gossip.sockets import Sockets
-from quorate.protocols.simulation.shapes import isolate
+from quorate.testkit.engine_simulator.faults.shapes import isolate
 
 CONVERGED_S = 60.0
 """Far more than it takes."""

@@ -16,8 +16,8 @@ import time
 
 from laboratory import Laboratory, run, table
 
-from quorate.cluster.chaos.vocabulary import parse
-from quorate.cluster.verify.verdict import Verdict
+from quorate.testkit.chaos.faults.vocabulary import parse
+from quorate.testkit.checkers.verdict import Verdict
 
 PHASES = ("", "jitter 20ms±15ms", "jitter 30ms±30ms --dist pareto", "")
 

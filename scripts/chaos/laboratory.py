@@ -20,17 +20,17 @@ from pathlib import Path
 from random import Random
 
 from quorate import Client, QuorateError
-from quorate.cluster.chaos.injector import FaultInjector
-from quorate.cluster.chaos.links import control_address
+from quorate.clock import BootClock
 from quorate.cluster.local import LocalCluster, NotReady
 from quorate.cluster.local.cluster import READY_S
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.runtime.clock import BootClock
-from quorate.cluster.verify.checks import check
-from quorate.cluster.verify.recorded_client import RecordedClient
-from quorate.cluster.verify.recorder import Recorder
-from quorate.cluster.verify.verdict import Budget, Verdict
 from quorate.protocols.engines import ENGINES
+from quorate.testkit.chaos.faults.injector import FaultInjector
+from quorate.testkit.chaos.faults.links import control_address
+from quorate.testkit.checkers.checks import check
+from quorate.testkit.checkers.histories.recorded_client import RecordedClient
+from quorate.testkit.checkers.histories.recorder import Recorder
+from quorate.testkit.checkers.verdict import Budget, Verdict
 
 KEYS = 8
 """Half of the calls meet at the first of them; the others spread over all."""

@@ -14,8 +14,8 @@ import time
 
 from laboratory import Laboratory, run, table
 
-from quorate.cluster.chaos.vocabulary import parse
-from quorate.cluster.verify.verdict import Verdict
+from quorate.testkit.chaos.faults.vocabulary import parse
+from quorate.testkit.checkers.verdict import Verdict
 
 CALM_S = 1.0
 """Before and after, so that the gap has two ends."""

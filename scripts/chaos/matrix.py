@@ -25,15 +25,16 @@ from pathlib import Path
 from laboratory import table
 
 from quorate import QuorateError
-from quorate.cluster.chaos import liveness, scenario_files
-from quorate.cluster.chaos.execution import execute
-from quorate.cluster.chaos.record import RunRecord
-from quorate.cluster.chaos.recording import away
-from quorate.cluster.chaos.run import HISTORY, INTERRUPTED, STATES_MAX, RunOptions
-from quorate.cluster.chaos.schedule import schedule
-from quorate.cluster.chaos.units import long_duration_ms
-from quorate.cluster.verify.verdict import Budget
 from quorate.protocols.engines import ENGINES
+from quorate.testkit.chaos import scenario_files
+from quorate.testkit.chaos.checks import liveness
+from quorate.testkit.chaos.execution import execute
+from quorate.testkit.chaos.faults.units import long_duration_ms
+from quorate.testkit.chaos.record import RunRecord
+from quorate.testkit.chaos.recording import away
+from quorate.testkit.chaos.run import HISTORY, INTERRUPTED, STATES_MAX, RunOptions
+from quorate.testkit.chaos.schedule import schedule
+from quorate.testkit.checkers.verdict import Budget
 
 CHECK_S = 120.0
 SCENARIOS = [name for name in scenario_files.names() if not scenario_files.named(name).expect.control]

@@ -15,8 +15,8 @@ import time
 
 from laboratory import Laboratory, run, table
 
-from quorate.cluster.chaos.vocabulary import parse
-from quorate.cluster.verify.verdict import Verdict
+from quorate.testkit.chaos.faults.vocabulary import parse
+from quorate.testkit.checkers.verdict import Verdict
 
 PHASES = ("reorder 20% 30ms", "duplicate 20%", "reorder 20% 30ms + duplicate 10% + drop 5%")
 

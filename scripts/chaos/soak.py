@@ -19,9 +19,9 @@ from random import Random
 from laboratory import Laboratory, run
 
 from quorate import QuorateError, connect
-from quorate.cluster.chaos.source_facts import held
-from quorate.cluster.chaos.vocabulary import parse
-from quorate.cluster.verify.verdict import Answer, Verdict
+from quorate.testkit.chaos.faults.vocabulary import parse
+from quorate.testkit.chaos.source_facts import held
+from quorate.testkit.checkers.verdict import Answer, Verdict
 
 FAULTS = (
     "isolate leader",

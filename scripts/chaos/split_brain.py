@@ -17,10 +17,10 @@ import asyncio
 from laboratory import Laboratory, run, table
 
 from quorate import Client, QuorateError, connect
-from quorate.cluster.chaos.vocabulary import parse
-from quorate.cluster.verify.recorded_client import RecordedClient
-from quorate.cluster.verify.verdict import Verdict
 from quorate.protocols.core import PromoteByHand
+from quorate.testkit.chaos.faults.vocabulary import parse
+from quorate.testkit.checkers.histories.recorded_client import RecordedClient
+from quorate.testkit.checkers.verdict import Verdict
 
 PATIENCE_S = 5.0
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from pictures import picture
 
 from quorate import Breaker, BreakerOpen, ManualClock
-from quorate.cluster.verify.report.svg import axis, box, text
+from quorate.testkit.reports.svg import axis, box, text
 
 PAGE = Path(__file__).parents[2] / "docs" / "breakers.svg"
 STEP_S = 0.5

@@ -9,10 +9,10 @@ ever gets. The one that is cut off gives up; should it still write, the resource
 
 from dataclasses import dataclass
 
-from quorate.cluster.compare.engines import electorate
-from quorate.protocols.simulation.measuring.agreement import settled
-from quorate.protocols.simulation.schedule import SECOND
-from quorate.protocols.simulation.shapes import minority
+from quorate.testkit.comparison.engines import electorate
+from quorate.testkit.engine_simulator.faults.shapes import minority
+from quorate.testkit.engine_simulator.measuring.agreement import settled
+from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 NODES = 5
 SEED = 1

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from markupsafe import Markup
 
-from quorate.cluster.verify.report.svg import axis, element, figure, group, line, text
 from quorate.protocols.gossip import Status
-from quorate.protocols.simulation.gossip import GossipWorld
+from quorate.testkit.engine_simulator.gossip import GossipWorld
+from quorate.testkit.reports.svg import axis, element, figure, group, line, text
 
 NODES = [f"n{number:02}" for number in range(100)]
 VICTIM = "n50"

@@ -9,7 +9,7 @@ from pathlib import Path
 from pictures import picture
 
 from quorate import Ring
-from quorate.cluster.verify.report.svg import element, text
+from quorate.testkit.reports.svg import element, text
 
 PAGE = Path(__file__).parents[2] / "docs" / "hashing.svg"
 NODES = ("a", "b", "c")

@@ -13,8 +13,8 @@ from bisect import bisect_left
 from typing import NamedTuple
 
 from quorate import LimiterCutOff, SharedLimiter
-from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
-from quorate.protocols.simulation.schedule import SECOND
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 
 RATE = 100
 PROCESSES = 5

@@ -6,7 +6,7 @@ python scripts/primitives/limits_picture.py
 from pathlib import Path
 
 from quorate import Limiter, ManualClock
-from quorate.cluster.verify.report.svg import axis, box, element, figure, line, text
+from quorate.testkit.reports.svg import axis, box, element, figure, line, text
 
 PAGE = Path(__file__).parents[2] / "docs" / "limits.svg"
 COUNT = 10

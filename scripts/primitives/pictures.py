@@ -1,6 +1,6 @@
 """How the pictures of hashing and breakers look: on light and dark pages, and without colours."""
 
-from quorate.cluster.verify.report.svg import element, figure
+from quorate.testkit.reports.svg import element, figure
 
 STYLE = """
 text { font: 12px ui-monospace, monospace; fill: #1c232b; } .tick { font-size: 11px; fill: #4d5966; } .page { fill: #ffffff; }

@@ -17,8 +17,8 @@ from pathlib import Path
 import asyncpg
 
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.wire.errors import QuorateError
-from quorate.transactions.databases.servers import PostgreSQL, Server, running
+from quorate.errors import QuorateError
+from quorate.testkit.databases.servers import PostgreSQL, Server, running
 
 BALANCE = 1_000
 VOTE_S = 0.5

@@ -19,10 +19,10 @@ from statistics import quantiles
 import uvloop
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.testkit.databases.servers import PostgreSQL, running
 from quorate.transactions import Outbox, OutboxMessage
-from quorate.transactions.databases.connections import Connections
-from quorate.transactions.databases.servers import PostgreSQL, running
 from quorate.transactions.outbox.relay import RelaySettings
+from quorate.transactions.sql.connections import Connections
 
 BACKLOG = 30_000
 PER_TRANSACTION = 500

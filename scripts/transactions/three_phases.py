@@ -9,7 +9,7 @@ others wait again. That is why Quorate's transactions, with two phases or three,
 
 from collections.abc import Callable
 
-from quorate.transactions.commit_protocols import COORDINATOR, World
+from quorate.protocols.textbook.commit_protocols import COORDINATOR, World
 
 NAMES = "a", "b", "c"
 

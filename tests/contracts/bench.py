@@ -20,7 +20,7 @@ from quorate.protocols.core import (
     Transfer,
     origin,
 )
-from quorate.protocols.simulation.disk import LogContents
+from quorate.testkit.engine_simulator.world.disk import LogContents
 
 # Generous: an engine that needs more ticks, or more rounds of messages, than this to settle does not settle.
 TICKS_MAX = 2_000

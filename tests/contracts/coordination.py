@@ -6,9 +6,9 @@ from contextlib import suppress
 import pytest
 
 from quorate import Barrier, BarrierBroken, Busy, Counter, JobLost, Latch, Queue, QueueStats
-from quorate.primitives.barrier import SMALL_PARTIES_MAX
-from quorate.primitives.counting import WATCHED_COUNTS_MAX
-from quorate.primitives.queue import JOB_BYTES_MAX
+from quorate.primitives.coordination.barrier import SMALL_PARTIES_MAX
+from quorate.primitives.coordination.counting import WATCHED_COUNTS_MAX
+from quorate.primitives.coordination.queue import JOB_BYTES_MAX
 from tests.contracts.places import LONG_S, SHORT_S, World
 from tests.support.primitives.jobs import fail, take_all
 from tests.support.waiting import doubling, until

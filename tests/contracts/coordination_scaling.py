@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from quorate import Barrier, Counter, Latch, Queue
-from quorate.primitives.places.keys import KeyPlace
+from quorate.primitives.backends.keys.backend import KeyPlace
 from tests.contracts.places import LONG_S
 from tests.contracts.scaling import MeteredWorld
 from tests.support.primitives.costs import Cost, assert_constant_cost
@@ -149,7 +149,9 @@ async def parties_that_wait_for_a_later_round(crowd: Crowd) -> None:
 
 async def waiters_and_counts_of_a_latch(crowd: Crowd) -> None:
     latches = [Latch(crowd.name, count=crowd.count, on=place) for place in crowd.places]
-    with patch("quorate.primitives.counting.RECHECK_S", LONG_S):  # Like heartbeats, these reads would measure how long the test takes.
+    with patch(
+        "quorate.primitives.coordination.counting.RECHECK_S", LONG_S
+    ):  # Like heartbeats, these reads would measure how long the test takes.
         async with crowd.measuring(crowd.count):
             await asyncio.gather(*(latch.wait() for latch in latches), *(latch.count_down() for latch in latches))
 

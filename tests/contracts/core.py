@@ -6,7 +6,7 @@ from quorate.protocols.core import (
     Snapshot,
     Transfer,
 )
-from quorate.protocols.log import pack
+from quorate.protocols.shared.log import pack
 from tests.contracts.bench import TICKS_MAX, Bench, Seat, answered, commands
 
 

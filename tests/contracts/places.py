@@ -14,7 +14,7 @@ from typing import Protocol
 import pytest
 
 from quorate import Busy, Election, Lock, LockLost, Semaphore, Term
-from quorate.primitives.places.place import Hold, Place, Wanted
+from quorate.primitives.backends.interface import Hold, Place, Wanted
 from tests.support.waiting import PATIENCE_S, doubling, until
 
 SHORT_S = 0.5
@@ -73,7 +73,7 @@ async def leading(name: str, *, on: Place, ttl: float) -> AsyncIterator[None]:
 
 def tasks() -> set["asyncio.Task[object]"]:
     """Of places: those that wait, renew or clean up."""
-    return {task for task in asyncio.all_tasks() if "primitives/places" in task.get_coro().cr_code.co_filename}
+    return {task for task in asyncio.all_tasks() if "primitives/backends" in task.get_coro().cr_code.co_filename}
 
 
 class PlaceContract:

@@ -7,8 +7,8 @@ from typing import Protocol
 
 import pytest
 
-from quorate.cluster.runtime.clock import unix_ms
-from quorate.cluster.wire.errors import BadRequest, QuorateError
+from quorate.clock import unix_ms
+from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work
 from tests.support.waiting import PATIENCE_S, doubling, until
 

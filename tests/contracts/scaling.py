@@ -8,7 +8,7 @@ from typing import Protocol
 import pytest
 
 from quorate import Busy, Election
-from quorate.primitives.places.place import Hold, Place, Wanted
+from quorate.primitives.backends.interface import Hold, Place, Wanted
 from tests.contracts.places import LONG_S
 from tests.support.primitives.costs import Cost, assert_constant_cost
 from tests.support.waiting import until

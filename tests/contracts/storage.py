@@ -3,7 +3,7 @@
 from typing import Protocol
 
 from quorate.protocols.core import NOTHING, Configuration, Effects, Entry, Kind, Member, Message, Recovered, Snapshot, Storage, message
-from quorate.protocols.log import pack
+from quorate.protocols.shared.log import pack
 
 
 @message(65100)

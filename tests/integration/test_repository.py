@@ -8,9 +8,10 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.checkout import FLOORS, tracked
+from tests.support.checkout import LAYERS, tracked
 from tests.support.paths import ROOT
 
+PURE_FOLDERS = ("protocols/", "testkit/engine_simulator/")
 IMPURE = frozenset(
     {"asyncio", "concurrent", "datetime", "io", "logging", "multiprocessing", "os", "pathlib", "secrets", "select", "selectors"}
     | {"signal", "socket", "ssl", "subprocess", "sys", "tempfile", "threading", "time", "uuid"}
@@ -54,24 +55,24 @@ def imports(tree: ast.Module) -> Iterator[tuple[str, tuple[str, ...]]]:
             yield "." * node.level + (node.module or ""), tuple(alias.name for alias in node.names)
 
 
-def test_floor_0_imports_only_itself_and_pure_standard_modules(modules: list[Module]) -> None:
+def test_the_protocols_and_the_engine_simulator_import_only_each_other_and_pure_standard_modules(modules: list[Module]) -> None:
     wrong = [
         f"{path}: {module}"
         for path, _, imported in modules
-        if path.parts[0] == "protocols"
+        if str(path).startswith(PURE_FOLDERS)
         for module, _ in imported
-        if not module.startswith("quorate.protocols")
+        if not module.startswith(("quorate.protocols", "quorate.testkit.engine_simulator"))
         and ((top := module.partition(".")[0]) not in sys.stdlib_module_names or top in IMPURE)
     ]
 
     assert [] == wrong
 
 
-def test_floor_0_takes_no_randomness_but_a_seeded_random(modules: list[Module]) -> None:
+def test_the_protocols_and_the_engine_simulator_take_no_randomness_but_a_seeded_random(modules: list[Module]) -> None:
     wrong = [
         f"{path}: {module} {names}"
         for path, _, imported in modules
-        if path.parts[0] == "protocols"
+        if str(path).startswith(PURE_FOLDERS)
         for module, names in imported
         if module == "random" and names != ("Random",)
     ]
@@ -79,12 +80,12 @@ def test_floor_0_takes_no_randomness_but_a_seeded_random(modules: list[Module]) 
     assert [] == wrong
 
 
-def test_the_floors_are_imported_by_their_full_name(modules: list[Module]) -> None:
+def test_the_layers_are_imported_by_their_full_name(modules: list[Module]) -> None:
     wrong = [
         f"{path}: {module}"
         for path, _, imported in modules
         for module, _ in imported
-        if module.startswith(".") or (path.parts[0] != "tests" and module.partition(".")[0] in FLOORS)
+        if module.startswith(".") or (path.parts[0] != "tests" and module.partition(".")[0] in LAYERS)
     ]
 
     assert [] == wrong

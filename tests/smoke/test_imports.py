@@ -11,7 +11,7 @@ from http.client import HTTPConnection
 
 import pytest
 
-from quorate.cluster.cli.dispatch import COMMANDS
+from quorate.cli.dispatch import COMMANDS
 from quorate.cluster.local import LocalCluster
 from tests.support.waiting import PATIENCE_S
 
@@ -19,24 +19,24 @@ NEVER_AT_START = ("aiohttp", "cryptography", "dns", "jinja2", "prometheus_client
 SERVER = (
     "pydantic_settings",
     "quorate.cluster.embedded",
-    "quorate.cluster.runtime.config",
-    "quorate.cluster.runtime.node",
+    "quorate.cluster.config.settings",
+    "quorate.cluster.node.node",
     "quorate.cluster.storage",
     "quorate.protocols.raft",
     "sortedcontainers",
     "structlog",
     "uvloop",
 )
-COMMAND_LINE = ("quorate.cluster.cli.application", *(f"quorate.cluster.cli.{module}" for module in COMMANDS))
+COMMAND_LINE = ("quorate.cli.application", *(f"quorate.cli.{module}" for module in COMMANDS))
 
-NOT_FOR_CLIENTS = (*NEVER_AT_START, *SERVER, "pydantic", "quorate.cluster.cli", "quorate.cluster.runtime.services", "typer")
+NOT_FOR_CLIENTS = (*NEVER_AT_START, *SERVER, "pydantic", "quorate.cli", "quorate.cluster.node.services", "typer")
 NOT_FOR_GET = (
     *NEVER_AT_START,
     *SERVER,
-    *(module for module in COMMAND_LINE if module != "quorate.cluster.cli.keys"),
+    *(module for module in COMMAND_LINE if module != "quorate.cli.keys.keys"),
     "pydantic",
     "quorate.cluster.local.cluster",
-    "quorate.cluster.runtime.services",
+    "quorate.cluster.node.services",
     "quorate.primitives",
     "quorate.transactions",
     "xxhash",
@@ -44,11 +44,11 @@ NOT_FOR_GET = (
 NOT_FOR_NODES = (
     *NEVER_AT_START,
     *COMMAND_LINE,
-    "quorate.cluster.chaos",
+    "quorate.testkit.chaos",
     "quorate.cluster.client",
     "quorate.cluster.local",
-    "quorate.cluster.verify",
-    "quorate.protocols.simulation",
+    "quorate.testkit.checkers",
+    "quorate.testkit.engine_simulator",
     "quorate.protocols.zab",
     "typer",
 )
@@ -65,7 +65,7 @@ def imported_by(*words: str) -> set[str]:
 
 
 def imported_by_command(cluster: LocalCluster, *words: str) -> set[str]:
-    return imported_by("-m", "quorate.cluster.cli.main", *words, "--data", str(cluster.directory.path))
+    return imported_by("-m", "quorate.cli.main", *words, "--data", str(cluster.directory.path))
 
 
 def among(imported: set[str], forbidden: Iterable[str]) -> list[str]:
@@ -95,7 +95,7 @@ def test_a_command_imports_neither_other_commands_nor_the_server(cluster: LocalC
     by_command_of_service = imported_by_command(cluster, "locks")
     by_version = imported_by_command(cluster, "--version")
 
-    assert {"quorate.cluster.cli.keys", "quorate.cluster.client.client"} <= by_get
+    assert {"quorate.cli.keys.keys", "quorate.cluster.client.client"} <= by_get
     assert [] == among(by_get, NOT_FOR_GET)
     assert [] == among(by_command_of_service, (*NEVER_AT_START, *SERVER, *COMMAND_LINE, "quorate.transactions"))
     assert [] == among(by_version, (*NOT_FOR_GET, *COMMAND_LINE, "asyncio"))
@@ -121,7 +121,7 @@ def test_a_node_imports_no_command_and_aiohttp_only_for_a_request_that_is_not_a_
     [
         ("from quorate import connect", ("quorate.primitives", "quorate.transactions", "xxhash")),
         ("from quorate import Election, Lock, Queue", ("quorate.transactions",)),
-        ("from quorate.transactions import Coordinator", ("quorate.primitives", "quorate.transactions.service")),
+        ("from quorate.transactions import Coordinator", ("quorate.primitives", "quorate.transactions.coordinator.service")),
     ],
 )
 def test_a_client_imports_neither_the_server_nor_the_command_line(statement: str, also_forbidden: tuple[str, ...]) -> None:

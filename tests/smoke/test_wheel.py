@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.checkout import FLOORS, tracked
+from tests.support.checkout import LAYERS, tracked
 from tests.support.paths import ROOT
 
 
@@ -33,7 +33,7 @@ def test_the_wheel_holds_exactly_the_tracked_package_files(wheel: Path) -> None:
     expected = sorted(
         str(Path(*([] if path.parts[0] == "quorate" else ["quorate"]), path))
         for path in tracked()
-        if path.parts[0] in (*FLOORS, "quorate") and not (ROOT / path).is_dir()
+        if path.parts[0] in (*LAYERS, "quorate") and not (ROOT / path).is_dir()
     )
     names = zipfile.ZipFile(wheel).namelist()
 

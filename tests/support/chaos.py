@@ -1,11 +1,11 @@
 """What tests of live faults do while one lasts: write, and wait until it has touched something, or until nothing lasts any more."""
 
 from quorate import connect
-from quorate.cluster.chaos.faults import LinkFault
-from quorate.cluster.chaos.injection import Injection
-from quorate.cluster.chaos.injector import FaultInjector
-from quorate.cluster.chaos.vocabulary import parse
 from quorate.cluster.local import LocalCluster
+from quorate.testkit.chaos.faults.injection import Injection
+from quorate.testkit.chaos.faults.injector import FaultInjector
+from quorate.testkit.chaos.faults.kinds import LinkFault
+from quorate.testkit.chaos.faults.vocabulary import parse
 from tests.support.waiting import PATIENCE_S, until
 
 

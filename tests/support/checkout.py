@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 
-FLOORS = ("cluster", "primitives", "protocols", "transactions")
+LAYERS = ("cli", "cluster", "primitives", "protocols", "testkit", "transactions")
 
 
 def tracked() -> list[Path]:

@@ -12,10 +12,10 @@ from importlib import import_module
 
 PRELOADED = (
     "uvloop",
-    "quorate.cluster.cli.application",
+    "quorate.cli.application",
     "quorate.cluster.client",
     "quorate.cluster.local",
-    "quorate.cluster.chaos.injector",
+    "quorate.testkit.chaos.faults.injector",
 )
 CRASHED = 70
 
@@ -32,7 +32,7 @@ def run(words: list[str], environment: dict[str, str], files: list[str], limit_s
         os.environ.clear()
         os.environ.update(environment)
         sys.stdin, sys.stdout, sys.stderr = open(0), open(1, "w"), open(2, "w")  # noqa: SIM115
-        from quorate.cluster.cli.main import main
+        from quorate.cli.main import main
 
         code = main(words)
         sys.stdout.flush()

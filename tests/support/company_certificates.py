@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from quorate.cluster.tls.contexts import TlsFiles
+from quorate.cluster.security.tls.contexts import TlsFiles
 
 
 class Issued(NamedTuple):

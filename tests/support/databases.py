@@ -13,8 +13,8 @@ import pymysql
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from quorate.transactions.databases import servers
-from quorate.transactions.databases.servers import KINDS, MariaDB, PostgreSQL, Server
+from quorate.testkit.databases import servers
+from quorate.testkit.databases.servers import KINDS, MariaDB, PostgreSQL, Server
 
 __all__ = ["KINDS", "MariaDB", "MySQL", "PostgreSQL", "Server", "mariadb", "mysql", "mysql8", "postgresql", "running"]
 

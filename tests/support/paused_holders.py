@@ -18,7 +18,7 @@ from selectors import EpollSelector
 from redis.asyncio import Redis
 
 from quorate import Busy, Client, Lock, LockLost, RedisPlace, ZooKeeperPlace, connect
-from quorate.primitives.places.place import Place
+from quorate.primitives.backends.interface import Place
 
 TTL_S = 2.0
 HOLD_S = 0.8

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.local import NotReady
-from quorate.cluster.wire.errors import Unavailable, Uncertain
+from quorate.errors import Unavailable, Uncertain
 from tests.support.waiting import TimedOut
 
 TIMEOUTS = (TimedOut, TimeoutError, subprocess.TimeoutExpired, NotReady, Unavailable, Uncertain)

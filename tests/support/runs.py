@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from quorate.cluster.chaos.record import RunVerdict
-from quorate.cluster.chaos.workload import Workload
+from quorate.testkit.chaos.record import RunVerdict
+from quorate.testkit.chaos.workloads.workload import Workload
 from tests.support.waiting import PATIENCE_S, TimedOut, until
 
 CONCLUSIVE_S = 25

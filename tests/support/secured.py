@@ -6,17 +6,17 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import aiohttp
 
 from quorate import Credentials, connect
-from quorate.cluster.access.changes import Change
-from quorate.cluster.access.rights import Grant
-from quorate.cluster.access.secrets import new_token, token_digest
 from quorate.cluster.client.access import AccessAdministration
 from quorate.cluster.client.connection import Connection
-from quorate.cluster.service.commands import prefix
-from quorate.cluster.tls import authority
-from quorate.cluster.tls.credentials import connector_to, files_of
+from quorate.cluster.kv.commands import prefix
+from quorate.cluster.security.access.changes import Change
+from quorate.cluster.security.access.rights import Grant
+from quorate.cluster.security.access.secrets import new_token, token_digest
+from quorate.cluster.security.tls import authority
+from quorate.cluster.security.tls.credentials import connector_to, files_of
 from quorate.cluster.wire.needs import Verb
 from quorate.cluster.wire.tcp import resolve, split_address
-from tests.support.cluster.runtime.single_node import alone, running
+from tests.support.cluster.node.single_node import alone, running
 from tests.support.waiting import PATIENCE_S, until
 
 

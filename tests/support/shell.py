@@ -7,7 +7,7 @@ import sys
 from quorate.cluster.local import LocalCluster
 from tests.support.paths import ROOT
 
-QUORATE = f"{sys.executable} -m quorate.cluster.cli.main"
+QUORATE = f"{sys.executable} -m quorate.cli.main"
 
 
 def shell(cluster: LocalCluster, line: str) -> subprocess.CompletedProcess[str]:

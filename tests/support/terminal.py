@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from quorate.cluster.cli.exits import Exit
+from quorate.cli.exits import Exit
 from quorate.cluster.local import LocalCluster, NoLocalCluster
 from tests.support.waiting import TimedOut
 

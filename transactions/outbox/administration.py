@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import ColumnElement, delete, func, insert, literal, select, true
 
-from quorate.cluster.wire.errors import Refused
-from quorate.transactions.databases.connections import Connections
+from quorate.errors import Refused
 from quorate.transactions.outbox.store import Store
 from quorate.transactions.outbox.tables import DEAD_LETTERS, OUTBOX, now_ms
+from quorate.transactions.sql.connections import Connections
 
 if TYPE_CHECKING:
-    from quorate.cluster.cli.output import Json
+    from quorate.cli.output import Json
 
 SHOWN_MAX = 100
 """Dead letters, the latest first."""

@@ -9,12 +9,12 @@ import asyncio
 from sqlalchemy import select, tuple_
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
-from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.databases.connections import Connections
+from quorate.errors import BadRequest
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
 from quorate.transactions.outbox.privileges import advising
 from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, delete_by_key, is_mysql, now_ms
+from quorate.transactions.sql.connections import Connections
 
 RETENTION_MS = 7 * 24 * 3_600_000
 """A message that comes again later than a week after its first time is taken for new."""

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from quorate.cluster.wire.errors import Unavailable
+from quorate.errors import Unavailable
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 from quorate.transactions.outbox.publisher import Broker
 

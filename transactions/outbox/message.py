@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from quorate.cluster.wire.errors import BadRequest, Refused
 from quorate.cluster.wire.request_limits import exceeds
+from quorate.errors import BadRequest, Refused
 
 JSON = "application/json"
 BYTES = "application/octet-stream"

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, Gauge
 
-from quorate.cluster.wire.errors import QuorateError
+from quorate.errors import QuorateError
 from quorate.transactions.outbox.administration import Survey
 
 PERIOD_S = 10.0

@@ -15,11 +15,11 @@ from typing import Protocol, cast
 from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.cluster.wire.errors import QuorateError
-from quorate.transactions.databases.connections import CONNECT_S, Connections
-from quorate.transactions.databases.postgresql import PostgreSQL
-from quorate.transactions.databases.transaction import discard
+from quorate.errors import QuorateError
 from quorate.transactions.outbox.tables import OUTBOX
+from quorate.transactions.sql.connections import CONNECT_S, Connections
+from quorate.transactions.sql.postgresql import PostgreSQL
+from quorate.transactions.sql.transaction import discard
 
 CHANNEL = "quorate_outbox"
 PAUSE_S = 5.0

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
-from quorate.cluster.runtime.clock import unix_ms
-from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import BadRequest, Unavailable
-from quorate.transactions.databases.connections import Connections
+from quorate.clock import unix_ms
+from quorate.errors import BadRequest, Unavailable
+from quorate.logs import program_logger
+from quorate.transactions.client.participants import Service
 from quorate.transactions.outbox.administration import Administration, Survey
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX, OutboxMessage, encode, encode_headers
 from quorate.transactions.outbox.notices import can_notify, listen, notify
 from quorate.transactions.outbox.publisher import Destination, Publish, Publisher
 from quorate.transactions.outbox.relay import Relay, RelaySettings
 from quorate.transactions.outbox.store import Store
-from quorate.transactions.participants import Service
+from quorate.transactions.sql.connections import Connections
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry

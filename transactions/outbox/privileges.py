@@ -10,10 +10,10 @@ from sqlalchemy import Table
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.databases.connections import Connections
-from quorate.transactions.databases.dialect import Failure, first_line, root, scalar
+from quorate.errors import BadRequest
 from quorate.transactions.outbox.tables import CLAIMS, DEAD_LETTERS, INBOX, OUTBOX, create_statement
+from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.dialect import Failure, first_line, root, scalar
 
 PRIVILEGES = {
     OUTBOX: "SELECT, INSERT, UPDATE, DELETE",

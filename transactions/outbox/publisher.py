@@ -10,8 +10,8 @@ from contextlib import suppress
 from importlib.util import find_spec
 from typing import Generic, TypeVar
 
-from quorate.cluster.wire.errors import Overloaded, Unavailable, Uncertain
-from quorate.transactions.functions import THREAD_COUNT_MAX, Function
+from quorate.errors import Overloaded, Unavailable, Uncertain
+from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 
 C = TypeVar("C")

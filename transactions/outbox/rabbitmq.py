@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from quorate.cluster.wire.errors import Unavailable
+from quorate.errors import Unavailable
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 from quorate.transactions.outbox.publisher import Broker
 

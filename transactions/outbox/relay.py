@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from random import Random
 
-from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import QuorateError
+from quorate.errors import QuorateError
+from quorate.logs import program_logger
 from quorate.transactions.outbox.evidence import Batch, Cause, Evidence, is_network_error
 from quorate.transactions.outbox.publisher import Destination, is_outage
 from quorate.transactions.outbox.store import Choice, Claimed, Returned, Store

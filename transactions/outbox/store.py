@@ -18,8 +18,6 @@ from typing import Any
 from sqlalchemy import ColumnElement, Row, Select, and_, bindparam, func, insert, literal_column, or_, select, tuple_
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.transactions.databases.connections import Connections
-from quorate.transactions.databases.transaction import Stage
 from quorate.transactions.outbox.message import OutboxMessage, decode_headers, encode_headers
 from quorate.transactions.outbox.privileges import advising
 from quorate.transactions.outbox.tables import (
@@ -33,6 +31,8 @@ from quorate.transactions.outbox.tables import (
     now_ms,
     update_by_key,
 )
+from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.transaction import Stage
 
 TRANSACTION_S = 5.0
 """One of these takes milliseconds. The database ends that of a relay that stands still for longer, and others go on."""

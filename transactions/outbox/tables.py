@@ -27,9 +27,9 @@ from sqlalchemy import (
 from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.schema import CreateTable, SchemaItem
 
-from quorate.transactions.databases.dialect import Dialect
-from quorate.transactions.databases.mariadb import MariaDB
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX, SIZE_MAX
+from quorate.transactions.sql.dialect import Dialect
+from quorate.transactions.sql.mariadb import MariaDB
 
 CONSUMER_LENGTH_MAX = 64
 

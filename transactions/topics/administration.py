@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from msgpack import packb, unpackb
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 from quorate.transactions.records import Answer, State
 from quorate.transactions.topics.client import CALL_S, Topics
 from quorate.transactions.topics.records import Failed, Message, Operation, Query

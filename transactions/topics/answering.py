@@ -8,9 +8,9 @@ import asyncio
 from contextlib import suppress
 
 from quorate.cluster.client import Subscription
-from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import QuorateError
-from quorate.transactions.participants import Participants
+from quorate.errors import QuorateError
+from quorate.logs import program_logger
+from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.topics.client import ALIVE_S, PAUSE_S, Topics
 from quorate.transactions.topics.records import Operation, gid_of

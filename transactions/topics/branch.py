@@ -9,7 +9,7 @@ Who decides:
 import asyncio
 from collections.abc import Mapping
 
-from quorate.cluster.wire.errors import Refused, Unavailable, Uncertain
+from quorate.errors import Refused, Unavailable, Uncertain
 from quorate.transactions.records import Answer, State
 from quorate.transactions.resources import TOPICS, BranchId, Finished, ResourceManager, Work
 from quorate.transactions.topics.client import Topics

@@ -14,16 +14,16 @@ from msgpack import packb, unpackb
 
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.client.scheduling import wait_until_ended
-from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
-from quorate.protocols.sessions import Status
+from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
+from quorate.logs import program_logger
+from quorate.protocols.shared.sessions import Status
 from quorate.transactions.records import Answer, State
 from quorate.transactions.resources import TOPICS
-from quorate.transactions.topics.delivery import GONE
-from quorate.transactions.topics.machine import BODY_BYTES_MAX
+from quorate.transactions.topics.broker.delivery import GONE
+from quorate.transactions.topics.broker.machine import BODY_BYTES_MAX
+from quorate.transactions.topics.broker.topic import FAILURES_MAX
 from quorate.transactions.topics.records import ADDING, Operation, Query
-from quorate.transactions.topics.topic import FAILURES_MAX
 
 CALL_S = 5.0
 PAUSE_S = 0.2

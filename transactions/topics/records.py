@@ -3,7 +3,7 @@
 from enum import IntEnum
 from typing import NamedTuple
 
-from quorate.transactions.outcomes import GID_LENGTH
+from quorate.transactions.coordinator.outcomes import GID_LENGTH
 
 
 class Operation(IntEnum):

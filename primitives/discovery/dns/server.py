@@ -16,13 +16,13 @@ from types import TracebackType
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import LoopTiming, Timing, sleep
-from quorate.cluster.runtime.logs import program_logger
-from quorate.cluster.wire.errors import BadRequest, QuorateError
 from quorate.cluster.wire.tcp import join_address, split_address
+from quorate.errors import BadRequest, QuorateError
+from quorate.logs import program_logger
+from quorate.primitives.backends.interface import Place
+from quorate.primitives.coordination.waiting import key_place
 from quorate.primitives.discovery.directory import directory_of
 from quorate.primitives.gossip.gossip import Gossip
-from quorate.primitives.places.place import Place
-from quorate.primitives.waiting import key_place
 
 with suppress(ModuleNotFoundError):  # `from quorate import *` works without it; to make a server does not
     from dns.edns import EDECode, EDEOption, Option

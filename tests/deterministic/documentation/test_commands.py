@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 import typer
 
-from quorate.cluster.cli.application import add_plugins, app
+from quorate.cli.application import add_plugins, app
 from tests.support.documentation.pages import PAGES, blocks, page
 from tests.support.paths import ROOT
 

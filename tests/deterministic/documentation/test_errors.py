@@ -5,8 +5,8 @@ from types import ModuleType
 
 import quorate
 from quorate import QuorateError, transactions
-from quorate.cluster.cli import exits
-from quorate.cluster.cli.exits import Exit
+from quorate.cli import exits
+from quorate.cli.exits import Exit
 from tests.support.documentation.pages import page, rows
 
 DEFINITE = {"yes": True, "**no**": False}

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.chaos import scenario_files
-from quorate.cluster.faults import serving
-from quorate.cluster.runtime.config_loading import load
+from quorate.cluster.config.loading import load
+from quorate.testkit.chaos import scenario_files
+from quorate.testkit.proxy import serving
 from tests.support.documentation.examples import COMMANDS, PROGRAMS, SESSIONS
 from tests.support.documentation.pages import PAGES, blocks, page
 from tests.support.documentation.tours import TOURS

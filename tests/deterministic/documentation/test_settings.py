@@ -9,8 +9,8 @@ from typing import Literal, get_args, get_origin
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from quorate.cluster.runtime.config import GroupConfig, MemberConfig, NodeConfig
-from quorate.cluster.runtime.config_loading import load
+from quorate.cluster.config.loading import load
+from quorate.cluster.config.settings import GroupConfig, MemberConfig, NodeConfig
 from tests.support.documentation.pages import blocks, page, rows
 
 TABLES: dict[str, type[BaseModel]] = {"members": MemberConfig, "groups": GroupConfig}

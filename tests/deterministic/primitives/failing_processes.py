@@ -5,10 +5,10 @@ from itertools import count
 from random import Random
 
 from quorate import Client
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.simulation.loop import Process
-from quorate.cluster.simulation.settings import QUIET
-from quorate.protocols.simulation.shapes import Pair
+from quorate.testkit.engine_simulator.faults.shapes import Pair
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.loop import Process
+from quorate.testkit.node_simulator.settings import QUIET
 
 
 class FailingProcesses(ABC):

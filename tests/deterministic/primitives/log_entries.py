@@ -1,9 +1,9 @@
 """A place in this process that counts what would be log entries on a cluster."""
 
 from quorate import ManualClock
-from quorate.cluster.service.commands import Operation
-from quorate.primitives.places.here import MemoryStore
-from quorate.primitives.places.keys import KeyPlace
+from quorate.cluster.kv.commands import Operation
+from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.memory import MemoryStore
 
 
 class CountingStore(MemoryStore):

@@ -29,7 +29,7 @@ from quorate import (
     Throttle,
     retry,
 )
-from quorate.cluster.runtime.timing import LoopTiming
+from quorate.timing import LoopTiming
 
 
 class EagerClock(ManualClock):

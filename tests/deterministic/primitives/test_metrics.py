@@ -7,11 +7,11 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from quorate import Balancer, Breaker, BreakerOpen, Busy, Here, Limiter, Lock, LockLost, ManualClock
+from quorate.primitives.backends import waiter
 from quorate.primitives.balancing import balancer
-from quorate.primitives.guarding import breaker
-from quorate.primitives.limiting import limiter
 from quorate.primitives.metrics import export
-from quorate.primitives.places import waiter
+from quorate.primitives.ratelimit import limiter
+from quorate.primitives.resilience import breaker
 from tests.support.waiting import until
 
 

@@ -1,6 +1,6 @@
 """Fixed schedules that break an engine without one safeguard, where random seeds rarely do."""
 
-from quorate.protocols.simulation.invariants import ASKED_DURABLE, DURABLE_TRUE, FRESH_LEASE_READ, FRESH_READ
+from quorate.testkit.engine_simulator.invariants.consensus import ASKED_DURABLE, DURABLE_TRUE, FRESH_LEASE_READ, FRESH_READ
 
 CRASH_AFTER_THE_VOTE = """
 cluster 4 election_ticks=10 heartbeat_ticks=2 lease_ticks=3

@@ -2,14 +2,14 @@
 docs/ablations.md.
 
 Do both after changing the simulator or an engine, for the seeds mean other worlds then; what the hunt prints goes into the engine's
-table in protocols/simulation/ablations.
+table in testkit/engine_simulator/ablations.
 """
 
 import sys
 from time import perf_counter
 
-from quorate.protocols.simulation.ablations import SEEDS_MAX, TABLES, hunt, rows_of
-from quorate.protocols.simulation.ablations.report import document
+from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, TABLES, hunt, rows_of
+from quorate.testkit.engine_simulator.ablations.report import document
 from tests.support.paths import ROOT
 
 PAGE = ROOT / "docs" / "ablations.md"

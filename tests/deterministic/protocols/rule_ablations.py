@@ -4,7 +4,7 @@ import pytest
 
 from quorate.protocols import kraft, raft
 from quorate.protocols.core import InvalidMessage
-from tests.deterministic.protocols.raft_cluster import Cluster
+from tests.deterministic.protocols.raft.raft_cluster import Cluster
 
 RAFT = {
     "term_to_persist": lambda self, term: 0,

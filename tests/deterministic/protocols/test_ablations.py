@@ -9,10 +9,10 @@ from functools import cache
 import pytest
 
 from quorate.protocols.raft import Rules
-from quorate.protocols.simulation import Campaign, Result
-from quorate.protocols.simulation.ablations import LIVENESS, SAFETY, TABLES, Row, hunt, raft, raft_rules, rows_of
-from quorate.protocols.simulation.ablations.report import at_its_seed, document
-from quorate.protocols.simulation.engines import load
+from quorate.testkit.engine_simulator import Campaign, Result
+from quorate.testkit.engine_simulator.ablations import LIVENESS, SAFETY, TABLES, Row, hunt, raft, raft_rules, rows_of
+from quorate.testkit.engine_simulator.ablations.report import at_its_seed, document
+from quorate.testkit.engine_simulator.engines import load
 from tests.deterministic.protocols.ablation_schedules import SCHEDULES
 from tests.deterministic.protocols.ablations import PAGE
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from quorate.protocols.simulation.ablations import rows_of
-from quorate.protocols.simulation.raft_view import RAFT
-from quorate.protocols.simulation.scenario import Scenario
+from quorate.testkit.engine_simulator.ablations import rows_of
+from quorate.testkit.engine_simulator.engines.raft_view import RAFT
+from quorate.testkit.engine_simulator.scenario import Scenario
 from tests.deterministic.protocols.ablation_schedules import (
     SCHEDULES,
 )

@@ -3,8 +3,8 @@
 import pytest
 
 from quorate.protocols.engines import ENGINES
-from quorate.protocols.simulation.engines import load
-from quorate.protocols.simulation.fuzzing import fuzz
+from quorate.testkit.engine_simulator.engines import load
+from quorate.testkit.engine_simulator.faults.fuzzing import fuzz
 
 
 @pytest.mark.parametrize("engine", ENGINES)

@@ -6,8 +6,8 @@ from typing import Any
 
 from quorate.protocols.core import Effects
 from quorate.protocols.raft.engine import Raft
-from quorate.protocols.simulation.case import Case, Subject
-from quorate.protocols.simulation.engines import load
+from quorate.testkit.engine_simulator.case import Case, Subject
+from quorate.testkit.engine_simulator.engines import load
 
 STEPS = 3_000
 

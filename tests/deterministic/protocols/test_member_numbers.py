@@ -1,7 +1,7 @@
 """A member's number names the origins of one disk's proposals, and is never given again (protocols/core/values)."""
 
 from quorate.protocols.core import NUMBER_MAX, AddLearner, Change, Configuration, Member, Remove
-from tests.deterministic.protocols.raft_cluster import Cluster
+from tests.deterministic.protocols.raft.raft_cluster import Cluster
 
 
 def change(cluster: Cluster, what: Change) -> None:

@@ -4,13 +4,13 @@ import pytest
 
 from quorate.protocols.core import NodeId
 from quorate.protocols.engines import ENGINES
-from quorate.protocols.simulation.engines import load
-from quorate.protocols.simulation.fuzzing import Unchecked
-from quorate.protocols.simulation.node import Node
-from quorate.protocols.simulation.schedule import MILLISECOND
-from quorate.protocols.simulation.swarm import Settings
-from quorate.protocols.simulation.workload import Operation, Outcome
-from quorate.protocols.simulation.world import World
+from quorate.testkit.engine_simulator.engines import load
+from quorate.testkit.engine_simulator.faults.fuzzing import Unchecked
+from quorate.testkit.engine_simulator.swarm import Settings
+from quorate.testkit.engine_simulator.workload import Operation, Outcome
+from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
+from quorate.testkit.engine_simulator.world.world import World
 
 SECOND = 1_000 * MILLISECOND
 

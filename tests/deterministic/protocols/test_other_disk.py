@@ -12,8 +12,8 @@ import pytest
 
 from quorate.protocols.core import Configuration, Core, Member
 from quorate.protocols.engines import ENGINES
-from quorate.protocols.simulation.engine import on_disk
-from quorate.protocols.simulation.engines import load
+from quorate.testkit.engine_simulator.engines import load
+from quorate.testkit.engine_simulator.engines.engine import on_disk
 
 MEMBER = Member("n1", 1, storage="the lost disk")
 TICKS = 2_000

@@ -6,13 +6,15 @@ from importlib import import_module
 
 import pytest
 
-from quorate.protocols import gossip, paxos, reads
+from quorate.protocols import gossip
 from quorate.protocols.core import TAGS
 from quorate.protocols.engines import ENGINES
 from quorate.protocols.gossip.messages import Ack, Claim, Delta, Heartbeat, Look, Nack, Ping, PingRequest, Sync
-from quorate.protocols.paxos import Accept, Accepted, Prepare, Promise, Refused
-from quorate.protocols.simulation.engines import load
-from quorate.protocols.terms import ballots
+from quorate.protocols.shared import reads
+from quorate.protocols.shared.voting import ballots
+from quorate.protocols.textbook import paxos
+from quorate.protocols.textbook.paxos import Accept, Accepted, Prepare, Promise, Refused
+from quorate.testkit.engine_simulator.engines import load
 
 SHARED = {"raft": (ballots, reads), "kraft": (ballots, reads), "zab": (reads,), "multipaxos": (reads,)}
 """What an engine speaks besides its own; Fast Paxos's page leaves Multi-Paxos's to that one's."""

@@ -5,12 +5,12 @@ from pathlib import Path
 
 from quorate.protocols import kraft, raft
 from quorate.protocols.core import Entry
-from quorate.protocols.log import Log
+from quorate.protocols.shared.log import Log
 
 
 def test_every_rule_has_a_test_that_fails_without_it() -> None:
     rules = {name for name in (*dir(raft.Rules), *vars(kraft.Rules)) if not name.startswith("_") and name != "log_type"}
-    sources = "".join(path.read_text("utf-8") for path in Path(__file__).parent.glob("test_*raft_*.py"))
+    sources = "".join(path.read_text("utf-8") for path in Path(__file__).parent.rglob("test_*raft_*.py"))
 
     assert rules == set(re.findall(r'^@fails_without\("(\w+)"\)', sources, re.MULTILINE))
 

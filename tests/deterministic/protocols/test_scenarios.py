@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.protocols.simulation.engines import load
-from quorate.protocols.simulation.raft_view import RAFT
-from quorate.protocols.simulation.scenario import VERBS, Scenario, ScenarioError
+from quorate.testkit.engine_simulator.engines import load
+from quorate.testkit.engine_simulator.engines.raft_view import RAFT
+from quorate.testkit.engine_simulator.scenario import VERBS, Scenario, ScenarioError
 from tests.support.paths import ROOT
 
 FOLDER = ROOT / "tests" / "scenarios"

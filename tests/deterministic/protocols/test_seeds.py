@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from quorate.protocols.engines import ENGINES
-from quorate.protocols.simulation.campaign import EVENTS
-from quorate.protocols.simulation.case import Case, Subject
-from quorate.protocols.simulation.engines import load
+from quorate.testkit.engine_simulator.campaign import EVENTS
+from quorate.testkit.engine_simulator.case import Case, Subject
+from quorate.testkit.engine_simulator.engines import load
 from tests.support.paths import ROOT
 
 TESTS = ROOT / "tests"
@@ -38,6 +38,7 @@ def test_a_seed_that_found_a_bug_holds(engine: str, case: Case, bug: str) -> Non
 def test_every_line_belongs_to_an_engine_and_names_tests_that_exist() -> None:
     assert {engine for engine, _, _ in SEEDS} <= set(ENGINES)
     held = [name for _, _, bug in SEEDS for name in bug.rpartition("; ")[2].split(", ")]
+    test_files = {path.name for path in (TESTS / "deterministic").rglob("test_*.py")}
 
     assert held
-    assert [] == [name for name in held if not Path(__file__).with_name(name).exists() and not (TESTS / "scenarios" / name).exists()]
+    assert [] == [name for name in held if name not in test_files and not (TESTS / "scenarios" / name).exists()]

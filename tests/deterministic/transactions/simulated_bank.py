@@ -5,12 +5,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 from random import Random
 
-from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
-from quorate.cluster.wire.errors import QuorateError
-from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
-from quorate.transactions.coordinator import Coordinator
-from quorate.transactions.machine import CoordinatorMachine
-from quorate.transactions.service import GROUP
+from quorate.errors import QuorateError
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
+from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.coordinator.machine import CoordinatorMachine
+from quorate.transactions.coordinator.service import GROUP
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 ACCOUNTS = ("a", "b", "c")

@@ -7,19 +7,19 @@ from contextlib import suppress
 from itertools import count
 from random import Random
 
-from quorate.cluster.service.keyvalue import KeyValueMachine
-from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
-from quorate.cluster.simulation.settings import RunSettings
-from quorate.cluster.verify.checks import check
-from quorate.cluster.verify.recorder import RecordedProcess, Recorder
-from quorate.cluster.verify.verdict import Verdict
-from quorate.cluster.wire.errors import QuorateError
-from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
-from quorate.transactions.coordinator import Coordinator
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.errors import QuorateError
+from quorate.testkit.checkers.checks import check
+from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
+from quorate.testkit.checkers.verdict import Verdict
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
+from quorate.testkit.node_simulator.settings import RunSettings
+from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.client.keys import Keys
+from quorate.transactions.coordinator.machine import CoordinatorMachine
+from quorate.transactions.coordinator.service import GROUP
 from quorate.transactions.errors import Outcome
-from quorate.transactions.keys import Keys
-from quorate.transactions.machine import CoordinatorMachine
-from quorate.transactions.service import GROUP
 
 GROUPS = ("g1", "g2")
 KEYS = ("a", "b")

@@ -5,17 +5,18 @@ from random import Random
 
 import pytest
 
-from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
-from quorate.cluster.simulation.loop import Process
-from quorate.protocols.simulation.schedule import SECOND
-from quorate.transactions import Coordinator, groups
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.participation import Participation
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
+from quorate.testkit.node_simulator.loop import Process
+from quorate.transactions import Coordinator
+from quorate.transactions.client.log import CoordinatorLog
+from quorate.transactions.client.participation import Participation
+from quorate.transactions.coordinator import groups
 from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.topics.administration import TopicsAdministration
 from quorate.transactions.topics.answering import Answering
+from quorate.transactions.topics.broker.service import TopicsService
 from quorate.transactions.topics.records import Operation
-from quorate.transactions.topics.service import TopicsService
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 SETTLE_NS = 8 * SECOND
@@ -97,7 +98,7 @@ def test_if_the_group_does_not_ask_for_the_decision_the_message_is_published_wit
 
 
 def test_without_presumed_abort_the_branches_stay_undecided(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.service.roll_back_unknown", nothing)
+    monkeypatch.setattr("quorate.transactions.coordinator.service.roll_back_unknown", nothing)
 
     assert (False, 0, True) == abandon(monkeypatch, is_decided=False)
 

@@ -14,17 +14,17 @@ from typing import NamedTuple
 
 import pytest
 
-from quorate.cluster.simulation.cluster import SimulatedCluster, quiet_cluster
-from quorate.cluster.simulation.host import Host
-from quorate.cluster.wire.errors import QuorateError, Unavailable
-from quorate.protocols.simulation.schedule import SECOND
+from quorate.errors import QuorateError, Unavailable
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
+from quorate.testkit.node_simulator.host import Host
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.driver import Driver
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.machine import CoordinatorMachine, Rules
-from quorate.transactions.participation import Part, Participation
+from quorate.transactions.client.log import CoordinatorLog
+from quorate.transactions.client.participation import Part, Participation
+from quorate.transactions.coordinator.driver import Driver
+from quorate.transactions.coordinator.machine import CoordinatorMachine, Rules
+from quorate.transactions.coordinator.service import GROUP
 from quorate.transactions.resources import BranchId, Finished
-from quorate.transactions.service import GROUP
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 BALANCE, AMOUNT = 100, 7
@@ -377,7 +377,7 @@ def decides_twice(patch: pytest.MonkeyPatch) -> None:
 
 def no_expiry(patch: pytest.MonkeyPatch) -> None:
     """The coordinator never rolls back for a caller that is dead or late."""
-    patch.setattr("quorate.transactions.driver.EXPIRED_MAX", 0)
+    patch.setattr("quorate.transactions.coordinator.driver.EXPIRED_MAX", 0)
 
 
 def prepares_before_logging(patch: pytest.MonkeyPatch) -> None:

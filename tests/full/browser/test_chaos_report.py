@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from markupsafe import escape
 
-from quorate.cluster.chaos.record import BUCKET_MS, Bucket, FaultBand, Flight, Gap, Reachability, RunRecord, Span
-from quorate.cluster.chaos.report.page import render
-from quorate.cluster.verify.report import templating
+from quorate.cluster.http import templating
+from quorate.testkit.chaos.record import BUCKET_MS, Bucket, FaultBand, Flight, Gap, Reachability, RunRecord, Span
+from quorate.testkit.chaos.report.page import render
 from tests.full.browser.chromium import fits, missing, opened
-from tests.support.cluster.chaos.made_records import evil, passed, violated
+from tests.support.testkit.chaos.made_records import evil, passed, violated
 
 reason = missing()
 pytestmark = pytest.mark.skipif(bool(reason), reason=f"browser: {reason}")

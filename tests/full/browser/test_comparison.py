@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.compare.measurements import of
-from quorate.cluster.compare.page import render
+from quorate.testkit.comparison.measurements import of
+from quorate.testkit.comparison.page import render
 from tests.full.browser.chromium import missing, opened
-from tests.support.cluster.compare.made import results
+from tests.support.testkit.comparison.made import results
 
 reason = missing()
 pytestmark = pytest.mark.skipif(bool(reason), reason=f"browser: {reason}")

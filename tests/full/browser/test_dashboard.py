@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from quorate import Lock, connect
-from quorate.cluster.access.changes import Change
-from quorate.cluster.access.secrets import password_digest
-from quorate.cluster.cli.overview import NodeView, View
+from quorate.cli.cluster.overview import NodeView, View
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 from quorate.cluster.dashboard.page import render
-from quorate.cluster.runtime.services import Fact
+from quorate.cluster.node.services import Fact
+from quorate.cluster.security.access.changes import Change
+from quorate.cluster.security.access.secrets import password_digest
 from tests.full.browser.chromium import Phone, missing, opened, phone
 from tests.support.cluster.processes import STEADY, follower, running_cluster
 from tests.support.secured import may, secured
@@ -169,7 +169,7 @@ async def test_keys_values_locks_and_holders_that_look_like_html_stay_text(
     tmp_path: Path, tab: Phone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     markup = """'"><img src=x onerror="probe.errors.push('ran')">&amp;"""
-    monkeypatch.setattr("quorate.primitives.places.waiter.this_process", lambda: f"<i>holder{markup}")
+    monkeypatch.setattr("quorate.primitives.backends.waiter.this_process", lambda: f"<i>holder{markup}")
 
     def check(*texts: str) -> None:
         assert ([], 0) == (tab.problems(), tab.evaluate('document.querySelectorAll("img, i, main script").length'))

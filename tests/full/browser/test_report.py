@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.verify.checks import check
-from quorate.cluster.verify.files import read
-from quorate.cluster.verify.history import History
-from quorate.cluster.verify.report.formatting import sentence
-from quorate.cluster.verify.report.page import Checked, render
-from quorate.cluster.verify.verdict import Answer, Finding, Verdict
+from quorate.testkit.checkers.checks import check
+from quorate.testkit.checkers.histories.files import read
+from quorate.testkit.checkers.histories.history import History
+from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
+from quorate.testkit.reports.formatting import sentence
+from quorate.testkit.reports.page import Checked, render
 from tests.full.browser.chromium import fits, missing, opened
-from tests.support.cluster.verify.made import history, operation, stale_read, write_skew
 from tests.support.paths import ROOT
+from tests.support.testkit.checkers.made import history, operation, stale_read, write_skew
 
 reason = missing()
 pytestmark = pytest.mark.skipif(bool(reason), reason=f"browser: {reason}")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
-from quorate.primitives.survey import survey
+from quorate.primitives.coordination.survey import survey
 from quorate.transactions import Coordinator
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import running_cluster, wait_complete

@@ -13,11 +13,11 @@ CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-
 
 SLOW_START = """
 import sys, time
-from quorate.cluster.cli.main import main
+from quorate.cli.main import main
 
 class Importing:
     def find_spec(self, name, path, target=None):
-        if name == "quorate.cluster.cli.node_start":
+        if name == "quorate.cli.cluster.node_start":
             print("importing", flush=True)
             time.sleep(3600)
 
@@ -41,7 +41,7 @@ def test_a_signal_that_comes_while_modules_are_imported_ends_it() -> None:
 
 
 def test_it_can_kill_itself() -> None:
-    program = "from quorate.cluster.runtime.first_process import kill_self; kill_self(); print('still here')"
+    program = "from quorate.cluster.node.process.first_process import kill_self; kill_self(); print('still here')"
     ran = subprocess.run([*CONTAINER, sys.executable, "-c", program], capture_output=True, text=True, check=False)
 
     assert (128 + signal.SIGKILL, "", "") == (ran.returncode, ran.stdout, ran.stderr)

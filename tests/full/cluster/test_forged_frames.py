@@ -4,10 +4,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from quorate import connect
-from quorate.cluster.chaos.injector import ClusterView, FaultInjector
-from quorate.cluster.chaos.vocabulary import parse
 from quorate.cluster.local.probe import has_stopped
-from quorate.cluster.wire.errors import QuorateError
+from quorate.errors import QuorateError
+from quorate.testkit.chaos.faults.injector import ClusterView, FaultInjector
+from quorate.testkit.chaos.faults.vocabulary import parse
 from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, until
 

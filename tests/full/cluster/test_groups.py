@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from quorate import connect
-from quorate.cluster.cli.application import run
+from quorate.cli.application import run
 from quorate.cluster.client import Client
 from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency
-from quorate.cluster.wire.errors import BadRequest, Unavailable
+from quorate.errors import BadRequest, Unavailable
 from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, until, wait_until
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.tls import authority
+from quorate.cluster.security.tls import authority
 from tests.support.ports import reserved_port
 from tests.support.waiting import PATIENCE_S, wait_until
 
-QUORATE = [sys.executable, "-m", "quorate.cluster.cli.main"]
+QUORATE = [sys.executable, "-m", "quorate.cli.main"]
 
 
 def write_config(folder: Path, more: str = "") -> str:
@@ -105,10 +105,10 @@ def test_a_node_blocks_hangups_before_it_imports_its_modules(tmp_path):
     program = """if True:
         import os, signal, sys
         def hang_up(event, arguments):
-            if event == "import" and arguments[0] == "quorate.cluster.cli.node_start":
+            if event == "import" and arguments[0] == "quorate.cli.cluster.node_start":
                 os.kill(os.getpid(), signal.SIGHUP)
         sys.addaudithook(hang_up)
-        from quorate.cluster.cli.main import main
+        from quorate.cli.main import main
         sys.exit(main())"""
 
     assert 2 == subprocess.run([sys.executable, "-c", program, "node", "--config", tmp_path / "absent"], check=False).returncode

@@ -8,14 +8,14 @@ from random import Random
 import pytest
 
 from quorate import connect
+from quorate.clock import BootClock
+from quorate.cluster.kv import commands
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.runtime.clock import BootClock
-from quorate.cluster.service import commands
-from quorate.cluster.verify.checks import check
-from quorate.cluster.verify.recorded_client import RecordedClient
-from quorate.cluster.verify.recorder import Recorder
-from quorate.cluster.verify.verdict import Answer
-from quorate.cluster.wire.errors import QuorateError
+from quorate.errors import QuorateError
+from quorate.testkit.checkers.checks import check
+from quorate.testkit.checkers.histories.recorded_client import RecordedClient
+from quorate.testkit.checkers.histories.recorder import Recorder
+from quorate.testkit.checkers.verdict import Answer
 from tests.support.cluster.processes import running_cluster
 
 CLIENTS = 12

@@ -11,19 +11,19 @@ import aiohttp
 import pytest
 
 from quorate import connect
-from quorate.cluster.cli.invocation import Invocation
-from quorate.cluster.cli.main import main
+from quorate.cli.invocation import Invocation
+from quorate.cli.main import main
+from quorate.clock import BootClock
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import decode_range
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.runtime.clock import BootClock
-from quorate.cluster.service import commands
-from quorate.cluster.service.commands import decode_range
-from quorate.cluster.verify.checks import check
-from quorate.cluster.verify.recorded_client import RecordedClient
-from quorate.cluster.verify.recorder import Recorder
-from quorate.cluster.verify.verdict import Answer
-from quorate.cluster.wire.errors import QuorateError
+from quorate.errors import QuorateError
 from quorate.protocols.core import PromoteByHand
+from quorate.testkit.checkers.checks import check
+from quorate.testkit.checkers.histories.recorded_client import RecordedClient
+from quorate.testkit.checkers.histories.recorder import Recorder
+from quorate.testkit.checkers.verdict import Answer
 from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload

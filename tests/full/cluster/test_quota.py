@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from quorate import ChangeRefused, Client, Overloaded, connect, embedded
+from quorate.cluster.kv import commands
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.service import commands
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import STEADY, follower, running_cluster, wait_complete
 from tests.support.older_release import LATEST_RELEASE, install_older_release

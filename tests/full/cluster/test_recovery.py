@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from quorate import connect
+from quorate.clock import BootClock
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
-from quorate.cluster.runtime.clock import BootClock
-from quorate.cluster.verify.recorder import Recorder
+from quorate.testkit.checkers.histories.recorder import Recorder
 from tests.support.cluster.processes import running_cluster
 from tests.support.terminal import Terminal
 from tests.support.waiting import PATIENCE_S, until

@@ -10,8 +10,8 @@ import msgpack
 import pytest
 
 from quorate import connect
+from quorate.cluster.kv import commands
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.service import commands
 from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S
 

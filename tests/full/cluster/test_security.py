@@ -15,10 +15,10 @@ import pytest
 
 from quorate import Credentials, connect
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.tls import authority
+from quorate.cluster.security.tls import authority
 from quorate.cluster.wire.rpc import TLS_RECORD
 from quorate.cluster.wire.tcp import split_address
-from quorate.primitives.places.place import PREFIX
+from quorate.primitives.backends.interface import PREFIX
 from tests.support.cluster.processes import running_cluster
 from tests.support.cluster.secured_cluster import PASSWORD, add_shop, cluster, done, strangers, terminal, tool
 from tests.support.terminal import Terminal

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.client import Client, connect
-from quorate.cluster.wire.errors import QuorateError
+from quorate.errors import QuorateError
 from tests.full.docker.compose import NODES, TEST_S, Compose, exit_code, missing
 from tests.support.waiting import until
 

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 from toxiproxy.api import APIConsumer
 
-from quorate.cluster.chaos import record
-from quorate.cluster.cli.exits import Exit
+from quorate.cli.exits import Exit
 from quorate.cluster.local import LocalCluster
-from tests.support.cluster.chaos.made_records import passed
+from quorate.testkit.chaos import record
 from tests.support.cluster.processes import running_cluster
 from tests.support.documentation.examples import COMMANDS, ELSEWHERE, PRINTED, SESSIONS, run
 from tests.support.documentation.pages import blocks, page
 from tests.support.documentation.tours import Tour, shape, steps
+from tests.support.testkit.chaos.made_records import passed
 
 FIXED_ADDRESS = "127.0.0.1:7001"
 """What pages write for an address of the reader's cluster."""

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.chaos import scenario_files
-from quorate.cluster.chaos.cluster_under_test import ClusterUnderTest
-from quorate.cluster.chaos.run import ChaosRun, RunOptions
-from quorate.cluster.chaos.scenario import Load
-from quorate.cluster.runtime.clock import BootClock
-from quorate.cluster.verify.checks import check
-from quorate.cluster.verify.recorder import Recorder
-from quorate.cluster.verify.verdict import Answer
+from quorate.clock import BootClock
+from quorate.testkit.chaos import scenario_files
+from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
+from quorate.testkit.chaos.run import ChaosRun, RunOptions
+from quorate.testkit.chaos.scenario import Load
+from quorate.testkit.checkers.checks import check
+from quorate.testkit.checkers.histories.recorder import Recorder
+from quorate.testkit.checkers.verdict import Answer
 from tests.support.cluster.processes import running_cluster
 from tests.support.primitives.workloads import BUDGET, USES, WORKLOADS
 from tests.support.runs import CONCLUSIVE_S, require_passed, until_acknowledged

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 import uvloop
 
-from quorate.transactions.chaos.application import Application, main
-from quorate.transactions.database import Database
-from quorate.transactions.databases.database import SqlDatabase
+from quorate.testkit.chaos.workloads.transactions.application import Application, main
+from quorate.transactions.client.database import Database
 from quorate.transactions.resources import BranchId, Finished
+from quorate.transactions.sql.database import SqlDatabase
 
 
 class FaultyDatabase(SqlDatabase):

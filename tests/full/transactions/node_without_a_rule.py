@@ -2,8 +2,8 @@
 
 import sys
 
-from quorate.cluster.cli.main import main
-from quorate.cluster.service.locks import Rules
+from quorate.cli.main import main
+from quorate.cluster.kv.locks import Rules
 
 if __name__ == "__main__":
     setattr(Rules, sys.argv.pop(1), lambda self: False)

@@ -8,21 +8,21 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from quorate.cluster.chaos import scenario_files
-from quorate.cluster.chaos.cluster_under_test import ClusterUnderTest
-from quorate.cluster.chaos.load import named
-from quorate.cluster.chaos.run import ChaosRun, RunOptions
-from quorate.cluster.chaos.scenario import Load
+from quorate.clock import BootClock
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.directory import merged
 from quorate.cluster.local.process import node_command
-from quorate.cluster.runtime.clock import BootClock
-from quorate.cluster.verify.checks import check
-from quorate.cluster.verify.recorder import Recorder
-from quorate.cluster.verify.verdict import Answer, Budget, Verdict
-from quorate.transactions.chaos.bank import ADDRESSES, BankWorkload
-from quorate.transactions.chaos.lists import ListsWorkload
-from quorate.transactions.chaos.workload import TransactionsWorkload
+from quorate.testkit.chaos import scenario_files
+from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
+from quorate.testkit.chaos.run import ChaosRun, RunOptions
+from quorate.testkit.chaos.scenario import Load
+from quorate.testkit.chaos.workloads.load import named
+from quorate.testkit.chaos.workloads.transactions.bank import ADDRESSES, BankWorkload
+from quorate.testkit.chaos.workloads.transactions.lists import ListsWorkload
+from quorate.testkit.chaos.workloads.transactions.workload import TransactionsWorkload
+from quorate.testkit.checkers.checks import check
+from quorate.testkit.checkers.histories.recorder import Recorder
+from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import PostgreSQL, Server, running
 from tests.support.runs import require_passed, until_acknowledged

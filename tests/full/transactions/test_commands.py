@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from quorate import connect
-from quorate.transactions.administration import Administration
+from quorate.transactions.client.administration import Administration
+from quorate.transactions.coordinator.row_locks import row_key
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import Branch, Mode
-from quorate.transactions.row_locks import row_key
 from tests.full.transactions.live_cluster import World
-from tests.support.cluster.cli.command import Command, Ran
+from tests.support.cli.command import Command, Ran
 
 UNKNOWN = "0" * 32
 

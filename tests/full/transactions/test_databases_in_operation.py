@@ -20,15 +20,15 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate import connect
 from quorate.transactions import Coordinator
-from quorate.transactions.administration import Administration
-from quorate.transactions.databases.database import SqlDatabase
+from quorate.transactions.client.administration import Administration
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import Branch, Mode
 from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.database import SqlDatabase
 from tests.full.transactions.live_cluster import Node, World
-from tests.support.cluster.cli.command import Command
+from tests.support.cli.command import Command
 from tests.support.databases import WITH_MYSQL, mariadb, mysql, mysql8, postgresql
-from tests.support.transactions.databases.account import Account, new_account
+from tests.support.transactions.sql.account import Account, new_account
 
 __all__ = ["mariadb", "mysql", "mysql8", "postgresql"]
 
@@ -133,7 +133,7 @@ async def test_the_doctor_finds_a_branch_that_nobody_will_finish_and_ends_it_whe
 
 async def test_the_worker_finishes_what_a_dead_process_has_left(bank: Bank, nodes: list[Node]) -> None:
     gid = await bank.leave(is_registered=True)
-    command = [sys.executable, "-m", "quorate.cluster.cli.main", "transactions", "work", "--database", "bank=env:BANK"]
+    command = [sys.executable, "-m", "quorate.cli.main", "transactions", "work", "--database", "bank=env:BANK"]
     environment = os.environ | {"QUORATE_ENDPOINTS": bank.endpoints, "BANK": bank.account.url}
     worker = await asyncio.create_subprocess_exec(*command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     try:

@@ -9,10 +9,10 @@ import asyncio
 import pytest
 
 from quorate import connect
-from quorate.cluster.wire.errors import Unavailable
+from quorate.errors import Unavailable
 from quorate.transactions import Outcome
-from quorate.transactions.administration import Administration
-from quorate.transactions.service import GROUP
+from quorate.transactions.client.administration import Administration
+from quorate.transactions.coordinator.service import GROUP
 from tests.support.databases import postgresql
 from tests.support.transactions.live_bank import FIRST, LASTS_S, SECOND, Bank, bank
 from tests.support.waiting import PATIENCE_S, until
@@ -40,7 +40,7 @@ async def test_a_decision_that_only_the_dead_leader_had_is_what_the_next_leader_
     bank: Bank, survives: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody is told of it before. If the next leader does not have it, the caller asks again."""
-    monkeypatch.setattr("quorate.transactions.transaction.DECIDE_S", LASTS_S)  # two nodes may take longer to start than it would ask
+    monkeypatch.setattr("quorate.transactions.client.transaction.DECIDE_S", LASTS_S)  # two nodes may take longer to start than it would ask
     leader = await bank.leader()
     others = [name for name in bank.cluster.names if name != leader]
 

@@ -15,7 +15,7 @@ import pytest
 import uvloop
 
 from quorate import embedded
-from quorate.cluster.runtime.services import groups_of_services
+from quorate.cluster.node.services import groups_of_services
 from quorate.cluster.storage.errors import DirectoryInUse
 from tests.support.forks import in_child
 from tests.support.waiting import until

@@ -7,18 +7,18 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 import pytest
 
 from quorate import Semaphore
-from quorate.cluster.chaos.scenario import Load
+from quorate.clock import BootClock
 from quorate.cluster.client.scheduling import LoopTiming
 from quorate.cluster.client.transaction import absent
-from quorate.cluster.runtime.clock import BootClock
-from quorate.cluster.service.commands import Comparison, Operation, TxnResult
-from quorate.cluster.verify.checks import check
-from quorate.cluster.verify.recorder import Recorder
-from quorate.cluster.verify.verdict import Answer, Verdict
-from quorate.primitives.chaos import PERMITS, PrimitivesWorkload, QueuesWorkload, SemaphoresWorkload
-from quorate.primitives.places.here import MemoryStore
-from quorate.primitives.places.keys import KeyPlace
-from quorate.primitives.places.place import Place
+from quorate.cluster.kv.commands import Comparison, Operation, TxnResult
+from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.memory import MemoryStore
+from quorate.testkit.chaos.scenario import Load
+from quorate.testkit.chaos.workloads.primitives import PERMITS, PrimitivesWorkload, QueuesWorkload, SemaphoresWorkload
+from quorate.testkit.checkers.checks import check
+from quorate.testkit.checkers.histories.recorder import Recorder
+from quorate.testkit.checkers.verdict import Answer, Verdict
 from tests.support.primitives.workloads import BUDGET, USES, WORKLOADS
 from tests.support.waiting import PATIENCE_S, until
 

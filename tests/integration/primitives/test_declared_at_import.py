@@ -6,7 +6,7 @@ import gc
 import pytest
 
 from quorate import BadRequest, Here, Lock, Queue, connect, embedded
-from tests.support.cluster.runtime.single_node import alone, running
+from tests.support.cluster.node.single_node import alone, running
 from tests.support.forks import in_child
 from tests.support.primitives.jobs import take_all
 

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from quorate.protocols.simulation.measuring.agreement import (
+from quorate.testkit.engine_simulator.measuring.agreement import (
     ALGORITHMS,
 )
 from tests.support.paths import ROOT

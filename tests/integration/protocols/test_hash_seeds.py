@@ -5,8 +5,8 @@ import subprocess
 import sys
 
 TRACE_OF_A_SEED = """
-from quorate.protocols.simulation import Campaign
-from quorate.protocols.simulation.raft_view import RAFT
+from quorate.testkit.engine_simulator import Campaign
+from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 for seed in (3, 21, 43):
     campaign = Campaign(RAFT, seed, trace=True)
     result = campaign.run(1500)
@@ -28,8 +28,8 @@ def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
 
 
 TRACE_OF_A_ZAB_SEED = """
-from quorate.protocols.simulation import Campaign
-from quorate.protocols.simulation.zab_view import ZAB
+from quorate.testkit.engine_simulator import Campaign
+from quorate.testkit.engine_simulator.engines.zab_view import ZAB
 for seed in (3, 21, 43):
     campaign = Campaign(ZAB, seed, trace=True)
     result = campaign.run(1500)
@@ -49,11 +49,11 @@ def test_a_zab_seed_gives_the_same_trace_under_any_hash_seed() -> None:
 
 
 PRINTS = """
-from quorate.protocols.simulation.engines import load
-from quorate.protocols.simulation.measuring.commits import lone
-from quorate.protocols.simulation.measuring.elections import crash, crash_with_lag
-from quorate.protocols.simulation.measuring.partitions import SHAPES, behaviour
-from quorate.protocols.simulation.network import frame_bytes
+from quorate.testkit.engine_simulator.engines import load
+from quorate.testkit.engine_simulator.measuring.commits import lone
+from quorate.testkit.engine_simulator.measuring.elections import crash, crash_with_lag
+from quorate.testkit.engine_simulator.measuring.partitions import SHAPES, behaviour
+from quorate.testkit.engine_simulator.world.network import frame_bytes
 from tests.support.protocols.measured_options import OPTIONS, RAFT, RAFT_OPTIONS
 for engine in OPTIONS:
     one = load(engine), OPTIONS[engine], frame_bytes, 3

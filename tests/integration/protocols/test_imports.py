@@ -10,8 +10,8 @@ for package in ("runtime", "service", "storage", "wire"):
     for module in pkgutil.iter_modules(package.__path__, package.__name__ + "."):
         if not module.name.endswith("__main__"):
             importlib.import_module(module.name)
-assert "quorate.cluster.runtime.node" in sys.modules
-print(sorted(name for name in sys.modules if name.startswith("quorate.protocols.simulation")))
+assert "quorate.cluster.node.node" in sys.modules
+print(sorted(name for name in sys.modules if name.startswith("quorate.testkit.engine_simulator")))
 """
 
 

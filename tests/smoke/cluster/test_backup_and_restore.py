@@ -11,8 +11,8 @@ from quorate.cluster.backup.files import new_file
 from quorate.cluster.backup.taking import take
 from quorate.cluster.backup.verification import verify
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.runtime.restored import STEP
-from quorate.cluster.wire.errors import Compacted, Unavailable
+from quorate.cluster.node.restored import STEP
+from quorate.errors import Compacted, Unavailable
 from tests.support.cluster.filled_cluster import cluster
 from tests.support.shell import QUORATE, shell
 from tests.support.waiting import PATIENCE_S, doubling, wait_until

@@ -9,7 +9,7 @@ from tests.support.cluster.storage.world import HandLoop
 
 WRITER = """
 import asyncio, sys
-from quorate.cluster.storage.faulty import Faults, FaultyFiles
+from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.journal import Journal, JournalOptions
 from quorate.protocols.core import Effects, Entry

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from quorate.transactions import Coordinator
-from tests.support.transactions.automatic.shop import ALL, ITEM, ITEMS, START, Shop
+from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop
 from tests.support.waiting import until
 
 PROCESS = """

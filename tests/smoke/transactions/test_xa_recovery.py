@@ -1,6 +1,6 @@
 """The coordinator's leader is killed after one of two PostgreSQL databases was told to commit."""
 
-from quorate.cluster.wire.errors import Unavailable
+from quorate.errors import Unavailable
 from tests.support.transactions.live_bank import SECOND, Bank
 
 

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from quorate.cluster.client.status import NodeStatus
+from quorate.cluster.config.settings import UNSAFE
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.runtime.config import UNSAFE
 from tests.support.waiting import PATIENCE_S, wait_until
 
 SERVICE_GROUPS = ("_topics", "_transactions")

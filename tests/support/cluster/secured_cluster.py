@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.tls import authority
+from quorate.cluster.security.tls import authority
 from tests.support.cluster.processes import wait_complete
 from tests.support.terminal import Terminal, succeeded
 

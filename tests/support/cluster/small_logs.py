@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from quorate import connect
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import decode_range
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.service import commands
-from quorate.cluster.service.commands import decode_range
 from tests.support.cluster.processes import STEADY, running_cluster
 from tests.support.waiting import PATIENCE_S, until
 

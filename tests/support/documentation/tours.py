@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from quorate.cluster.cli.exits import Exit
+from quorate.cli.exits import Exit
 from tests.support.documentation.pages import blocks, page
 from tests.support.waiting import TimedOut
 

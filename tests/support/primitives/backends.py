@@ -8,8 +8,8 @@ import pytest
 from redis.asyncio import Redis, RedisCluster
 
 from quorate import RedisPlace, ZooKeeperPlace, connect
-from quorate.primitives.places.keys import place_of
-from quorate.primitives.places.place import Place
+from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.keys.backend import place_of
 from tests.support.databases import Server
 from tests.support.primitives.costs import Cost
 from tests.support.relay import Relay, relay

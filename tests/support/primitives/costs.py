@@ -7,9 +7,9 @@ from unittest.mock import patch
 
 import msgpack
 
-from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.wire.rpc import RESPONSE, ServerConnection
-from quorate.primitives.places.here import MemoryStore, MemoryWatch
+from quorate.primitives.backends.memory import MemoryStore, MemoryWatch
 
 CROWDS = 100, 1_000
 GROWTH_MAX = 1.5

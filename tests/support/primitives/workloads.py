@@ -1,7 +1,7 @@
 """Runs a chaos workload of the primitives and checks its history."""
 
-from quorate.cluster.verify.verdict import Budget
-from quorate.primitives.chaos import LocksWorkload, QueuesWorkload, SemaphoresWorkload
+from quorate.testkit.chaos.workloads.primitives import LocksWorkload, QueuesWorkload, SemaphoresWorkload
+from quorate.testkit.checkers.verdict import Budget
 
 WORKLOADS = [LocksWorkload, SemaphoresWorkload, QueuesWorkload]
 USES = 200

@@ -3,8 +3,8 @@
 from quorate.protocols.kraft import KRaftOptions
 from quorate.protocols.multipaxos import MultiPaxosOptions
 from quorate.protocols.raft import RaftOptions
-from quorate.protocols.simulation.engines import load
 from quorate.protocols.zab import ZabOptions
+from quorate.testkit.engine_simulator.engines import load
 
 FIGURES = {"election_ticks": 100, "heartbeat_ticks": 10, "lease_ticks": 15, "commit_ticks": 1}
 OPTIONS = {

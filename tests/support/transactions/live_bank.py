@@ -10,14 +10,14 @@ import pytest
 from quorate import connect
 from quorate.cluster.client import Client
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.verify import history
+from quorate.testkit.chaos.workloads.transactions.audit import Audit, Transfer
+from quorate.testkit.chaos.workloads.transactions.databases import DatabaseAccounts, DatabaseBooks
+from quorate.testkit.checkers.histories import history
 from quorate.transactions import Coordinator, InDoubt, Outcome
-from quorate.transactions.chaos.audit import Audit, Transfer
-from quorate.transactions.chaos.databases import DatabaseAccounts, DatabaseBooks
-from quorate.transactions.databases.database import SqlDatabase
-from quorate.transactions.databases.transaction import OpenTransaction
+from quorate.transactions.coordinator.service import GROUP
 from quorate.transactions.resources import BranchId, Finished
-from quorate.transactions.service import GROUP
+from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.sql.transaction import OpenTransaction
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.waiting import PATIENCE_S, TimedOut

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Mapping
 
-from quorate.cluster.wire.errors import BadRequest, Refused, Unavailable
+from quorate.errors import BadRequest, Refused, Unavailable
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work
 
 DELAY_S = 0.002

@@ -10,20 +10,20 @@ from zlib import crc32
 import pytest
 
 from quorate.cluster.backup.restoring import restore
-from quorate.cluster.runtime.config import ConfigError, GroupConfig, Listener, MemberConfig, NodeConfig
-from quorate.cluster.runtime.group_machine import GroupMachine, found
-from quorate.cluster.runtime.restored import STEP, install_restored, renumbered_state, start_index
-from quorate.cluster.service import commands
-from quorate.cluster.service.keyvalue import KeyValueMachine
-from quorate.cluster.service.limits import CHOSEN_LEASE_ID_MIN
-from quorate.cluster.service.snapshot import digest, renumbered
+from quorate.cluster.config.settings import ConfigError, GroupConfig, Listener, MemberConfig, NodeConfig
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.limits import CHOSEN_LEASE_ID_MIN
+from quorate.cluster.kv.snapshot import digest, renumbered
+from quorate.cluster.node.restored import STEP, install_restored, renumbered_state, start_index
+from quorate.cluster.replica.group_machine import GroupMachine, found
 from quorate.cluster.storage.backups import FORMAT, MAGIC, START, BackupHeader, BackupReader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import OF_BACKUP, DataDirectory
 from quorate.cluster.storage.errors import DamagedBackup, NewerFormat, WrongDirectory
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Configuration, Entry, Kind
-from quorate.protocols.sessions import open_session, plain
+from quorate.protocols.shared.sessions import open_session, plain
 
 
 def backup(machine: str = "keyvalue") -> bytes:

@@ -6,11 +6,11 @@ import pytest
 
 from quorate.cluster.backup.taking import take
 from quorate.cluster.backup.verification import verify
-from quorate.cluster.runtime import backup_rpc
-from quorate.cluster.simulation.cluster import quiet_cluster
-from quorate.cluster.wire.errors import Unavailable
-from quorate.protocols.simulation.schedule import SECOND
-from tests.deterministic.cluster.simulation.steps import do
+from quorate.cluster.node.rpc import backup_rpc
+from quorate.errors import Unavailable
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from tests.deterministic.cluster.node.steps import do
 
 
 def test_a_backup_waits_for_a_node_that_stands_still_for_less_than_the_timeout() -> None:

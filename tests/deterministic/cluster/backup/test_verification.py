@@ -6,14 +6,14 @@ from random import Random
 import pytest
 
 from quorate.cluster.backup.verification import verify
-from quorate.cluster.runtime.group_machine import GroupMachine
-from quorate.cluster.runtime.services import make_machine
-from quorate.cluster.service import commands
-from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.node.services import make_machine
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage.backups import FORMAT, FRAME, MAGIC, START, BackupHeader, BackupWriter, GroupHeader, _start_checksum
 from quorate.cluster.storage.errors import DamagedBackup, NewerFormat, StorageError
 from quorate.protocols.core import Entry, Kind
-from quorate.protocols.sessions import in_session, open_session
+from quorate.protocols.shared.sessions import in_session, open_session
 
 HEADER = BackupHeader("c", "raft", "n1", "1.0", 1_700_000_000_000, is_of_disk=False)
 

@@ -6,16 +6,16 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from quorate.cluster.cli.overview import NodeView, View
+from quorate.cli.cluster.overview import NodeView, View
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeFact, NodeStatus
 from quorate.cluster.dashboard import page, runbooks
 from quorate.cluster.dashboard.alarms import Runbook, of_nodes
 from quorate.cluster.dashboard.charts import Histories
-from quorate.cluster.runtime.activity import SLOT_MS, Activity, Point, Totals
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.simulation.settings import QUIET, RunSettings
-from quorate.protocols.simulation.schedule import MILLISECOND
-from tests.deterministic.cluster.simulation.steps import LIMIT
+from quorate.cluster.node.monitoring.activity import SLOT_MS, Activity, Point, Totals
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.settings import QUIET, RunSettings
+from tests.deterministic.cluster.node.steps import LIMIT
 from tests.support.paths import ROOT
 
 NOW_MS = 1_800_000_000_000

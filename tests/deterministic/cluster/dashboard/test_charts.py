@@ -5,9 +5,18 @@ from types import SimpleNamespace
 
 from msgpack import packb, unpackb
 
+from quorate.clock import ManualClock
 from quorate.cluster.dashboard.charts import Histories, Outage, quantile_ms
-from quorate.cluster.runtime.activity import LEADER_CHANGES_MS, SLOT_COUNT, SLOT_MS, Activity, ActivityRecorder, Point, Readings, Totals
-from quorate.cluster.runtime.clock import ManualClock
+from quorate.cluster.node.monitoring.activity import (
+    LEADER_CHANGES_MS,
+    SLOT_COUNT,
+    SLOT_MS,
+    Activity,
+    ActivityRecorder,
+    Point,
+    Readings,
+    Totals,
+)
 from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS, RequestMeters
 from quorate.protocols.core import Progress
 

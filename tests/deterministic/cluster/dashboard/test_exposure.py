@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.cluster.access.audit import Audit
-from quorate.cluster.access.control import AccessControl
-from quorate.cluster.admin.guard import HttpGuard
-from quorate.cluster.wire.errors import Forbidden
+from quorate.cluster.http.guard import HttpGuard
+from quorate.cluster.security.access.audit import Audit
+from quorate.cluster.security.access.control import AccessControl
 from quorate.cluster.wire.needs import OPERATOR, Need, Verb
+from quorate.errors import Forbidden
 
 LOCAL = {"remote": "127.0.0.1", "here": "127.0.0.1"}
 REMOTE = {"remote": "192.0.2.9", "here": "192.0.2.1"}

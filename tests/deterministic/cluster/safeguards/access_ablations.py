@@ -1,18 +1,18 @@
 """The rules of access control, each taken out by replacing one function."""
 
-from quorate.cluster.access import control, secrets
-from quorate.cluster.access.control import AccessControl, ConnectedCaller, Principal
-from quorate.cluster.access.rights import Rights
+from quorate.cluster.kv import commands, keyvalue_rpc, needs
+from quorate.cluster.node.access_service import AccessService
+from quorate.cluster.node.rpc import log_needs
+from quorate.cluster.node.security import NodeSecurity
+from quorate.cluster.node.services import Service
 from quorate.cluster.replicated_log import ACCESS_GROUP
-from quorate.cluster.runtime import log_needs
-from quorate.cluster.runtime.access_service import AccessService
-from quorate.cluster.runtime.security import NodeSecurity
-from quorate.cluster.runtime.services import Service
-from quorate.cluster.service import commands, keyvalue_rpc, needs
-from quorate.cluster.tls.names import Certificate
-from quorate.cluster.tls.node import NodeTls
-from quorate.cluster.wire.errors import Unavailable
+from quorate.cluster.security.access import control, secrets
+from quorate.cluster.security.access.control import AccessControl, ConnectedCaller, Principal
+from quorate.cluster.security.access.rights import Rights
+from quorate.cluster.security.tls.names import Certificate
+from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.wire.needs import Need, Verb
+from quorate.errors import Unavailable
 from tests.deterministic.cluster.safeguards.random_requests import KEY_GROUPS, VALUE
 from tests.support.cluster.safeguards.campaign import Ablation
 

@@ -4,11 +4,11 @@ import asyncio
 from functools import partial
 
 from quorate.cluster.client.connection import NotSent
-from quorate.cluster.runtime.dialling import say_hello
-from quorate.cluster.service.commands import decode_lease_revoke
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.simulation.streams import resolve
-from quorate.cluster.wire.errors import BadRequest, Forbidden, Unavailable
+from quorate.cluster.kv.commands import decode_lease_revoke
+from quorate.cluster.peers.dialling import say_hello
+from quorate.errors import BadRequest, Forbidden, Unavailable
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.streams import resolve
 from tests.deterministic.cluster.safeguards.administrator import CERTIFIED, NAME, USERS
 from tests.deterministic.cluster.safeguards.random_requests import VALUE, RandomRequests, Request, was_served
 from tests.deterministic.cluster.safeguards.rights_model import NOTHING, of_key

@@ -2,12 +2,12 @@
 
 from pytest import MonkeyPatch
 
-from quorate.cluster.runtime.peers import PeerInbound
-from quorate.cluster.simulation.disk import SimulatedDisk
-from quorate.cluster.simulation.host import PEER_PORT, Host
-from quorate.protocols.simulation.schedule import SECOND
+from quorate.cluster.peers.peers import PeerInbound
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.disk import SimulatedDisk
+from quorate.testkit.node_simulator.host import PEER_PORT, Host
+from tests.deterministic.cluster.node.steps import do, listen_at
 from tests.deterministic.cluster.safeguards.restore_campaigns import old_cluster
-from tests.deterministic.cluster.simulation.steps import do, listen_at
 from tests.support.cluster.safeguards.campaign import Violation, check_agreement, faults
 
 

@@ -4,12 +4,12 @@ import asyncio
 from contextlib import suppress
 from random import Random
 
-from quorate.cluster.access import secrets
-from quorate.cluster.access.changes import Change
 from quorate.cluster.client.access import AccessAdministration
 from quorate.cluster.replicated_log import ACCESS_GROUP
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.wire.errors import Unavailable, Uncertain
+from quorate.cluster.security.access import secrets
+from quorate.cluster.security.access.changes import Change
+from quorate.errors import Unavailable, Uncertain
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from tests.deterministic.cluster.safeguards.random_requests import KEY_GROUPS, OPAQUE_GROUP, random_range
 from tests.deterministic.cluster.safeguards.rights_model import Accounts
 

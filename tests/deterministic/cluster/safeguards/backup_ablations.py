@@ -6,10 +6,10 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 from quorate.cluster.backup import disk, files, merging, taking, verification
-from quorate.cluster.runtime.backup_rpc import BackupService
-from quorate.cluster.runtime.group_machine import GroupMachine
-from quorate.cluster.runtime.services import make_machine
-from quorate.cluster.service.snapshot import View
+from quorate.cluster.kv.snapshot import View
+from quorate.cluster.node.rpc.backup_rpc import BackupService
+from quorate.cluster.node.services import make_machine
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage import backups
 from quorate.cluster.storage.backups import END, BackupReader
 from quorate.cluster.storage.errors import DamagedBackup

@@ -12,27 +12,28 @@ from zlib import crc32
 
 from pytest import MonkeyPatch
 
-from quorate.cluster.access.changes import Change
 from quorate.cluster.backup.disk import take_from_disk
 from quorate.cluster.backup.merging import UnrelatedBackups, merge
 from quorate.cluster.backup.verification import verify
 from quorate.cluster.client.access import AccessAdministration
+from quorate.cluster.config.settings import AccessConfig
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.leases import Leases
+from quorate.cluster.node.restored import rebuild
+from quorate.cluster.node.services import make_machine
+from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
-from quorate.cluster.runtime.config import AccessConfig
-from quorate.cluster.runtime.group_machine import GroupMachine
-from quorate.cluster.runtime.peers import PeerNetwork
-from quorate.cluster.runtime.restored import rebuild
-from quorate.cluster.runtime.services import make_machine
-from quorate.cluster.service import commands
-from quorate.cluster.service.keyvalue import KeyValueMachine
-from quorate.cluster.service.leases import Leases
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.simulation.host import Host
+from quorate.cluster.security.access.changes import Change
 from quorate.cluster.storage.backups import FORMAT, FRAME, GROUP, MAGIC, START, BackupReader
 from quorate.cluster.storage.errors import DamagedBackup, NewerFormat
-from quorate.cluster.wire.errors import QuorateError
-from quorate.protocols.sessions import plain
-from quorate.protocols.simulation.schedule import SECOND
+from quorate.errors import QuorateError
+from quorate.protocols.shared.sessions import plain
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.host import Host
+from tests.deterministic.cluster.node.steps import do, is_quiet
 from tests.deterministic.cluster.safeguards.restore_campaigns import (
     TIMEOUT_S,
     World,
@@ -42,7 +43,6 @@ from tests.deterministic.cluster.safeguards.restore_campaigns import (
     restore_into,
     taken,
 )
-from tests.deterministic.cluster.simulation.steps import do, is_quiet
 from tests.support.cluster.safeguards.campaign import Violation, check_agreement, faults, settings, wait_until
 
 KEYS = ("k0", "k1", "k2")

@@ -3,16 +3,16 @@
 import hashlib
 import hmac
 
-from quorate.cluster.access import secrets
-from quorate.cluster.access.audit import Audit
-from quorate.cluster.access.control import AccessControl, ConnectedCaller, Login, Principal
-from quorate.cluster.access.secrets import PasswordChecker
-from quorate.cluster.admin import guard
-from quorate.cluster.admin.guard import HttpGuard
-from quorate.cluster.admin.http import AdminServer
-from quorate.cluster.runtime import log_needs
-from quorate.cluster.runtime.security import NodeSecurity
-from quorate.cluster.service import keyvalue_rpc, needs
+from quorate.cluster.http import guard
+from quorate.cluster.http.guard import HttpGuard
+from quorate.cluster.http.server import AdminServer
+from quorate.cluster.kv import keyvalue_rpc, needs
+from quorate.cluster.node.rpc import log_needs
+from quorate.cluster.node.security import NodeSecurity
+from quorate.cluster.security.access import secrets
+from quorate.cluster.security.access.audit import Audit
+from quorate.cluster.security.access.control import AccessControl, ConnectedCaller, Login, Principal
+from quorate.cluster.security.access.secrets import PasswordChecker
 from tests.deterministic.cluster.safeguards.http_campaign import HttpCampaign
 from tests.deterministic.cluster.safeguards.limits_campaign import LimitsCampaign
 from tests.deterministic.cluster.safeguards.observe_campaign import ObserveCampaign

@@ -5,11 +5,12 @@ from collections.abc import Mapping
 
 from pytest import MonkeyPatch
 
-from quorate.cluster.runtime import peers, ports, security
-from quorate.cluster.simulation.connection import StreamEnd
-from quorate.cluster.tls.names import Certificate
-from quorate.cluster.tls.node import Contexts, NodeTls, listen
+from quorate.cluster.node import ports, security
+from quorate.cluster.peers import peers
+from quorate.cluster.security.tls.names import Certificate
+from quorate.cluster.security.tls.node import Contexts, NodeTls, listen
 from quorate.cluster.wire.tcp import connect
+from quorate.testkit.node_simulator.connection import StreamEnd
 
 
 def use_certificates(patch: MonkeyPatch, uris: Mapping[str, str]) -> None:

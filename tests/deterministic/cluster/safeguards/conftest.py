@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.deterministic.cluster.simulation.steps import install_words  # noqa: F401
+from tests.deterministic.cluster.node.steps import install_words  # noqa: F401
 
 
 @pytest.fixture(autouse=True)

@@ -5,10 +5,10 @@ from random import Random
 
 from pytest import MonkeyPatch
 
-from quorate.cluster.runtime import member_discovery
-from quorate.cluster.runtime.config import DiscoverConfig
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.protocols.simulation.schedule import SECOND
+from quorate.cluster.config.settings import DiscoverConfig
+from quorate.cluster.peers import member_discovery
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from tests.support.cluster.safeguards.campaign import Violation, check_agreement, faults, settings, wait_until
 
 INCOMPLETE_NS = 2 * SECOND

@@ -1,8 +1,8 @@
 """The rules for nodes that are low on disk, each taken out."""
 
-from quorate.cluster.runtime import disk_reserve
-from quorate.cluster.runtime.disk_reserve import DiskReserve
-from quorate.cluster.service.keyvalue import KeyValueMachine
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.node.capacity import disk_reserve
+from quorate.cluster.node.capacity.disk_reserve import DiskReserve
 from tests.deterministic.cluster.safeguards.disk_campaign import only_a_low_majority_refuses
 from tests.support.cluster.safeguards.campaign import Ablation
 

@@ -2,11 +2,11 @@
 
 from contextlib import suppress
 
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.wire.errors import Overloaded
-from quorate.protocols.simulation.schedule import SECOND
+from quorate.errors import Overloaded
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from tests.deterministic.cluster.node.steps import do, is_quiet
 from tests.deterministic.cluster.safeguards.restore_campaigns import old_cluster
-from tests.deterministic.cluster.simulation.steps import do, is_quiet
 from tests.support.cluster.safeguards.campaign import Violation, wait_until
 
 RESERVE_MIB = 256

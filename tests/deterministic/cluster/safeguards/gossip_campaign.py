@@ -12,12 +12,12 @@ from tempfile import TemporaryDirectory
 
 from pytest import MonkeyPatch
 
-from quorate.cluster.simulation.cluster import SimulatedTiming
-from quorate.cluster.simulation.loop import SimulatedLoop
 from quorate.primitives.gossip import gossip
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.primitives.gossip.keyring import MARK, Keyring
-from quorate.protocols.simulation.schedule import Schedule
+from quorate.testkit.engine_simulator.world.schedule import Schedule
+from quorate.testkit.node_simulator.cluster import SimulatedTiming
+from quorate.testkit.node_simulator.loop import SimulatedLoop
 from tests.support.cluster.safeguards.campaign import Violation
 from tests.support.primitives.gossip.members import FAST, key_file
 

@@ -6,14 +6,15 @@ import asyncio
 from contextlib import AsyncExitStack
 from functools import partial
 
-from quorate.cluster.access import control
-from quorate.cluster.access.changes import Change
+from quorate.cluster.kv import commands, keyvalue_rpc, needs
+from quorate.cluster.node import security
+from quorate.cluster.node.ports import CONNECTIONS_MAX
+from quorate.cluster.node.rpc import log_needs
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.runtime import log_needs, security
-from quorate.cluster.runtime.ports import CONNECTIONS_MAX
-from quorate.cluster.service import commands, keyvalue_rpc, needs
-from quorate.cluster.wire.errors import Overloaded
-from quorate.protocols import sessions
+from quorate.cluster.security.access import control
+from quorate.cluster.security.access.changes import Change
+from quorate.errors import Overloaded
+from quorate.protocols.shared import sessions
 from tests.deterministic.cluster.safeguards.administrator import USERS
 from tests.deterministic.cluster.safeguards.random_requests import TTL_MS
 from tests.deterministic.cluster.safeguards.users_campaign import UsersCampaign, ask

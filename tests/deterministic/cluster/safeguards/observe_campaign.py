@@ -3,7 +3,7 @@
 import asyncio
 from functools import partial
 
-from quorate.cluster.wire.errors import Forbidden
+from quorate.errors import Forbidden
 from tests.deterministic.cluster.safeguards.random_requests import RandomRequests
 from tests.deterministic.cluster.safeguards.rights_model import ADMINISTER
 from tests.deterministic.cluster.safeguards.users_campaign import UsersCampaign, ask

@@ -2,16 +2,18 @@
 
 import asyncio
 
+from quorate.cluster.kv import keyvalue, snapshot
+from quorate.cluster.kv.leases import Deadlines
+from quorate.cluster.kv.store import pack
+from quorate.cluster.node import restored
+from quorate.cluster.node.upgrade import Upgrade
+from quorate.cluster.peers import forming
+from quorate.cluster.peers.handshake import PeerIdentity
+from quorate.cluster.peers.member_discovery import MemberDiscovery
+from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.replica import group_machine
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_OWN_GROUPS
-from quorate.cluster.runtime import forming, group_machine, restored
-from quorate.cluster.runtime.group_machine import GroupMachine
-from quorate.cluster.runtime.handshake import PeerIdentity
-from quorate.cluster.runtime.member_discovery import MemberDiscovery
-from quorate.cluster.runtime.peers import PeerNetwork
-from quorate.cluster.runtime.upgrade import Upgrade
-from quorate.cluster.service import keyvalue, snapshot
-from quorate.cluster.service.leases import Deadlines
-from quorate.cluster.service.store import pack
 from quorate.cluster.storage import directory
 from quorate.cluster.storage.directory import OF_BACKUP
 from tests.deterministic.cluster.safeguards import backup_ablations, disk_ablations, gossip_ablations

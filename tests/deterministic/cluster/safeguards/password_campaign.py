@@ -7,9 +7,9 @@ import hashlib
 from functools import partial
 from types import SimpleNamespace
 
-from quorate.cluster.access import secrets
-from quorate.cluster.access.changes import Change
-from quorate.cluster.wire.errors import Forbidden, Overloaded
+from quorate.cluster.security.access import secrets
+from quorate.cluster.security.access.changes import Change
+from quorate.errors import Forbidden, Overloaded
 from tests.deterministic.cluster.safeguards.administrator import CERTIFIED, NAME, USERS
 from tests.deterministic.cluster.safeguards.rights_model import OPERATE
 from tests.deterministic.cluster.safeguards.users_campaign import Caller, UsersCampaign, ask

@@ -6,9 +6,10 @@ from typing import NamedTuple
 
 from msgpack import packb
 
+from quorate.cluster.kv import commands
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, Consistency
-from quorate.cluster.service import commands
-from quorate.protocols import sessions
+from quorate.protocols.shared import sessions
+from tests.deterministic.cluster.node.steps import GROUP as OPAQUE_GROUP
 from tests.deterministic.cluster.safeguards.rights_model import (
     ADMINISTER,
     BOUNDS,
@@ -20,7 +21,6 @@ from tests.deterministic.cluster.safeguards.rights_model import (
     of_key,
     of_range,
 )
-from tests.deterministic.cluster.simulation.steps import GROUP as OPAQUE_GROUP
 
 KEY_GROUPS = (DEFAULT_GROUP, DEFAULT_GROUP, DEFAULT_GROUP, "g1")
 TTL_MS = 600_000

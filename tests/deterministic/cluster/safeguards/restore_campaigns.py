@@ -13,19 +13,19 @@ from pytest import MonkeyPatch
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.backup.taking import take
 from quorate.cluster.client import Client
+from quorate.cluster.kv import commands
+from quorate.cluster.node import restored
+from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.runtime import restored
-from quorate.cluster.runtime.handshake import PeerIdentity
-from quorate.cluster.service import commands
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.simulation.disk import SimulatedDisk
-from quorate.cluster.simulation.host import EPOCH_MS, Host
 from quorate.cluster.storage import directory
 from quorate.cluster.storage.errors import WrongDirectory
-from quorate.cluster.wire.errors import Compacted
-from quorate.protocols.sessions import Status, in_session
-from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
-from tests.deterministic.cluster.simulation.steps import do, is_quiet
+from quorate.errors import Compacted
+from quorate.protocols.shared.sessions import Status, in_session
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.disk import SimulatedDisk
+from quorate.testkit.node_simulator.host import EPOCH_MS, Host
+from tests.deterministic.cluster.node.steps import do, is_quiet
 from tests.support.cluster.safeguards.campaign import Violation, check_agreement, durable_files, faults, settings, wait_until
 
 TIMEOUT_S = 30

@@ -3,7 +3,7 @@ holds with it."""
 
 import pytest
 
-from quorate.cluster.simulation.settings import CONSENSUS
+from quorate.testkit.node_simulator.settings import CONSENSUS
 from tests.deterministic.cluster.safeguards.operation_ablations import ABLATIONS
 from tests.deterministic.cluster.safeguards.restore_campaigns import (
     numbers_are_new_after_every_restore,

@@ -5,13 +5,13 @@ import asyncio
 from contextlib import ExitStack, suppress
 from random import Random
 
+from quorate.cluster.kv import commands
 from quorate.cluster.replicated_log import COMMANDS_VERSION
-from quorate.cluster.service import commands
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.wire.errors import ChangeRefused, QuorateError
-from quorate.protocols.simulation.schedule import SECOND
-from tests.deterministic.cluster.simulation.steps import GROUP as NEW_GROUP
-from tests.deterministic.cluster.simulation.steps import do, opened, versions
+from quorate.errors import ChangeRefused, QuorateError
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from tests.deterministic.cluster.node.steps import GROUP as NEW_GROUP
+from tests.deterministic.cluster.node.steps import do, opened, versions
 from tests.support.cluster.safeguards.campaign import Violation, check_agreement, faults, settings, stored, wait_until
 
 OLD_COMMAND = commands.encode(commands.put("key", "value"))

@@ -14,12 +14,12 @@ from typing import NamedTuple
 from pytest import MonkeyPatch
 
 from quorate.cluster.client.connection import Connection
+from quorate.cluster.config.settings import AccessConfig
 from quorate.cluster.replicated_log import ACCESS_GROUP
-from quorate.cluster.runtime.config import AccessConfig
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.simulation.host import CLIENT_PORT
-from quorate.cluster.wire.errors import QuorateError
-from quorate.protocols.simulation.schedule import SECOND
+from quorate.errors import QuorateError
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.host import CLIENT_PORT
 from tests.deterministic.cluster.safeguards.administrator import CERTIFIED, NAME, Administrator
 from tests.deterministic.cluster.safeguards.certificates import use_certificates
 from tests.support.cluster.safeguards.campaign import Violation, check_agreement, faults, settings, stored, wait_until

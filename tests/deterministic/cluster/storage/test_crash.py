@@ -12,9 +12,9 @@ from random import Random
 import pytest
 
 from quorate.cluster.storage.errors import DamagedLog
-from quorate.cluster.storage.faulty import Crash, Faults, FaultyFiles
 from quorate.cluster.storage.files import RealFiles
 from quorate.protocols.core import Effects, Recovered
+from quorate.testkit.node_faults.faulty_files import Crash, Faults, FaultyFiles
 from tests.contracts.storage import Promised, batch, entry, snapshot
 from tests.support.cluster.storage.world import JournalWorld
 

@@ -10,11 +10,11 @@ import pytest
 
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, NewerFormat, StorageError, WrongDirectory
-from quorate.cluster.storage.faulty import Crash, Faults, FaultyFiles
 from quorate.cluster.storage.files import Files, RealFiles
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import INCARNATION_MAX, Kind
+from quorate.testkit.node_faults.faulty_files import Crash, Faults, FaultyFiles
 from tests.contracts.storage import CONFIGURATION, Promised, batch, entry, nobody
 from tests.support.cluster.storage.world import HandLoop
 

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from quorate.cluster.storage.faulty import Crash, FaultyFiles
 from quorate.cluster.storage.files import PIECES_MAX, Files, RealFiles, read_file, replace_file
+from quorate.testkit.node_faults.faulty_files import Crash, FaultyFiles
 
 
 @pytest.fixture(params=["real", "faulty"])

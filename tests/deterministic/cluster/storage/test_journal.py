@@ -9,10 +9,10 @@ import pytest
 
 from quorate.cluster.storage.commit import MERGE_BYTES_MAX
 from quorate.cluster.storage.errors import LogFailed
-from quorate.cluster.storage.faulty import Faults, FaultyFiles
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.journal import Journal, JournalOptions
 from quorate.protocols.core import Effects
+from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 from tests.contracts.storage import Promised, batch, entry, indexes, nobody, snapshot
 from tests.support.cluster.storage.world import JournalWorld
 

@@ -6,12 +6,12 @@ from random import Random
 import pytest
 
 from quorate.cluster.storage.errors import DamagedLog, NewerFormat
-from quorate.cluster.storage.faulty import FaultyFiles
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.journal import Journal, JournalOptions
 from quorate.cluster.storage.segments import HEADER_BYTES, SegmentHeader
 from quorate.cluster.storage.wal import MARKER, LogPosition
 from quorate.protocols.core import Entry
+from quorate.testkit.node_faults.faulty_files import FaultyFiles
 from tests.contracts.storage import Promised, batch, entry, snapshot
 from tests.support.cluster.storage.world import HandLoop, JournalWorld
 

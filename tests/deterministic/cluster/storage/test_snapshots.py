@@ -10,10 +10,10 @@ from random import Random
 import pytest
 
 from quorate.cluster.storage.errors import DamagedSnapshot, NewerFormat
-from quorate.cluster.storage.faulty import Crash, Faults, FaultyFiles
 from quorate.cluster.storage.files import Files, RealFiles
 from quorate.cluster.storage.snapshots import KEEP_COUNT, SYNC_BYTES, SnapshotStore
 from quorate.protocols.core import Snapshot
+from quorate.testkit.node_faults.faulty_files import Crash, Faults, FaultyFiles
 from tests.contracts.storage import CONFIGURATION
 
 CHUNKS = (b"first " * 100, b"", b"second" * 300, b"3")

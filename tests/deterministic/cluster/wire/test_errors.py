@@ -3,7 +3,7 @@
 import pytest
 
 from quorate import Overloaded, QuorateError, Refused, Uncertain
-from quorate.cluster.wire.errors import REGISTRY, from_wire, to_wire
+from quorate.errors import REGISTRY, from_wire, to_wire
 
 
 def test_a_refusal_says_when_to_ask_again():

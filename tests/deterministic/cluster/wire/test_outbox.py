@@ -1,7 +1,7 @@
 """Connections that are flushed together: what one of them suffers is no other's trouble."""
 
 from quorate.cluster.wire.rpc import Outbox, ServerConnection
-from tests.deterministic.cluster.service.serving import Wire
+from tests.deterministic.cluster.kv.serving import Wire
 
 
 async def test_a_connection_that_was_closed_without_a_word_holds_up_no_other() -> None:

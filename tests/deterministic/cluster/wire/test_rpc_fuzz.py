@@ -6,8 +6,8 @@ import msgpack
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from quorate.cluster.wire.errors import BadRequest, NotLeader, Uncertain, from_wire, to_wire
 from quorate.cluster.wire.rpc import Method, ServerConnection, pack
+from quorate.errors import BadRequest, NotLeader, Uncertain, from_wire, to_wire
 from tests.support.cluster.wire.server import Server
 
 frames = st.recursive(

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Coroutine
 from random import Random
 
-from quorate.cluster.simulation.loop import SimulatedLoop
 from quorate.cluster.wire.rpc import Stream, pack
-from quorate.protocols.simulation.schedule import Schedule
+from quorate.testkit.engine_simulator.world.schedule import Schedule
+from quorate.testkit.node_simulator.loop import SimulatedLoop
 
 HEARTBEAT = pack((2, "m", ("default", 7, b"beat")))
 WITHIN_S = 4.0

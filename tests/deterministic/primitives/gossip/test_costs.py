@@ -9,7 +9,7 @@ from quorate.primitives.gossip.format import encode
 from quorate.protocols.gossip import GossipNode, GossipOptions
 from quorate.protocols.gossip.news import NewsQueue
 from quorate.protocols.gossip.node import Effects
-from quorate.protocols.simulation.gossip import GossipWorld
+from quorate.testkit.engine_simulator.gossip import GossipWorld
 from tests.support.primitives.costs import CROWDS, Cost, assert_no_growth
 
 OPTIONS = GossipOptions(sync_ms=2_000)

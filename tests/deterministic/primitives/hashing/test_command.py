@@ -3,7 +3,7 @@
 import json
 
 from quorate import Ketama, Ring
-from tests.support.cluster.cli.command import quorate
+from tests.support.cli.command import quorate
 
 __all__ = ["quorate"]
 

@@ -8,8 +8,8 @@ import pytest
 from msgpack import packb, unpackb
 
 from quorate.cluster.client import Client
-from quorate.cluster.wire.errors import BadRequest, QuorateError, Unavailable
-from quorate.protocols.sessions import Status
+from quorate.errors import BadRequest, QuorateError, Unavailable
+from quorate.protocols.shared.sessions import Status
 from quorate.transactions.records import Answer
 from quorate.transactions.topics.client import COMMAND_BYTES, COMMANDS_MAX, Consuming, Message, Topics
 from quorate.transactions.topics.records import Operation

@@ -8,13 +8,13 @@ from typing import cast
 
 from msgpack import packb
 
-from quorate.cluster.runtime.replica import Replica
-from quorate.cluster.runtime.services import HostingNode, NoSettings
+from quorate.cluster.node.services import HostingNode, NoSettings
+from quorate.cluster.replica.replica import Replica
 from quorate.cluster.wire.rpc import ServerConnection
-from quorate.transactions.topics.delivery import LEFT_MS
+from quorate.transactions.topics.broker.delivery import LEFT_MS
+from quorate.transactions.topics.broker.service import GROUP as TOPICS
+from quorate.transactions.topics.broker.service import TopicsService
 from quorate.transactions.topics.records import Operation
-from quorate.transactions.topics.service import GROUP as TOPICS
-from quorate.transactions.topics.service import TopicsService
 from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.cluster.processes import running_cluster
 
-QUORATE = [sys.executable, "-m", "quorate.cluster.cli.main"]
+QUORATE = [sys.executable, "-m", "quorate.cli.main"]
 
 
 @pytest.fixture

@@ -12,12 +12,12 @@ from sqlalchemy import text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.cluster.wire.errors import QuorateError, Unavailable
-from quorate.transactions.databases.connections import Connections
+from quorate.errors import QuorateError, Unavailable
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import RelaySettings
+from quorate.transactions.sql.connections import Connections
 
 SETTINGS = RelaySettings(attempts=20, lease_s=3, pause_s_max=0.2)
 AGAIN_S = 0.1

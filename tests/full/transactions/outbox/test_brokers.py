@@ -11,8 +11,7 @@ import pytest
 from aio_pika.exceptions import DeliveryError
 from redis.asyncio import Redis
 
-from quorate.cluster.wire.errors import Unavailable
-from quorate.transactions.databases.connections import Connections
+from quorate.errors import Unavailable
 from quorate.transactions.outbox.jetstream import JetStream
 from quorate.transactions.outbox.message import OutboxMessage, encode
 from quorate.transactions.outbox.outbox import Outbox
@@ -20,6 +19,7 @@ from quorate.transactions.outbox.publisher import Publisher
 from quorate.transactions.outbox.rabbitmq import RabbitMQ
 from quorate.transactions.outbox.redis_streams import RedisStreams
 from quorate.transactions.outbox.relay import RelaySettings
+from quorate.transactions.sql.connections import Connections
 from tests.support.brokers import NatsServer, nats_server, rabbitmq_server
 from tests.support.databases import Server, running
 from tests.support.lock_servers import redis_server

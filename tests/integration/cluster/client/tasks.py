@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 import pytest
 
 from quorate.cluster.client import Client
-from quorate.cluster.wire.errors import QuorateError
+from quorate.errors import QuorateError
 
 
 def start(work: Coroutine[object, object, object]) -> "asyncio.Task[object]":

@@ -7,9 +7,9 @@ import pytest
 from quorate.cluster.client import connect
 from quorate.cluster.client.network import parse
 from quorate.cluster.client.status import decode_identity, decode_status
-from quorate.cluster.tls.credentials import Credentials
-from quorate.cluster.wire.errors import BadRequest, ChangeRefused, ProtocolError, QuorateError, Unavailable, Uncertain
+from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.rpc import ServerConnection
+from quorate.errors import BadRequest, ChangeRefused, ProtocolError, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import PromoteByHand
 from tests.support.cluster.client.fake import FakeCluster, spin
 from tests.support.waiting import PATIENCE_S, until

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorate.cluster.service import commands
-from quorate.cluster.wire.errors import Unavailable
+from quorate.cluster.kv import commands
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.cluster.wire.tcp import Address, NotResolved, resolve
-from quorate.protocols.sessions import plain
+from quorate.errors import Unavailable
+from quorate.protocols.shared.sessions import plain
 from tests.integration.cluster.client.tasks import start, value_of
 from tests.support.cluster.client.fake import FakeCluster, spin
 from tests.support.waiting import until

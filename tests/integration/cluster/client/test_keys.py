@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from quorate.cluster.client import transaction as txn
+from quorate.cluster.kv.commands import FutureRevision, KeyLocked, decode_get, decode_put, encode, finish, get, prepare, put
 from quorate.cluster.replicated_log import Consistency, ReplicatedLog
-from quorate.cluster.service.commands import FutureRevision, KeyLocked, decode_get, decode_put, encode, finish, get, prepare, put
-from quorate.cluster.wire.errors import BadRequest, Compacted, NotLeader, Unavailable
+from quorate.errors import BadRequest, Compacted, NotLeader, Unavailable
 from tests.support.cluster.client.fake import FakeCluster, spin
 from tests.support.waiting import until
 
@@ -63,7 +63,7 @@ async def test_ranges_prefixes_and_their_limits(cluster: FakeCluster) -> None:
 
 
 async def test_a_scan_goes_through_all_pages_of_one_revision(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cluster.service.answers.RANGE_ITEMS_MAX", 4)
+    monkeypatch.setattr("quorate.cluster.kv.answers.RANGE_ITEMS_MAX", 4)
     client = await cluster.connected()
     for number in range(10):
         await client.put(f"k{number}", "v")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quorate.cluster.wire.errors import LeaseNotFound
+from quorate.errors import LeaseNotFound
 from tests.support.cluster.client.fake import FakeCluster, spin
 from tests.support.waiting import until
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quorate import BadRequest, Barrier, Latch, Lock, Queue, QuorateError, Semaphore, TooLarge, embedded, txn
-from quorate.primitives.places.place import prefix_of
+from quorate.primitives.backends.interface import prefix_of
 from quorate.transactions import Coordinator
 
 HUGE_BYTES = 32 << 20

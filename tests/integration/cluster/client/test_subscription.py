@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate.cluster.client.subscription import QUIET_MS, WAITING_MAX
-from quorate.cluster.wire.errors import BadRequest, NotLeader, Overloaded, Unavailable, Uncertain
+from quorate.errors import BadRequest, NotLeader, Overloaded, Unavailable, Uncertain
 from tests.support.cluster.client.fake import FakeCluster, spin
 from tests.support.waiting import until
 

@@ -8,9 +8,9 @@ import pytest
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.watches import Watch
-from quorate.cluster.service.commands import FutureRevision, WatchEvent, encode, put
-from quorate.cluster.wire.errors import BadRequest, Compacted, Unavailable
-from quorate.protocols.sessions import plain
+from quorate.cluster.kv.commands import FutureRevision, WatchEvent, encode, put
+from quorate.errors import BadRequest, Compacted, Unavailable
+from quorate.protocols.shared.sessions import plain
 from tests.support.cluster.client.fake import FakeCluster, FakeNode, spin
 from tests.support.waiting import until
 
@@ -99,7 +99,7 @@ async def test_a_node_that_lags_repeats_nothing(cluster: FakeCluster) -> None:
 
 async def test_a_revision_in_several_batches_is_resumed_in_its_middle(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction of ten keys comes in batches of three; the connection breaks after some of them, four times."""
-    monkeypatch.setattr("quorate.cluster.service.watches.WATCH_EVENTS_MAX", 3)
+    monkeypatch.setattr("quorate.cluster.kv.watches.WATCH_EVENTS_MAX", 3)
     client = await cluster.connected()
     await all_known(cluster, client)
     write(cluster, "before", "1")
@@ -115,7 +115,7 @@ async def test_a_revision_in_several_batches_is_resumed_in_its_middle(cluster: F
 
 async def test_random_losses_neither_lose_nor_repeat(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transactions of random size, batches of four events, connections lost at random."""
-    monkeypatch.setattr("quorate.cluster.service.watches.WATCH_EVENTS_MAX", 4)
+    monkeypatch.setattr("quorate.cluster.kv.watches.WATCH_EVENTS_MAX", 4)
     rng = Random(7)
     client = await cluster.connected()
     await all_known(cluster, client)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quorate.cluster.wire.errors import (
+from quorate.errors import (
     BadRequest,
     NotLeader,
     Overloaded,
@@ -15,7 +15,7 @@ from quorate.cluster.wire.errors import (
     Unavailable,
     Uncertain,
 )
-from quorate.protocols.sessions import IN_SESSION, OPEN, TOUCH, close
+from quorate.protocols.shared.sessions import IN_SESSION, OPEN, TOUCH, close
 from tests.integration.cluster.client.tasks import failure, start, value_of
 from tests.support.cluster.client.fake import FakeCluster, spin
 from tests.support.waiting import until

@@ -11,13 +11,13 @@ import pytest
 from yarl import URL
 
 from quorate import Lock, connect
-from quorate.cluster.access.rights import Grant
 from quorate.cluster.dashboard import keys
-from quorate.cluster.service import commands
-from quorate.cluster.wire.errors import Unavailable
+from quorate.cluster.kv import commands
+from quorate.cluster.security.access.rights import Grant
 from quorate.cluster.wire.needs import Verb
-from quorate.primitives import lock_page
-from tests.support.cluster.runtime.single_node import alone, running
+from quorate.errors import Unavailable
+from quorate.primitives.coordination import lock_page
+from tests.support.cluster.node.single_node import alone, running
 from tests.support.secured import may, secured
 from tests.support.waiting import PATIENCE_S, until
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from quorate.cluster.config.loading import load
 from quorate.cluster.local import LocalCluster, LocalError, NoLocalCluster
 from quorate.cluster.local.probe import Silent
 from quorate.cluster.local.process import Identity, _identity_by_ps, identity_of, is_running
-from quorate.cluster.runtime.config_loading import load
-from quorate.cluster.wire.errors import Unavailable
+from quorate.errors import Unavailable
 from tests.integration.cluster.local.scripted import scripted, wait_ended
 from tests.support.forks import in_child
 from tests.support.paths import ROOT

@@ -6,15 +6,15 @@ import ssl
 from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
-from quorate.cluster.runtime import security
+from quorate.cluster.node import security
+from quorate.cluster.security.tls import contexts, listening, node
+from quorate.cluster.security.tls.connecting import Connector
+from quorate.cluster.security.tls.contexts import Reloading
+from quorate.cluster.security.tls.listening import TlsListener
+from quorate.cluster.security.tls.names import Certificate
+from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.tls import contexts, listening, node
-from quorate.cluster.tls.connecting import Connector
-from quorate.cluster.tls.contexts import Reloading
-from quorate.cluster.tls.listening import TlsListener
-from quorate.cluster.tls.names import Certificate
-from quorate.cluster.tls.node import NodeTls
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 from tests.integration.cluster.safeguards.certificate_campaign import certificates_decide
 from tests.integration.cluster.safeguards.crowd_campaign import a_crowd_is_paced
 from tests.integration.cluster.safeguards.other_side import trust_all

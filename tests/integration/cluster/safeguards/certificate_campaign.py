@@ -13,15 +13,15 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from quorate.cluster.tls.contexts import TlsFiles
-from quorate.cluster.tls.listening import Port
-from quorate.cluster.tls.names import certificate_of
-from quorate.cluster.tls.node import NodeTls
-from quorate.cluster.wire.errors import BadRequest
+from quorate.cluster.security.tls.contexts import TlsFiles
+from quorate.cluster.security.tls.listening import Port
+from quorate.cluster.security.tls.names import certificate_of
+from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.wire.tcp import resolve
+from quorate.errors import BadRequest
 from tests.integration.cluster.safeguards.certificate_model import HOSTS, Connection, Files, Holder, Issued, Model
 from tests.integration.cluster.safeguards.other_side import AUTHORITIES, OtherSide, certificate_and_key, unix_s
-from tests.integration.cluster.tls.manual_loop import ManualLoop
+from tests.integration.cluster.security.manual_loop import ManualLoop
 from tests.support.cluster.safeguards.campaign import Violation
 
 STEP_COUNT = 40

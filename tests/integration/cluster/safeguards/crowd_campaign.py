@@ -15,10 +15,10 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from quorate.cluster.tls import authority
-from quorate.cluster.tls.contexts import TlsFiles
-from quorate.cluster.tls.listening import Port, TlsListener
-from tests.integration.cluster.tls.manual_loop import ManualLoop
+from quorate.cluster.security.tls import authority
+from quorate.cluster.security.tls.contexts import TlsFiles
+from quorate.cluster.security.tls.listening import Port, TlsListener
+from tests.integration.cluster.security.manual_loop import ManualLoop
 from tests.support.cluster.safeguards.campaign import Violation
 from tests.support.waiting import PATIENCE_S, wait_until
 

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from pydantic import ValidationError
 
-from quorate.cluster.runtime import security
-from quorate.cluster.runtime.config import ConfigError, NodeConfig
+from quorate.cluster.config.settings import ConfigError, NodeConfig
+from quorate.cluster.node import security
+from quorate.cluster.security.tls import authority
+from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.tls import authority
-from quorate.cluster.tls.contexts import TlsFiles
 from tests.support.cluster.safeguards.campaign import Violation
 
 CASE_COUNT = 30

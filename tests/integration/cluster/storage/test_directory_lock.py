@@ -8,8 +8,8 @@ import pytest
 
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import DirectoryInUse
-from quorate.cluster.storage.faulty import FaultyFiles
 from quorate.cluster.storage.files import Files, RealFiles
+from quorate.testkit.node_faults.faulty_files import FaultyFiles
 
 
 def opened(path: Path, files: Files | None = None, *, cluster: str = "test", node: str = "n1", engine: str = "raft") -> DataDirectory:

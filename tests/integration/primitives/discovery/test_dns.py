@@ -16,8 +16,8 @@ import dns.rcode
 import pytest
 
 from quorate import DnsServer, Gossip, Here, Instance, ManualClock, Registration, Service
-from quorate.cluster.service.commands import put
-from quorate.cluster.wire.errors import Unavailable
+from quorate.cluster.kv.commands import put
+from quorate.errors import Unavailable
 from quorate.primitives.discovery.records import SERVICES, Record
 from tests.support.cluster.client.fake import spin
 from tests.support.waiting import PATIENCE_S

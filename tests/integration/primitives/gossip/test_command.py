@@ -16,9 +16,7 @@ from tests.support.waiting import PATIENCE_S, until
 
 
 async def start(*words: str) -> Process:
-    return await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "quorate.cluster.cli.main", "gossip", *words, stdout=PIPE, stderr=DEVNULL
-    )
+    return await asyncio.create_subprocess_exec(sys.executable, "-m", "quorate.cli.main", "gossip", *words, stdout=PIPE, stderr=DEVNULL)
 
 
 async def test_in_a_pipe_it_prints_the_members_once() -> None:

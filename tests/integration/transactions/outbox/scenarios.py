@@ -7,11 +7,11 @@ from unittest.mock import patch
 
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
-from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.store import Returned, Store
+from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
-from tests.support.transactions.databases.lock_waits import has_lock_wait
+from tests.support.transactions.sql.lock_waits import has_lock_wait
 from tests.support.waiting import PATIENCE_S, until
 
 

@@ -2,9 +2,9 @@
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.message import OutboxMessage, encode
 from quorate.transactions.outbox.store import Claimed, Store
+from quorate.transactions.sql.connections import Connections
 
 LONG_S = 3_600.0
 """A lease or a delay that does not end during a test."""

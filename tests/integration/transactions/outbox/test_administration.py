@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.wire.errors import Refused
-from quorate.transactions.databases.connections import Connections
+from quorate.errors import Refused
 from quorate.transactions.outbox.administration import Administration
 from quorate.transactions.outbox.store import Returned
+from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
-from tests.support.cluster.cli.command import Command, quorate
+from tests.support.cli.command import Command, quorate
 
 __all__ = ["quorate"]
 

@@ -9,13 +9,13 @@ import pytest
 from sqlalchemy import func, insert, select
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.transactions.databases.connections import Connections
-from quorate.transactions.databases.database import SqlDatabase
 from quorate.transactions.outbox.administration import Administration
 from quorate.transactions.outbox.inbox import REMOVED_MAX, Inbox
 from quorate.transactions.outbox.relay import BATCH_MAX, IN_FLIGHT_MAX
 from quorate.transactions.outbox.store import Choice, Returned, Store
 from quorate.transactions.outbox.tables import INBOX, OUTBOX
+from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.integration.transactions.outbox.stores import LONG_S, message, new_store, send
 

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, OutboxMessage
-from quorate.transactions.databases.connections import Connections
-from quorate.transactions.databases.database import SqlDatabase
 from quorate.transactions.outbox.message import SIZE_MAX
 from quorate.transactions.outbox.notices import listen
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.outbox.store import Store
+from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.waiting import PATIENCE_S
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from quorate.cluster.wire.errors import BadRequest
+from quorate.errors import BadRequest
 from quorate.transactions import OutboxMessage, Publisher
-from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import RelaySettings
+from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox.receivers import FAST
 from tests.support.transactions.outbox.backlog import send, until_empty
 from tests.support.waiting import PATIENCE_S, until

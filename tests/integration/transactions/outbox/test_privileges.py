@@ -7,12 +7,12 @@ from secrets import token_hex
 import pytest
 from sqlalchemy import make_url
 
-from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.databases.connections import Connections
+from quorate.errors import BadRequest
 from quorate.transactions.outbox.administration import Administration
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.store import Returned, Store
+from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox.receivers import FAST
 from tests.integration.transactions.outbox.stores import LONG_S, bodies
 from tests.support.databases import WITH_MYSQL, MySQL, Server, as_administrator

@@ -7,11 +7,11 @@ import pytest
 from sqlalchemy import insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.cluster.wire.errors import BadRequest
-from quorate.transactions.databases.connections import Connections
+from quorate.errors import BadRequest
 from quorate.transactions.outbox.message import JSON
 from quorate.transactions.outbox.store import EXAMINED_MAX, Choice, Returned, Store
 from quorate.transactions.outbox.tables import OUTBOX, now_ms
+from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox import scenarios
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 

@@ -10,9 +10,9 @@ from msgpack import packb
 from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 
-from quorate.cluster.wire.errors import BadRequest, Unavailable
+from quorate.cli.transactions import messages as commands
+from quorate.errors import BadRequest, Unavailable
 from quorate.transactions import Coordinator, Outcome, RolledBack
-from quorate.transactions.topics import commands
 from quorate.transactions.topics.administration import TopicsAdministration
 from quorate.transactions.topics.records import Operation
 from tests.support.transactions.topics.shop import Shop

@@ -3,10 +3,10 @@
 import asyncio
 from pathlib import Path
 
-from quorate.cluster.service import commands
+from quorate.cluster.kv import commands
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.protocols.core import Effects, Entry, Kind
-from quorate.protocols.sessions import plain
+from quorate.protocols.shared.sessions import plain
 
 
 def put(slot: int, ballot: int = 1) -> Entry:

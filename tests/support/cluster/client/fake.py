@@ -16,13 +16,13 @@ from msgpack import unpackb
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import Cancellable
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.watches import Watcher, WatchHub
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.service.keyvalue import KeyValueMachine
-from quorate.cluster.service.watches import Watcher, WatchHub
-from quorate.cluster.wire.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable, to_wire
 from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable, to_wire
 from quorate.protocols.core import Entry, Kind
-from quorate.protocols.sessions import IN_SESSION, PLAIN, Sessions
+from quorate.protocols.shared.sessions import IN_SESSION, PLAIN, Sessions
 from tests.support.ports import reserved_port
 
 STEPS_MAX = 3_000

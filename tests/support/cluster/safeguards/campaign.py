@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 from pytest import MonkeyPatch, raises
 
-from quorate.cluster.simulation.cluster import SimulatedCluster
-from quorate.cluster.simulation.host import Host
-from quorate.cluster.simulation.nemesis import Nemesis
-from quorate.cluster.simulation.settings import RunSettings
-from quorate.protocols.simulation.schedule import MILLISECOND, SECOND
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.host import Host
+from quorate.testkit.node_simulator.nemesis import Nemesis
+from quorate.testkit.node_simulator.settings import RunSettings
 
 FAULTS = {"crash": 4, "crash_within": 1, "crash_all": 1, "isolate": 2, "isolate_leader": 2, "one_way": 1, "reset": 1, "heal": 2}
 WAIT_NS_MAX = 30 * SECOND

@@ -3,9 +3,9 @@
 from collections import deque
 from collections.abc import Callable
 
-from quorate.cluster.storage.faulty import FaultyFiles
 from quorate.cluster.storage.files import Files, RealFiles
 from quorate.cluster.storage.journal import GroupLog, Journal, JournalOptions
+from quorate.testkit.node_faults.faulty_files import FaultyFiles
 
 OPTIONS = JournalOptions(segment_bytes=4096, segments_max=3, threads=False)
 

@@ -4,8 +4,8 @@ import asyncio
 
 import msgpack
 
-from quorate.cluster.wire.errors import NotLeader
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, Method, ServerConnection
+from quorate.errors import NotLeader
 from tests.support.waiting import until
 
 

@@ -3,8 +3,8 @@
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.transactions.databases.connections import Connections
 from quorate.transactions.outbox.outbox import Outbox
+from quorate.transactions.sql.connections import Connections
 from tests.support.waiting import until
 
 

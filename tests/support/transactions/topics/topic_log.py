@@ -3,8 +3,8 @@
 from msgpack import packb, unpackb
 
 from quorate.protocols.core import Entry, Kind
-from quorate.transactions.machine import stamped
-from quorate.transactions.topics.machine import Rules, TopicsMachine
+from quorate.transactions.coordinator.machine import stamped
+from quorate.transactions.topics.broker.machine import Rules, TopicsMachine
 
 NOW_MS = 1_700_000_000_000
 TOPIC, GROUP = "orders", "billing"

@@ -1,0 +1,412 @@
+"""`quorate backup` and `quorate restore`: the whole cluster as one file, and a new cluster from it."""
+
+import os
+import stat
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, BinaryIO
+
+import typer
+from typer.core import TyperGroup
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain
+from quorate.cli.invocation import with_client
+from quorate.cli.options import EndpointsOption, JsonOption
+from quorate.cli.output import Column, Json
+from quorate.cluster.replicated_log import ACCESS_GROUP
+
+if TYPE_CHECKING:
+    from typer._click import Context
+
+    from quorate.cluster.backup.contents import Contents
+    from quorate.cluster.backup.merging import Choice
+    from quorate.cluster.backup.verification import VerifiedBackup
+    from quorate.cluster.client import Client
+    from quorate.cluster.config.settings import NodeConfig
+
+STDIO = "-"
+PIECE_S = 10.0
+"""For the next piece of a state: a busy node takes milliseconds."""
+NICENESS = 10
+"""Verifying takes a core for seconds, often on the machine of a node."""
+SECRET = "with the hashes of their tokens and passwords. Keep it as a secret."
+NOT_ON_DISK = "this node had not received them"
+COLUMNS = (Column("GROUP"), Column("MACHINE"), Column("INDEX", number=True), Column("TERM", number=True), Column("BYTES", number=True))
+
+
+class _CreateUnlessNamed(TyperGroup):
+    """`quorate backup FILE` is `quorate backup create FILE`."""
+
+    def parse_args(self, ctx: "Context", args: list[str]) -> list[str]:
+        if args and args[0] not in (*self.commands, *ctx.help_option_names):
+            args = ["create", *args]
+        return super().parse_args(ctx, args)
+
+
+BACKUP_HELP = """Make, merge and verify backups.
+
+`quorate backup FILE` is short for `quorate backup create FILE`.
+
+Examples:
+
+- `quorate backup cluster.backup`
+- `quorate backup verify cluster.backup`
+"""
+backup_app = typer.Typer(cls=_CreateUnlessNamed, no_args_is_help=True, help=BACKUP_HELP, rich_markup_mode="markdown")
+FileArgument = Annotated[str, typer.Argument(metavar="FILE", show_default=False, help="`-` for standard output or input.")]
+
+
+@backup_app.command("create")
+def create(
+    context: typer.Context,
+    file: FileArgument,
+    node: Annotated[
+        str | None, typer.Option("--node", metavar="NODE", help="Who gives it. Default: a follower that has caught up.", show_default=False)
+    ] = None,
+    data: Annotated[
+        Path | None, typer.Option("--data", metavar="DIR", help="From the data directory of a stopped node.", show_default=False)
+    ] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", metavar="FILE", help="With --data: that node's settings, if they name a `machine`.", show_default=False),
+    ] = None,
+    with_users: Annotated[bool, typer.Option("--with-users", help="Fail if the caller may not read users and roles.")] = False,
+    without_users: Annotated[bool, typer.Option("--without-users", help="Leave out users and roles.")] = False,
+    endpoints: EndpointsOption = None,
+    timeout: Annotated[
+        float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Give up when nothing has come for so long.")
+    ] = PIECE_S,
+    json: JsonOption = False,
+) -> None:
+    """Back up all groups of a cluster into one file.
+
+    Each group is as it was at one moment after the command began. The file gets its name once it is whole, on the disk and
+    verified; it replaces no other. What is written to standard output is checked on its way: verify what becomes of it.
+
+    Users and roles are included, with the hashes of their tokens and passwords, so keep the backup as a secret. Only an administrator
+    may read them: for any other caller they are left out with a warning.
+
+    If a majority of the nodes is permanently lost, `--data` reads the disk of a stopped survivor without changing it. Some of the last
+    writes may be missing, and unacknowledged writes may be included. If there are several survivors, back up each of them and continue
+    with `quorate backup merge`.
+
+    Examples:
+
+    - `quorate backup cluster.backup`
+    - `(umask 077; quorate backup - | gzip >cluster.backup.gz)`
+    - `quorate backup n2.backup --data /var/lib/quorate`
+    """
+    if data is None and config is not None:
+        raise UsageError("--config goes with --data; a running cluster knows its settings")
+    if data is not None and (node or endpoints):
+        raise UsageError("--data is of a stopped node; --node and --endpoints are of a running one")
+
+    if with_users and without_users:
+        raise UsageError("--with-users and --without-users contradict each other; give one of them")
+
+    def write_to(opened: BinaryIO, before_secrets: Callable[[], None] = lambda: None) -> "Contents":
+        if data is not None:
+            return _take_from_disk(data, config, opened, with_users=not without_users, before_secrets=before_secrets)
+        wanted = with_users if with_users or without_users else None
+        return _take(context, opened, node, endpoints, timeout, with_users=wanted, before_secrets=before_secrets)
+
+    if file == STDIO:
+        try:
+            contents = write_to(sys.stdout.buffer, _protect_standard_output)
+            sys.stdout.buffer.flush()
+        except BrokenPipeError:
+            # Elsewhere a reader may stop when it has seen enough. Half a backup is none.
+            output.discard_output()
+            output.error_line("error: standard output was closed before the backup was whole\n  next: see why its reader ended")
+            raise ExitWith(Exit.SYSTEM) from None
+        if ACCESS_GROUP in contents.groups:
+            output.error_line(f"The backup holds users and roles, {SECRET}")
+    else:
+        from quorate.cluster.backup.files import new_file
+        from quorate.cluster.backup.verification import verify
+
+        with new_file(Path(file).absolute()) as new:
+            write_to(new)
+            new.seek(0)
+            os.nice(NICENESS)
+            made = verify(new.read, file)
+        _show(file, made, json=json)
+        contents = made.contents
+    why = "--without-users was given" if without_users else "only an administrator may back them up" if data is None else NOT_ON_DISK
+    _warn_of_missing(contents, why)
+    if data is None:
+        _report_done(context, node, endpoints, timeout)
+
+
+def _protect_standard_output() -> None:
+    """Keep secrets off the screen, and make a file that the shell has redirected to as private as one that this command creates."""
+    if sys.stdout.isatty():
+        raise UsageError("standard output is a terminal, and the backup holds secrets; name a file, or pipe it to a program")
+    try:
+        descriptor = sys.stdout.fileno()
+    except OSError:  # not a file of the operating system
+        return
+    mode = os.fstat(descriptor).st_mode
+    if stat.S_ISREG(mode) and mode & 0o077:
+        try:
+            os.fchmod(descriptor, stat.S_IMODE(mode) & 0o700)
+        except OSError as error:
+            output.error_line(
+                f"warning: other users can access the file at standard output, and it cannot be made private: {error.strerror}"
+            )
+
+
+def _warn_of_missing(
+    contents: "Contents", why_no_users: str = "it was made with --without-users, without the right to read them, or by an older release"
+) -> None:
+    """Warn on standard error, so that it is seen with --json and beside a pipe too."""
+    for group in contents.missing_groups:
+        if group == ACCESS_GROUP:
+            output.error_line(
+                f"warning: the backup lacks the cluster's users and roles: {why_no_users}. After a restore, only the "
+                "administrators of the configuration can log in until users and roles are added again"
+            )
+        else:
+            output.error_line(f"warning: the backup lacks the group {group}, which the cluster had. After a restore, that group is empty")
+
+
+def _contents_json(contents: "Contents") -> dict[str, Json]:
+    counts: dict[str, Json] = {"user_count": contents.user_count, "role_count": contents.role_count}
+    return {"users": contents.users.value, **counts, "missing_groups": [*contents.missing_groups]}
+
+
+def _accounts(contents: "Contents") -> str:
+    return f"{output.count(contents.user_count, 'user')} and {output.count(contents.role_count, 'role')}"
+
+
+def _report_done(context: typer.Context, node: str | None, endpoints: str | None, timeout: float) -> None:
+    from quorate.cluster.backup.taking import report_done
+
+    try:
+        with_client(context, endpoints, None, timeout, lambda client: report_done(client, node))
+    except HintedError:
+        output.error_line("warning: the backup is whole, but the cluster could not be told; it shows the age of the one before")
+
+
+def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_users: bool, before_secrets: Callable[[], None]) -> "Contents":
+    from quorate.clock import unix_ms
+    from quorate.cluster.backup.disk import take_from_disk
+    from quorate.cluster.config.loading import load
+    from quorate.cluster.node.services import settings_of_services
+
+    settings = None if config is None else load(config, {}, settings_of_services())
+    taken = take_from_disk(data, file.write, settings, taken_unix_ms=unix_ms(), with_users=with_users, before_secrets=before_secrets)
+    # Not to standard output, where the backup may be.
+    for reached in taken.groups:
+        output.error_line(f"{taken.node} was last in term {reached.term}, at index {reached.index} of the group {reached.group}.")
+    output.error_line(
+        "Another survivor may be further ahead in any of these groups. Back up the disk of every survivor, run "
+        "`quorate backup merge OUT FILE...`, and restore OUT.\n"
+        "Acknowledged writes that only the lost nodes had are missing, and writes that were never acknowledged may be included."
+    )
+    for group, left in taken.left_out.items():
+        output.error_line(f"Group {group}: {output.count(left, 'vote')} after the first gap in its log left out.")
+    return taken.contents
+
+
+def _take(
+    context: typer.Context,
+    file: BinaryIO,
+    node: str | None,
+    endpoints: str | None,
+    timeout: float,
+    *,
+    with_users: bool | None,
+    before_secrets: Callable[[], None],
+) -> "Contents":
+    import asyncio
+
+    from quorate.clock import unix_ms
+    from quorate.cluster.backup.taking import take
+
+    async def write(data: bytes) -> None:
+        # In a thread: the connection is looked after while the reader of a pipe takes its time.
+        await asyncio.to_thread(file.write, data)
+
+    async def work(client: "Client") -> "Contents":
+        return await take(
+            client, write, node=node, taken_unix_ms=unix_ms(), with_users=with_users, before_secrets=before_secrets, timeout=timeout
+        )
+
+    return with_client(context, endpoints, None, timeout, work, heavy=True)
+
+
+@backup_app.command("merge")
+def merge(
+    out: Annotated[str, typer.Argument(metavar="OUT", show_default=False, help="The new backup.")],
+    files: Annotated[list[str], typer.Argument(metavar="FILE...", show_default=False, help="Backups of one cluster.")],
+    json: JsonOption = False,
+) -> None:
+    """Merge the backups of several survivors, taking each group from the file that is furthest ahead in it.
+
+    The highest term wins, then the highest index. The output shows which file each group came from. OUT is created only after it has
+    been written, synced and verified, and never replaces an existing file. Backups of different clusters or engines are refused.
+
+    Example:
+
+    - `quorate backup merge merged.backup n2.backup n3.backup`
+    """
+    from quorate.cluster.backup import merging, verification
+    from quorate.cluster.backup.files import new_file
+
+    if STDIO in (out, *files):
+        raise UsageError("merging takes files, not `-`: it reads each twice, and verifies what it wrote")
+    with ExitStack() as stack, new_file(Path(out).absolute()) as new:
+        choices = merging.merge({file: stack.enter_context(open(file, "rb")) for file in files}, new.write)
+        new.seek(0)
+        made = verification.verify(new.read, out)
+    _show(out, made, json=json, choices=choices)
+    _warn_of_missing(made.contents)
+    for group, choice in choices.items():
+        for other in choice.diverging:
+            output.error_line(
+                f"warning: group {group}: {other.file} (term {other.header.term}, index {other.header.index}) has entries that "
+                f"{choice.taken.file} lacks. They are left out; they may have been acknowledged, so keep that file"
+            )
+
+
+@backup_app.command("verify")
+def verify(file: FileArgument, json: JsonOption = False) -> None:
+    """Rebuild all that a backup holds, without a cluster, and compare it with what was backed up.
+
+    Exit code 1 if the file is cut short or changed anywhere. It takes as much memory as a node. A warning names what the cluster had
+    and the backup lacks, such as users and roles.
+
+    Examples:
+
+    - `quorate backup verify cluster.backup`
+    - `gzip -dc cluster.backup.gz | quorate backup verify -`
+    """
+    from quorate.cluster.backup import verification
+    from quorate.cluster.storage.errors import DamagedBackup
+
+    try:
+        if file == STDIO:
+            found = verification.verify(sys.stdin.buffer.read, "standard input")
+        else:
+            with open(file, "rb") as opened:
+                found = verification.verify(opened.read, file)
+    except DamagedBackup as damaged:
+        output.error_line(explain(damaged))
+        raise ExitWith(Exit.NO) from None
+    _show("standard input" if file == STDIO else file, found, json=json)
+    _warn_of_missing(found.contents)
+
+
+def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[str, Choice] | None" = None) -> None:
+    """Print a summary of a backup. For a merged backup, `choices` says which file each group came from."""
+    from datetime import UTC, datetime
+
+    header, groups = backup.header, backup.groups
+    taken = datetime.fromtimestamp(header.taken_unix_ms / 1000, UTC)
+    if json:
+        rows: list[Json] = [
+            {
+                "group": group.header.group,
+                "machine": group.header.machine,
+                "index": group.header.index,
+                "term": group.header.term,
+                "size": group.size,
+                "digest": group.digest,
+                **(_source(choices[group.header.group]) if choices else {}),
+            }
+            for group in groups
+        ]
+        about: dict[str, Json] = {"file": name, "cluster": header.cluster, "node": header.node, "engine": header.engine}
+        about |= {"cluster_id": header.cluster_id, **_contents_json(backup.contents)}
+        output.document({**about, "release": header.release, "taken": taken.isoformat(), "of_disk": header.is_of_disk, "groups": rows})
+        return
+    output.line(f"{name} is whole: cluster {header.cluster} as {header.node} had it at {taken:%Y-%m-%d %H:%M:%S} UTC")
+    shown = [(group.header.group, group.header.machine, group.header.index, group.header.term, group.size) for group in groups]
+    if choices:
+        output.table((*COLUMNS, Column("FROM")), [[*map(str, row), choices[row[0]].taken.file] for row in shown])
+    else:
+        output.table(COLUMNS, [[*map(str, row)] for row in shown])
+    if ACCESS_GROUP in backup.contents.groups:
+        output.line(f"It holds {_accounts(backup.contents)}, {SECRET}")
+
+
+def _source(choice: "Choice") -> dict[str, Json]:
+    return {"from": choice.taken.file, "node": choice.taken.node, "diverging": [other.file for other in choice.diverging]}
+
+
+def restore(
+    file: FileArgument,
+    config: Annotated[Path, typer.Option("--config", metavar="FILE", help="The settings of this node in the new cluster.")],
+    without_users: Annotated[
+        bool,
+        typer.Option("--without-users", help="Leave out the backup's users and roles, so that their secrets do not open this cluster."),
+    ] = False,
+    json: JsonOption = False,
+) -> None:
+    """Restore a backup into this node's empty data directory, as a member of a new cluster.
+
+    Run it on every node with the same file, then start all nodes. The new cluster may reuse the names of the old one: its cluster id
+    keeps the old nodes out. Nothing is changed if the directory is in use or the file is damaged.
+
+    Check the clocks of the nodes first. Revisions, lease ids and fencing tokens continue from the time at which the new cluster is
+    first started, so they exceed those of every earlier cluster, even one that was restored from the same file.
+
+    A single lost node never comes back from a backup: see `quorate member replace`.
+
+    Example:
+
+    - `quorate restore cluster.backup --config /etc/quorate/n1.toml`
+    """
+    from quorate.cluster.backup import restoring
+    from quorate.cluster.config.loading import load_with_origin
+    from quorate.cluster.node.services import settings_of_services
+
+    settings, location, _ = load_with_origin(config, {}, settings_of_services())
+    location.check()
+    location.record()
+    if warning := location.warning():
+        output.error_line(f"warning: {warning}")
+    if file == STDIO:
+        restored = restoring.restore(sys.stdin.buffer.read, "standard input", settings, with_users=not without_users)
+    else:
+        with open(file, "rb") as opened:
+            restored = restoring.restore(opened.read, file, settings, with_users=not without_users)
+    header, contents = restored.header, restored.contents
+    has_users = ACCESS_GROUP in contents.groups and not without_users
+    _warn_of_missing(contents)
+    _warn_of_access_mode(settings, contents, has_users=has_users)
+    if json:
+        about: dict[str, Json] = {"node": settings.node, "cluster": settings.cluster, "data": str(settings.data)}
+        output.document({**about, "backup_of": header.cluster, **_contents_json(contents), "users_restored": has_users})
+        return
+    others = [name for name in settings.members if name != settings.node]
+    if settings.discover.is_on:
+        others = ["the other members"]
+    output.line(f"{settings.node} holds the backup of cluster {header.cluster}, as a node of the new cluster {settings.cluster}.")
+    if has_users:
+        output.line(f"Restored {_accounts(contents)}. Their tokens and passwords, as of the backup, are valid in the new cluster.")
+    elif ACCESS_GROUP in contents.groups:
+        output.line(f"Left out {_accounts(contents)}. Give --without-users on every node.")
+    output.line(f"Restore it on {', '.join(others)} too, then start all." if others else "Start it.")
+
+
+def _warn_of_access_mode(settings: "NodeConfig", contents: "Contents", *, has_users: bool) -> None:
+    mode = settings.access.mode
+    if has_users and mode == "open":
+        output.error_line(
+            'warning: access.mode is "open", so the restored users and roles protect nothing, and backups of the running cluster omit '
+            "them until access control is turned on"
+        )
+    elif mode == "required" and ACCESS_GROUP not in contents.groups | contents.founded:
+        output.error_line(
+            'warning: the backup holds no users and roles, and access.mode is "required": only access.administrators can log in'
+        )
+
+
+def add_to(app: typer.Typer) -> None:
+    app.add_typer(backup_app, name="backup", rich_help_panel="The cluster")
+    app.command("restore", rich_help_panel="The cluster")(restore)

@@ -1,0 +1,384 @@
+"""`quorate up` and `quorate down`: a cluster of real nodes on this machine.
+
+When `up` in the foreground ends, for whatever reason, its nodes end. With --detach they run until `down`."""
+
+import contextlib
+import os
+import re
+import shlex
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from quorate.cli import invocation, output
+from quorate.cli.cluster import overview
+from quorate.cli.cluster.node_start import parse_settings
+from quorate.cli.exits import UsageError
+from quorate.cli.options import DataOption, JsonOption
+from quorate.cli.output import Json
+from quorate.inputs.values import LENGTH_MAX
+
+if TYPE_CHECKING:
+    from quorate.cluster.local import LocalCluster
+    from quorate.cluster.local.directory import Directory, Settings
+
+NODES_DEFAULT = 3
+ENGINE_DEFAULT = "raft"
+DOWN_S = 30.0
+"""For a `quorate up` elsewhere to stop its nodes and end."""
+POLL_S = 0.05
+FAULT_SETTINGS = ("faults.files=true", "faults.admin=true")
+ENGINE_HELP = (
+    "Consensus engine, raft, zab, kraft, multipaxos or fastpaxos, on the first start; or logship, which is none and loses acknowledged "
+    "writes.  [default: raft]"
+)
+ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+class _Ended(BaseException):
+    """A signal asks the process to end. Not an Exception, so that no `except Exception` catches it."""
+
+
+def up(
+    context: typer.Context,
+    nodes: Annotated[
+        int | None, typer.Option("--nodes", "-n", min=1, max=15, help="How many, on the first start.  [default: 3]", show_default=False)
+    ] = None,
+    engine: Annotated[
+        str | None,
+        typer.Option("--engine", case_sensitive=False, help=ENGINE_HELP, show_default=False),
+    ] = None,
+    detach: Annotated[bool, typer.Option("--detach", help="Leave the nodes running and return once they are ready.")] = False,
+    settings: Annotated[
+        list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="A setting of every node, as `timing.lease_ms=200`.")
+    ] = None,
+    groups: Annotated[
+        str | None,
+        typer.Option(
+            "--groups",
+            metavar="NAMES|N",
+            help="Groups beside the default one: `orders,users`, or how many (g1, g2, ...).",
+            show_default=False,
+        ),
+    ] = None,
+    proxy: Annotated[bool, typer.Option("--proxy", help="On the first start: put a fault proxy between all nodes.")] = False,
+    tls: Annotated[
+        bool, typer.Option("--tls", help="Make certificates, and require TLS and users. Commands are the user `admin`.")
+    ] = False,
+    faults: Annotated[bool, typer.Option("--faults", help="Let `quorate chaos` break disks and clocks.")] = False,
+    data: DataOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Start a cluster on this machine and show it live.
+
+    Ctrl-C stops it. The data stays: `up` again resumes the same cluster. Nodes that work are left alone, all others are started.
+
+    Examples:
+
+    - `quorate up`
+    - `quorate up --nodes 5 --data ./cluster`
+    - `quorate up --detach && quorate put greeting hello`
+    - `quorate up --tls`
+    - `quorate up --groups orders,users`
+    - `quorate up --proxy --faults`, and then `quorate chaos --help`
+    """
+    if json and not detach:
+        raise UsageError("--json goes with --detach; `quorate status --watch --json` tells of a cluster that runs")
+    path = invocation.of(context).directory(data)
+    chosen = _converted(parse_settings([*(FAULT_SETTINGS if faults else ()), *(settings or [])]))
+    if groups is not None:
+        chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}
+    cluster = _open_or_create(path, nodes, engine, chosen, attached=not detach, proxied=proxy, tls=tls)
+    if detach and cluster.directory.up_is_held():
+        cluster.directory.hold_up()  # the error names the holder
+    if not detach:
+        cluster.directory.hold_up()
+    _warn(cluster.record.engine, output.error_line if json else output.line)
+    if json:
+        output.document(_started_json(cluster))
+    elif detach:
+        _start(cluster)
+        overview.show(overview.view_started(cluster.record))
+        output.line(_next_steps(path, cluster, context))
+    else:
+        _run(cluster, _next_steps(path, cluster, context))
+
+
+def _converted(settings: Mapping[str, object]) -> dict[str, object]:
+    """Returns the settings in the form in which the cluster's record keeps them. `_check` reports those that cannot be read."""
+    from quorate.cluster.config.setting_values import Converter
+    from quorate.cluster.config.settings import NodeConfig
+
+    return Converter().convert(NodeConfig, settings)
+
+
+def _groups(words: str) -> dict[str, object]:
+    """The groups that `--groups` names, without settings of their own."""
+    from quorate.cluster.config.settings import GROUPS_MAX
+
+    if not words.strip().isdecimal():
+        return {name: {} for name in re.split(r"\s*,\s*|\s+", words.strip())}
+    if len(words) > LENGTH_MAX or int(words) > GROUPS_MAX:
+        raise UsageError(f"--groups must be at most {GROUPS_MAX:,}, got {words:.40}")
+    return {f"g{number}": {} for number in range(1, int(words) + 1)}
+
+
+def _mapping(value: object) -> Mapping[str, object]:
+    return value if isinstance(value, Mapping) else {}
+
+
+def _open_or_create(
+    path: Path, nodes: int | None, engine: str | None, settings: Mapping[str, object], *, attached: bool, proxied: bool, tls: bool
+) -> "LocalCluster":
+    from quorate.cluster.local import LocalCluster, NoLocalCluster
+    from quorate.cluster.local.directory import checked_settings, merged
+
+    wanted = checked_settings(settings)
+    try:
+        cluster = LocalCluster.open(path, attached=attached)
+    except NoLocalCluster:
+        first = {name: value for name, value in wanted.items() if not (tls and name in ("tls", "access"))}
+        _check(first, engine or ENGINE_DEFAULT)
+        count, chosen = nodes or NODES_DEFAULT, engine or ENGINE_DEFAULT
+        cluster = LocalCluster.create(path, nodes=count, engine=chosen, settings=first, attached=attached, proxied=proxied)
+    record = cluster.record
+    if nodes is not None and nodes != len(record.remaining):
+        raise UsageError(
+            f"the cluster in {path} has {output.count(len(record.remaining), 'node')}, not {nodes}: grow it with `quorate start --new`, "
+            "begin anew with `quorate down --wipe`, or give another directory with --data"
+        )
+    if engine is not None and engine != record.engine:
+        raise UsageError(f"the cluster in {path} runs {record.engine}, not {engine}: give another directory with --data")
+    if proxied and record.proxy is None:
+        raise UsageError(f"the cluster in {path} began without a proxy: give another directory with --data")
+    if tls and record.certificates is None:
+        if any(node.running for node in record.nodes.values()):
+            raise UsageError(f"the cluster in {path} runs without TLS: stop it first with `quorate down`")
+        cluster.secure()
+    if wanted:
+        _check(merged(cluster.record.settings, wanted), record.engine)
+        cluster.configure_all(wanted)
+    return cluster
+
+
+def _check(settings: "Settings", engine: str) -> None:
+    """Report a mistyped setting here, before any node starts and fails."""
+    from quorate.cluster.config.address_checks import address_problem
+    from quorate.cluster.config.loading import load
+    from quorate.cluster.local.directory import ClusterRecord, NodeRecord, node_settings
+    from quorate.cluster.node.services import settings_of_services
+
+    sample = ClusterRecord("local", engine, {"n1": NodeRecord(1, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")}, dict(settings))
+    config = load(None, node_settings(sample, "n1", Path(os.devnull)), settings_of_services())
+    told = {"peer.advertise": config.peer.advertise, "client.advertise": config.client.advertise}
+    for name, address in (told | {f"routes.{name}": address for name, address in config.routes.items()}).items():
+        if address and (problem := address_problem(address)):
+            raise UsageError(f"{name}: {problem}")
+
+
+def _warn(engine: str, say: Callable[[str], None]) -> None:
+    from quorate.cluster.config.settings import UNSAFE
+
+    if (unsafe := UNSAFE.get(engine)) is not None:
+        say(f"warning: {unsafe}")
+
+
+def _start(cluster: "LocalCluster") -> None:
+    began = time.monotonic()
+    started = cluster.bring_back()
+    if not started:
+        output.line(f"All {output.count(len(cluster.record.remaining), 'node')} run already.")
+        return
+    output.line(f"Starting {', '.join(started)} in {cluster.directory.path} ...")
+    _wait_ready(cluster, started)
+    output.line(f"Ready after {time.monotonic() - began:.1f} s.")
+
+
+def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
+    started = cluster.bring_back()
+    _wait_ready(cluster, started)
+    return {
+        "cluster": cluster.record.cluster,
+        "engine": cluster.record.engine,
+        "directory": str(cluster.directory.path),
+        "endpoints": cluster.endpoints,
+        "proxy": cluster.record.proxy.control if cluster.record.proxy is not None else None,
+        "started": started,
+        **overview.as_json(overview.view_started(cluster.record)),
+    }
+
+
+def _wait_ready(cluster: "LocalCluster", started: Sequence[str]) -> None:
+    """Those that must be added first are not waited for."""
+    if founding := [name for name in started if not cluster.record.nodes[name].join]:
+        cluster.wait_ready(*founding)
+
+
+def _next_steps(path: Path, cluster: "LocalCluster", context: typer.Context) -> str:
+    default = invocation.Invocation(environment=invocation.of(context).environment).directory(None)
+    where = "" if path == default else f" --data {_short(path)}"
+    variables = {"QUORATE_ENDPOINTS": cluster.endpoints, **cluster.credentials.as_environment()}
+    elsewhere = "From elsewhere on this machine: export " + " ".join(f"{name}={shlex.quote(value)}" for name, value in variables.items())
+    page = f"See it in a browser: {'https' if cluster.credentials.authority else 'http'}://{cluster.http_address(cluster.names[0])}/"
+    if cluster.credentials.authority:
+        page += " (it asks for a password: docs/security.md#http)"
+    steps = f"Try, in another terminal: quorate put greeting hello{where}\n{elsewhere}\n{page}"
+    proxy = cluster.record.proxy
+    return f"{steps}\nFault proxy between the nodes: http://{proxy.control} (docs/proxy.md)" if proxy is not None else steps
+
+
+def _short(path: Path) -> str:
+    try:
+        return f"./{path.relative_to(Path.cwd())}" if path != Path.cwd() else "."
+    except ValueError:
+        return str(path)
+
+
+def _run(cluster: "LocalCluster", hint: str) -> None:
+    """Show the cluster until a signal; then stop it."""
+    with _signals_end():
+        try:
+            _start(cluster)
+            _show_live(cluster, hint)
+        except _Ended:
+            pass
+        finally:
+            _stop(cluster)
+
+
+@contextlib.contextmanager
+def _signals_end() -> Iterator[None]:
+    def end(number: int, frame: FrameType | None) -> None:
+        # Further signals are ignored while the nodes stop.
+        for other in ENDING:
+            signal.signal(other, signal.SIG_IGN)
+        raise _Ended
+
+    is_under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    before = {number: signal.signal(number, end) for number in ENDING if not (is_under_nohup and number == signal.SIGHUP)}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _stop(cluster: "LocalCluster") -> None:
+    for number in ENDING:
+        signal.signal(number, signal.SIG_IGN)
+    with contextlib.suppress(OSError):  # the terminal may be gone
+        output.line("Stopping ...")
+    cluster.stop()
+    cluster.directory.release_up()
+    with contextlib.suppress(OSError):
+        output.line(f"Stopped. The data stays in {cluster.directory.path}; `quorate up` resumes it.")
+
+
+def _show_live(cluster: "LocalCluster", hint: str) -> None:
+    record = cluster.record
+    heading = f"{record.cluster}: {output.count(len(record.remaining), 'node')}, {record.engine}, in {cluster.directory.path}"
+    if not sys.stdout.isatty():
+        overview.show(overview.view_started(record))
+        output.line(hint)
+        while True:
+            _reap(cluster)
+            time.sleep(overview.REFRESH_S)
+    from rich.live import Live
+
+    footer = f"{hint}\nCtrl-C stops the cluster."
+    with Live(overview.renderable(overview.view_local(record), heading, footer), auto_refresh=False) as live:
+        while True:
+            _reap(cluster)
+            live.update(overview.renderable(overview.view_local(cluster.record), heading, footer), refresh=True)
+            time.sleep(overview.REFRESH_S)
+
+
+def _reap(cluster: "LocalCluster") -> None:
+    for name in cluster.names:
+        cluster.exit_code(name)
+
+
+def down(
+    context: typer.Context,
+    wipe: Annotated[bool, typer.Option("--wipe", help="Remove the cluster and all its data.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before --wipe.")] = False,
+    data: DataOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Stop the local cluster; its data stays.
+
+    Each node hands over leadership, flushes and ends.
+
+    Examples:
+
+    - `quorate down`
+    - `quorate down --wipe --yes`
+    """
+    from quorate.cluster.local import LocalCluster
+    from quorate.cluster.local.directory import Directory
+
+    path = invocation.of(context).directory(data)
+    if wipe and not yes:
+        if json or not sys.stdin.isatty():
+            raise UsageError("--wipe removes all data; confirm with --yes")
+        typer.confirm(f"Remove the cluster in {path} and all its data?", abort=True)
+    place = Directory(path)
+    if wipe and not _readable(place):
+        place.remove()
+        if json:
+            output.document({"directory": str(path), "stopped": [], "removed": "record"})
+        else:
+            output.line(f"Removed the damaged record of {path}; node directories in it stay, delete them by hand.")
+        return
+    cluster = LocalCluster.open(path, attached=False)
+    running = [name for name in cluster.names if cluster.is_running(name)]
+    if place.up_is_held():
+        _end_up(place)
+    cluster.stop()
+    if not json:
+        output.line(f"Stopped {', '.join(running)}." if running else "Nothing was running.")
+    if wipe:
+        cluster.destroy()
+    if json:
+        output.document({"directory": str(path), "stopped": running, "removed": "all" if wipe else "nothing"})
+    elif wipe:
+        output.line(f"Removed {path}.")
+
+
+def _readable(place: "Directory") -> bool:
+    from quorate.cluster.local.directory import LocalError, NoLocalCluster
+
+    try:
+        place.read()
+    except NoLocalCluster:
+        raise
+    except LocalError:
+        return False
+    return True
+
+
+def _end_up(place: "Directory") -> None:
+    """End the `quorate up` that runs in another terminal, and wait for it: it stops its nodes."""
+    from quorate.cluster.local.directory import LocalError
+
+    holder = place.up_holder()
+    if holder:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(holder, signal.SIGTERM)
+    deadline = time.monotonic() + DOWN_S
+    while place.up_is_held():
+        if time.monotonic() >= deadline:
+            raise LocalError(f"`quorate up` (pid {holder}) does not end; look at its terminal")
+        time.sleep(POLL_S)
+
+
+def add_to(app: typer.Typer) -> None:
+    panel = "Local cluster"
+    app.command("up", rich_help_panel=panel)(up)
+    app.command("down", rich_help_panel=panel)(down)

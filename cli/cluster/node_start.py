@@ -1,0 +1,108 @@
+"""Starts the node of `quorate node` without importing Typer or any other sub-command.
+
+`main` uses this module directly for the plain command lines of systemd, Docker and LocalCluster. Every other command line, including every
+mistaken one, is left to Typer and nodes.py, which then start the node in the same way.
+"""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from quorate.cli.cluster.parent_watch import end_with_stdin
+from quorate.cli.exits import UsageError
+from quorate.cluster.node.process.startup import hiding_module
+
+if TYPE_CHECKING:
+    from quorate.cluster.config.loading import Loaded
+
+SETTING_PARTS_MAX = 8
+
+
+class NodeOptions(NamedTuple):
+    """The options of `quorate node` that determine how the node runs."""
+
+    config: Path | None = None
+    data: str | None = None
+    settings: tuple[str, ...] = ()
+    until_stdin_closes: bool = False
+
+
+def parse_plain(words: Sequence[str]) -> NodeOptions | None:
+    """Parses the arguments after `quorate node`. Returns None unless they are all well-formed options of NodeOptions."""
+    options = NodeOptions()
+    remaining = iter(words)
+    for word in remaining:
+        if word == "--until-stdin-closes":
+            options = options._replace(until_stdin_closes=True)
+            continue
+        name, separator, value = word.partition("=")
+        if not separator:
+            value = next(remaining, "")
+        if not value or value.startswith(("-", "~")):
+            return None
+        if name == "--config":
+            options = options._replace(config=Path(value))
+        elif name == "--data":
+            options = options._replace(data=value)
+        elif name == "--set":
+            options = options._replace(settings=(*options.settings, value))
+        else:
+            return None
+    return options
+
+
+def load_config(options: NodeOptions) -> "Loaded":
+    """Reads the file, the environment and the flags. Raises ConfigError or UsageError if a setting is wrong."""
+    flags = dict(parse_settings(options.settings))
+    if options.data:
+        flags["data"] = options.data
+    from quorate.cluster.config.loading import load_with_origin
+    from quorate.cluster.node.services import settings_of_services
+
+    return load_with_origin(options.config, flags, settings_of_services())
+
+
+def run_node(options: NodeOptions) -> int:
+    """Runs a node until it is stopped, and returns the exit code."""
+    if options.until_stdin_closes:
+        end_with_stdin()
+    # If it can, structlog imports Rich and Pygments to draw tracebacks. A node logs tracebacks as plain text.
+    with hiding_module("rich"):
+        import structlog  # noqa: F401
+    from quorate.cluster.config.address_checks import reachability_problems
+    from quorate.cluster.node.process.node_process import run
+    from quorate.cluster.node.security import check_start
+
+    config, location, doubts = load_config(options)
+    check_start(config)
+    location.check()
+    location.record()
+    return run(config, warnings=[*doubts, *filter(None, [location.warning()]), *reachability_problems(config)])
+
+
+def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:
+    """["timing.lease_ms=200"] as {"timing": {"lease_ms": 200}}. Values are read as in a configuration file; anything else is text."""
+    result: dict[str, object] = {}
+    for setting in settings:
+        name, separator, text = setting.partition("=")
+        parts = name.strip().split(".")
+        if not separator or not all(parts) or len(parts) > SETTING_PARTS_MAX:
+            raise UsageError(f"--set takes NAME=VALUE, for instance timing.lease_ms=200, not {setting!r}")
+        section = result
+        for part in parts[:-1]:
+            below = section.setdefault(part, {})
+            if not isinstance(below, dict):
+                raise UsageError(f"--set {name}: {part} has a value already")
+            section = below
+        section[parts[-1]] = _value(text.strip())
+    return result
+
+
+def _value(text: str) -> object:
+    from quorate.cluster.config.setting_values import parse_toml
+
+    try:
+        value = parse_toml(f"value = {text}")["value"]
+    except ValueError:
+        return text
+    return value if isinstance(value, (str, int, float, bool, list, dict)) else text

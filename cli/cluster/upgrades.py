@@ -1,0 +1,178 @@
+"""`quorate upgrade`: how far a rolling upgrade is, and its end."""
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.invocation import with_client
+from quorate.cli.options import DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.output import Column, Json
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.errors import ChangeRefused, Unavailable
+
+if TYPE_CHECKING:
+    from quorate.cluster.client import Client
+    from quorate.cluster.client.status import NodeIdentity
+
+ASK_S = 2.0
+"""For each member to say what it runs."""
+COLUMNS = (Column("MEMBER"), Column("RELEASE"), Column("PROTOCOL", number=True), Column("STATE"))
+FINISHED = "The upgrade is finished: no node can go back to the older release."
+SILENT, OLDER, NEWER, DONE = "no answer", "older release", "may go back", "finished"
+TOO_OLD, AHEAD = "too old to roll", "newer than this command"
+
+HELP = """Upgrade a cluster while it serves.
+
+Restart one node after the other with the new release, then finish. Until then each node may go back. Releases that are
+further apart need all nodes stopped; `quorate upgrade status` says which applies.
+
+Examples:
+
+- `quorate upgrade status`
+- `quorate upgrade finish`
+"""
+upgrade_app = typer.Typer(no_args_is_help=True, help=HELP, rich_markup_mode="markdown")
+
+
+class Advice(NamedTuple):
+    """What the operator does next: a word for programs, the members that it concerns, and a sentence for people."""
+
+    step: str
+    members: list[str]
+    text: str
+
+
+@upgrade_app.command("status")
+def status(
+    context: typer.Context,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = 5.0,
+    json: JsonOption = False,
+) -> None:
+    """Show which release each member runs, and what comes next.
+
+    Example:
+
+    - `quorate upgrade status`
+    """
+    members = with_client(context, endpoints, data, timeout, _identities)
+    states = {name: _state(identity) for name, identity in members.items()}
+    advice = advise(members)
+    if json:
+        rows: list[Json] = [
+            {"name": name, "release": its.version if its else None, "protocol": its.protocol if its else None, "state": states[name]}
+            for name, its in members.items()
+        ]
+        is_finished = DONE in states.values() and AHEAD not in states.values()
+        step: dict[str, Json] = {"next": advice.step, "next_members": [*advice.members], "advice": advice.text}
+        output.document({"finished": is_finished, "can_finish": set(states.values()) == {NEWER}, **step, "members": rows})
+        return
+    output.table(COLUMNS, [[name, *((its.version, str(its.protocol)) if its else ("", "")), states[name]] for name, its in members.items()])
+    output.line(advice.text)
+
+
+def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
+    """The next step towards this command's release. A member that does not answer is None."""
+    from importlib.metadata import version
+
+    def named(*states: str) -> list[str]:
+        return [name for name, identity in members.items() if _state(identity) in states]
+
+    def advice(step: str, names: list[str], text: str) -> Advice:
+        return Advice(step, names, text.replace("NAMES", ", ".join(names)))
+
+    if names := named(AHEAD):
+        return advice("use_newer_command", names, "A newer release runs on NAMES. Run `quorate upgrade status` of that release.")
+    if named(DONE) and (names := named(OLDER, TOO_OLD)):
+        return advice("install", names, "The upgrade is finished, so the cluster refuses NAMES. Install this release there, and restart.")
+    if too_old := named(TOO_OLD):
+        text = (
+            f"Not finished. The release on {', '.join(too_old)} does not allow a rolling upgrade. Stop all nodes, copy their "
+            "data directories to be able to go back, install this release on all, start all, and run `quorate upgrade finish`."
+        )
+        return Advice("stop_all", list(members), text)
+    if names := named(SILENT):
+        start = f"{FINISHED} Start NAMES with this release" if named(DONE) else "Not finished. Start NAMES with this release"
+        return advice("start", names, f"{start}, or use `quorate member remove`, before you restart any other node.")
+    if names := named(OLDER):
+        return advice("roll", names, "Not finished. Start NAMES with this release, one node at a time; then `quorate upgrade finish`.")
+    release = version("quorate")
+    if names := [name for name, identity in members.items() if identity and identity.version != release]:
+        then = "No `quorate upgrade finish` is needed" if named(DONE) else "Then run `quorate upgrade finish`"
+        text = f"The release on NAMES is compatible with this one, {release}. To change to it, restart one node at a time. {then}."
+        return advice("roll", names, text)
+    if named(DONE):
+        return Advice("none", [], FINISHED)
+    return Advice("finish", [], "Not finished. All members run this release; after `quorate upgrade finish` none can go back.")
+
+
+@upgrade_app.command("finish")
+def finish(
+    context: typer.Context,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = 30.0,
+    json: JsonOption = False,
+) -> None:
+    """Let the cluster use what only this release can read. There is no way back.
+
+    Refused (exit code 5) unless every member is up and runs this release. Where it is finished already, nothing changes.
+
+    Example:
+
+    - `quorate upgrade finish`
+    """
+
+    async def work(client: "Client") -> None:
+        # The leader checks this too, unless it is of the older release itself.
+        members = await _identities(client)
+        if any(_state(identity) in (TOO_OLD, AHEAD) for identity in members.values()):
+            raise ChangeRefused(advise(members).text)
+        if older := [name for name, identity in members.items() if _state(identity) == OLDER]:
+            raise ChangeRefused(f"the older release runs on {', '.join(older)}: start every member with this release first")
+        await client.group(DEFAULT_GROUP).call("finish_upgrade")
+
+    with_client(context, endpoints, data, timeout, work)
+    if json:
+        output.document({"finished": True})
+    else:
+        output.line(FINISHED)
+
+
+async def _identities(client: "Client") -> "dict[str, NodeIdentity | None]":
+    """Of all members, also where nobody leads; None for one that does not answer."""
+    import asyncio
+
+    async def ask(name: str) -> "NodeIdentity | None":
+        try:
+            return await client.identity(name, timeout=ASK_S)
+        except Unavailable:
+            return None
+
+    asked = await client.group(DEFAULT_GROUP).status()
+    group = asked.groups.get(DEFAULT_GROUP)
+    if group is None or not group.members:
+        raise Unavailable(f"{asked.node} is not part of a cluster: {asked.ready_detail}")
+    names = [member.name for member in group.members]
+    return dict(zip(names, await asyncio.gather(*map(ask, names))))
+
+
+def _state(identity: "NodeIdentity | None") -> str:
+    from quorate.cluster.peers.hello import OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION
+
+    if identity is None:
+        return SILENT
+    if identity.protocol < OLDER_PROTOCOL_VERSION:
+        return TOO_OLD
+    if identity.protocol > PROTOCOL_VERSION:
+        return AHEAD
+    if identity.protocol < PROTOCOL_VERSION:
+        return OLDER
+    return DONE if identity.upgrade_finished else NEWER
+
+
+def add_to(app: typer.Typer) -> None:
+    app.add_typer(upgrade_app, name="upgrade", rich_help_panel="The cluster")

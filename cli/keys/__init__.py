@@ -1,0 +1,1 @@
+"""The commands for keys, ranges, transactions on keys, watches and leases."""

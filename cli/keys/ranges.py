@@ -1,0 +1,184 @@
+"""`quorate range`: keys in order, however many.
+
+One reply of a node holds at most 5,000 items or 1 MiB. The command asks for one after the other, all as of the revision of the first, and
+prints each before it asks for the next: its memory does not grow with the range.
+"""
+
+import sys
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError
+from quorate.cli.invocation import with_client
+from quorate.cli.options import (
+    TIMEOUT_S,
+    ConsistencyOption,
+    DataOption,
+    EndpointsOption,
+    JsonOption,
+    TimeoutOption,
+    consistency,
+)
+from quorate.cli.output import Column, Json, bytes_of, item_json, json_bytes, text_of
+from quorate.cluster.replicated_log import Consistency
+from quorate.errors import QuorateError
+
+if TYPE_CHECKING:
+    from quorate.cluster.client import Client
+    from quorate.cluster.kv.commands import KeyValue, RangeResult
+
+
+def list_range(
+    context: typer.Context,
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", show_default=False, help="Default: every key.")] = "",
+    start: Annotated[str | None, typer.Option("--from", metavar="KEY", help="Instead of a prefix: from this key ...")] = None,
+    end: Annotated[str | None, typer.Option("--to", metavar="KEY", help="... up to, but without, this one.")] = None,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, metavar="N", help="0: all.")] = 0,
+    revision: Annotated[int, typer.Option("--revision", min=0, metavar="N", help="As they were then.", show_default=False)] = 0,
+    keys: Annotated[bool, typer.Option("--keys", "-k", help="Keys alone, one per line.")] = False,
+    count: Annotated[bool, typer.Option("--count", help="Only how many.")] = False,
+    reverse: Annotated[bool, typer.Option("--reverse", "-r", help="The last keys first.")] = False,
+    level: ConsistencyOption = "linearizable",
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """List keys and values in order, all as of one revision.
+
+    They are a table on a terminal, and `key TAB value` in a pipe. Exit code 1 if there are none.
+
+    Examples:
+
+    - `quorate range`
+    - `quorate range jobs/ --limit 10`
+    - `quorate range --from a --to m --keys`
+    """
+    if prefix and (start is not None or end is not None):
+        raise UsageError("give a prefix, or --from and --to, not both")
+    from quorate.cluster.kv import commands
+
+    low, high = commands.prefix(bytes_of(prefix)) if prefix else (bytes_of(start or ""), bytes_of(end or ""))
+    wanted = Wanted(low, high, limit, revision, keys, reverse, consistency(level))
+
+    async def count_them(client: "Client") -> int:
+        found = await client.range(low, high, revision=revision, count_only=True, consistency=wanted.consistency)
+        if json:
+            output.document({"revision": found.revision, "total": found.total, "more": False})
+        else:
+            output.line(str(found.total))
+        return found.total
+
+    async def list_them(client: "Client") -> int:
+        listing = JsonListing(wanted) if json else Listing(wanted)
+        try:
+            async with aclosing(pages(client, wanted)) as replies:
+                async for reply in replies:
+                    listing.add(reply)
+        except QuorateError as error:
+            if not listing.item_count:
+                raise
+            raise HintedError(error, f"only {listing.item_count:,} of {listing.total:,} keys are listed; repeat the command") from None
+        listing.end()
+        return listing.item_count
+
+    work = count_them if count else list_them
+    if not with_client(context, endpoints, data, timeout, work, only_named=wanted.consistency is Consistency.LOCAL):
+        raise ExitWith(Exit.NO)
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """Which keys of [low, high), where an empty `high` is no bound; at which revision, in which order, and at most `limit` of them (0:
+    all)."""
+
+    low: bytes
+    high: bytes
+    limit: int
+    revision: int
+    keys_only: bool
+    descending: bool
+    consistency: "Consistency"
+
+
+async def pages(client: "Client", wanted: Wanted) -> "AsyncGenerator[RangeResult, None]":
+    """The replies that hold those keys together, all as of the revision of the first."""
+    while True:
+        page = await client.range(
+            wanted.low,
+            wanted.high,
+            limit=wanted.limit,
+            revision=wanted.revision,
+            keys_only=wanted.keys_only,
+            descending=wanted.descending,
+            consistency=wanted.consistency,
+        )
+        yield page
+        if not page.more or not page.items or len(page.items) == wanted.limit:
+            return
+        last = page.items[-1].key
+        wanted = replace(
+            wanted,
+            low=wanted.low if wanted.descending else last + b"\0",
+            high=last if wanted.descending else wanted.high,
+            limit=wanted.limit and wanted.limit - len(page.items),
+            revision=wanted.revision or page.revision,
+        )
+
+
+class Listing:
+    """Text: keys alone, a table on a terminal, `key TAB value` elsewhere."""
+
+    def __init__(self, wanted: Wanted) -> None:
+        self.wanted = wanted
+        self.item_count = 0
+        self.total: int | None = None
+        """Of the whole range, as the first reply counts it."""
+
+    def add(self, page: "RangeResult") -> None:
+        if self.total is None:
+            self.total = page.total
+            self._begin(page)
+        if page.items:
+            self._print(page.items, is_first=not self.item_count)
+        self.item_count += len(page.items)
+
+    def _begin(self, page: "RangeResult") -> None:
+        """Before the first items."""
+
+    def _print(self, items: "Sequence[KeyValue]", *, is_first: bool) -> None:
+        if self.wanted.keys_only:
+            output.line("\n".join(text_of(item.key) for item in items))
+        elif sys.stdout.isatty():
+            rows = [[str(item.mod_revision), text_of(item.key), text_of(item.value)] for item in items]
+            output.line(output.plain_table([Column("REVISION", number=True), Column("KEY"), Column("VALUE")], rows, heading=is_first))
+        else:
+            output.line("\n".join(f"{text_of(item.key)}\t{text_of(item.value)}" for item in items))
+
+    def end(self) -> None:
+        if not self.item_count:
+            output.error_line("no keys")
+
+
+class JsonListing(Listing):
+    """One JSON document, written piece by piece."""
+
+    def _begin(self, page: "RangeResult") -> None:
+        head = output.json_text({"revision": page.revision, "total": page.total, "more": 0 < self.wanted.limit < page.total})
+        output.write(head.removesuffix("}") + ', "items": [')
+
+    def _print(self, items: "Sequence[KeyValue]", *, is_first: bool) -> None:
+        shown: list[Json] = [json_bytes("key", item.key) if self.wanted.keys_only else item_json(item) for item in items]
+        output.write(("" if is_first else ", ") + ", ".join(map(output.json_text, shown)))
+
+    def end(self) -> None:
+        output.line("]}")
+
+
+def add_to(app: typer.Typer) -> None:
+    app.command("range", rich_help_panel="Keys")(list_range)

@@ -1,0 +1,159 @@
+"""The syntax of transactions on the command line.
+
+    if                              conditions, all of which must hold; none: always
+      value stock > 3               value, compared as text: = != < >
+      version order/7 = 0           how often it was put: = != < >; also created, modified (revisions) and lease (an id)
+      exists stock
+      absent order/7
+    then                            what is done if they hold
+      put order/7 "3 pieces"        put KEY VALUE [lease=ID]
+      del reservation               del KEY, or del --prefix PREFIX
+    else                            what is done if not
+      get stock                     get KEY
+      range order/                  range PREFIX [limit=N]
+
+One phrase per line, quoted as in a shell; # begins a comment. The section words may also begin a line with its first phrase.
+Keywords may have any letter case.
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+
+from quorate.cli.exits import UsageError
+from quorate.cli.output import bytes_of
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import Comparison, Operation, Relation, Target
+from quorate.cluster.kv.limits import TXN_OPERATIONS_MAX
+from quorate.errors import TooLarge
+from quorate.inputs.values import whole_number
+
+RELATIONS = {"=": Relation.EQUAL, "==": Relation.EQUAL, "!=": Relation.NOT_EQUAL, "<": Relation.LESS, ">": Relation.GREATER}
+TARGETS = {
+    "value": Target.VALUE,
+    "version": Target.VERSION,
+    "created": Target.CREATE_REVISION,
+    "modified": Target.MOD_REVISION,
+    "lease": Target.LEASE,
+}
+PHRASE_WORDS_MAX = 4
+
+_SECTION = re.compile(r"(if|then|else):*(?=[\s#]|$)", re.IGNORECASE)
+_PIECE = re.compile(
+    r"""[ \t\r\n]+ | \#[^\n]*
+    | (?P<plain>[^ \t\r\n\#'"\\]+) | '(?P<single>[^']*)' | "(?P<double>(?:[^"\\]++|\\.)*+)" | \\(?P<escaped>.) | (?P<unfinished>.)""",
+    re.VERBOSE | re.DOTALL,
+)
+
+Span = tuple[str, Operation]
+"""The text of an operation, and the operation."""
+
+
+@dataclass(slots=True)
+class ParsedTransaction:
+    """A transaction as read."""
+
+    conditions: list[Comparison] = field(default_factory=list)
+    then: list[Span] = field(default_factory=list)
+    otherwise: list[Span] = field(default_factory=list)
+
+    def add(self, section: str, phrase: str) -> None:
+        if len(self.conditions) + len(self.then) + len(self.otherwise) >= TXN_OPERATIONS_MAX:
+            raise TooLarge(f"a transaction has at most {TXN_OPERATIONS_MAX} conditions and operations")
+        match section:
+            case "if":
+                self.conditions.append(condition(phrase))
+            case "then":
+                self.then.append((phrase, operation(phrase)))
+            case _:
+                self.otherwise.append((phrase, operation(phrase)))
+
+
+def parse(lines: Iterable[str]) -> ParsedTransaction:
+    """UsageError names the line that cannot be understood."""
+    found = ParsedTransaction()
+    section = ""
+    for number, line in enumerate(lines, 1):
+        try:
+            rest = line.strip()
+            if not rest or rest.startswith("#"):
+                continue
+            if heading := _SECTION.match(rest):
+                section, rest = heading[1].lower(), rest[heading.end() :].strip()
+                if not rest or rest.startswith("#"):
+                    continue
+            if not section:
+                raise UsageError(f"{rest!r:.80} stands before `if`, `then` or `else`")
+            found.add(section, rest)
+        except UsageError as error:
+            raise UsageError(f"line {number}: {error.message}") from None
+    return found
+
+
+def condition(phrase: str) -> Comparison:
+    match _words(phrase):
+        case ["exists", key]:
+            return commands.compare(bytes_of(key), Target.VERSION, Relation.GREATER, 0)
+        case ["absent", key]:
+            return commands.absent(bytes_of(key))
+        case [target, key, relation, operand] if target in TARGETS and relation in RELATIONS:
+            kind = TARGETS[target]
+            wanted = bytes_of(operand) if kind is Target.VALUE else _number(operand, phrase)
+            return commands.compare(bytes_of(key), kind, RELATIONS[relation], wanted)
+    raise UsageError(
+        f"not a condition: {phrase!r:.80}; write `value KEY = VALUE`, `version KEY > N`, `exists KEY` or `absent KEY` "
+        f"({', '.join(TARGETS)}; = != < >)"
+    )
+
+
+def operation(phrase: str) -> Operation:
+    match _words(phrase):
+        case ["put", key, value]:
+            return commands.put(bytes_of(key), bytes_of(value))
+        case ["put", key, value, option] if option.lower().startswith("lease="):
+            return commands.put(bytes_of(key), bytes_of(value), lease=_number(option.partition("=")[2], phrase))
+        case ["del" | "delete", key] if key != "--prefix":
+            return commands.delete(bytes_of(key))
+        case ["del" | "delete", "--prefix", prefix] if prefix:
+            return commands.delete_range(*commands.prefix(bytes_of(prefix)))
+        case ["get", key]:
+            return commands.get(bytes_of(key))
+        case ["range", prefix]:
+            return commands.range(*commands.prefix(bytes_of(prefix)))
+        case ["range", prefix, option] if option.lower().startswith("limit="):
+            return commands.range(*commands.prefix(bytes_of(prefix)), limit=_number(option.partition("=")[2], phrase))
+    raise UsageError(
+        f"not an operation: {phrase!r:.80}; write `put KEY VALUE [lease=ID]`, `del KEY`, `del --prefix PREFIX`, `get KEY` or `range PREFIX`"
+    )
+
+
+def split_words(phrase: str) -> Iterator[str]:
+    """Yields the words that `shlex.split(phrase, comments=True)` returns. shlex takes quadratic time in the length of a word."""
+    parts: list[str] = []
+    for piece in _PIECE.finditer(phrase + " "):
+        kind = piece.lastgroup
+        if kind == "unfinished" or (kind == "escaped" and piece.end() > len(phrase)):
+            raise UsageError(f"{'No escaped character' if piece[0][0] == chr(92) else 'No closing quotation'} in {phrase!r:.80}")
+        if kind is not None:
+            parts.append(re.sub(r'\\(["\\])', r"\1", piece[kind]) if kind == "double" else piece[kind])
+        elif parts:
+            yield "".join(parts)
+            parts.clear()
+    if parts:
+        yield "".join(parts)
+
+
+def _words(phrase: str) -> list[str]:
+    """Returns the words of a phrase, the first in lower case. One word more than the longest phrase has suffices to refuse it."""
+    words = list(islice(split_words(phrase), PHRASE_WORDS_MAX + 1))
+    return [word.lower() for word in words[:1]] + words[1:]
+
+
+def _number(text: str, phrase: str) -> int:
+    try:
+        if (number := whole_number(text)) >= 0:
+            return number
+    except ValueError as error:
+        raise UsageError(f"{text!r:.40} in {phrase!r:.80} is not a number: {error}") from None
+    raise UsageError(f"{text!r} in {phrase!r:.80} is not a number of 0 or more")

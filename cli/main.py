@@ -1,0 +1,54 @@
+"""The entry point of the `quorate` command. It imports nothing heavy itself, so that Ctrl-C during the other imports ends it without a
+traceback."""
+
+import io
+import os
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from quorate.cluster.node.process.first_process import end_on_signals
+from quorate.cluster.node.process.hangup import hold_back
+from quorate.cluster.node.process.startup import pause_garbage_collection
+
+if TYPE_CHECKING:
+    from quorate.cli.invocation import Invocation
+
+INTERRUPTED = 130
+"""As in exits, which is not imported yet where this is needed."""
+
+
+def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | None" = None) -> int:
+    """Run one command; its exit code."""
+    if arguments is None and sys.argv[1:2] == ["node"]:
+        hold_back()  # before the imports, which take most of a node's start
+    end_on_signals()
+    # They are None if the caller closed them (`>&-`): then read and write nothing, without a traceback.
+    sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115
+    sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115
+    sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="backslashreplace")  # LC_ALL=C: letters that the output cannot hold are escaped
+    if arguments is None:  # The process is this command's own.
+        pause_garbage_collection()
+    try:
+        return _run(list(sys.argv[1:] if arguments is None else arguments), invocation)
+    except KeyboardInterrupt:
+        return INTERRUPTED
+
+
+def _run(words: list[str], invocation: "Invocation | None") -> int:
+    if words[:1] == ["node"]:
+        from quorate.cli.cluster.node_start import parse_plain, run_node
+        from quorate.cli.exits import run_and_report
+
+        if (options := parse_plain(words[1:])) is not None:
+            return run_and_report(lambda: run_node(options))
+    from quorate.cli.dispatch import run
+
+    return run(words, invocation)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""The commands for locks, elections, queues, rate limits, discovery, gossip and hashing."""

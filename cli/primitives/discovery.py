@@ -1,0 +1,259 @@
+"""`quorate service` and `quorate dns`: who serves what, for shell scripts and for programs that only know DNS."""
+
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import ExitWith, HintedError, UsageError, explain, system_error
+from quorate.cli.invocation import with_client
+from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.output import Column, Json, text_of
+from quorate.cli.primitives.locks import Ran
+from quorate.cluster.node.process.hangup import surviving_hangup
+from quorate.errors import BadRequest, QuorateError
+from quorate.inputs.values import whole_duration
+
+if TYPE_CHECKING:
+    from quorate.cluster.client import Client
+    from quorate.primitives.discovery.directory import Services
+    from quorate.primitives.discovery.records import Record
+
+SERVICE_HELP = """Where the instances of services are: registered while their process runs.
+
+Examples:
+
+- `quorate service register billing 10.0.0.7:8080 -- ./billing --port 8080`
+- `quorate service list`
+"""
+service_app = typer.Typer(no_args_is_help=True, help=SERVICE_HELP, rich_markup_mode="markdown")
+ServiceArgument = Annotated[str, typer.Argument(metavar="[NAME]", show_default=False, help="Default: every service.")]
+COLUMNS = (
+    Column("SERVICE"),
+    Column("ADDRESS"),
+    Column("STATE"),
+    Column("ZONE"),
+    Column("WEIGHT", number=True),
+    Column("TAGS"),
+    Column("BY"),
+)
+
+
+@service_app.command("register")
+def register(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="Of the service, as a host is called.")],
+    address: Annotated[str, typer.Argument(metavar="HOST:PORT", show_default=False, help="Where callers reach this instance.")],
+    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --.")],
+    check: Annotated[
+        str | None, typer.Option("--check", metavar="URL", show_default=False, help="Found only while this URL answers with 2xx.")
+    ] = None,
+    tag: Annotated[list[str] | None, typer.Option("--tag", metavar="TAG", show_default=False, help="May be repeated.")] = None,
+    zone: Annotated[str, typer.Option("--zone", metavar="ZONE", show_default=False, help="Where it runs.")] = "",
+    weight: Annotated[float, typer.Option("--weight", min=0.01, metavar="N", help="Its share of calls, beside 1 of others.")] = 1,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+) -> None:
+    """Run a command, which can be found as an instance of a service while it runs.
+
+    Signals are passed on to it. It goes on while the cluster cannot be reached, and is registered again afterwards. If this process is
+    killed, so is the command, and it is no longer found ten seconds later.
+
+    Exit codes: the command's; 125 no cluster, 126 and 127 the command cannot be run or found.
+
+    Examples:
+
+    - `quorate service register billing 10.0.0.7:8080 -- ./billing --port 8080`
+    - `quorate service register web 10.0.0.7:80 --check http://10.0.0.7/health --tag v2 -- ./web`
+    """
+
+    async def work(client: "Client") -> int:
+        from quorate.cli.primitives.held_command import Signals, run_bound
+        from quorate.primitives.discovery.registration import Registration
+
+        with Signals() as signals:
+            async with Registration(name, address=address, on=client, tags=tag or (), zone=zone, weight=weight, check=check):
+                return await run_bound(command, environment=os.environ, signals=signals)
+
+    try:
+        code = with_client(context, endpoints, data, TIMEOUT_S, work)
+    except (HintedError, QuorateError) as raised:
+        error, hint = (raised.error, raised.hint) if isinstance(raised, HintedError) else (raised, "")
+        if isinstance(error, BadRequest):
+            raise
+        output.error_line(explain(error, hint))
+        code = Ran.NO_LOCK
+    except OSError as error:
+        output.error_line(f"error: {system_error(error)}")
+        code = Ran.NOT_FOUND if isinstance(error, FileNotFoundError) else Ran.NOT_RUNNABLE
+    raise ExitWith(code)
+
+
+@service_app.command("list")
+def list_services(
+    context: typer.Context,
+    name: ServiceArgument = "",
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Show the instances that are registered, also those whose checks fail.
+
+    Example:
+
+    - `quorate service list billing`
+    """
+
+    async def work(client: "Client") -> "Services":
+        from quorate.primitives.discovery.directory import directory_of
+
+        directory = directory_of(client, name)
+        await directory.ready()
+        return directory.services
+
+    _show(with_client(context, endpoints, data, timeout, work), json=json)
+
+
+@service_app.command("watch")
+def watch_services(
+    context: typer.Context,
+    name: ServiceArgument = "",
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Print the instances that are registered, and each change, until Ctrl-C.
+
+    A line has + or -, the service, the address and the state.
+
+    Example:
+
+    - `quorate service watch billing --json | jq .address`
+    """
+
+    async def work(client: "Client") -> None:
+        from quorate.primitives.discovery.directory import directory_of
+
+        seen = set[Record]()
+        async for services in directory_of(client, name).watch():
+            found = {record for records in services.values() for record in records}
+            for sign, changed in (("-", seen - found), ("+", found - seen)):
+                for record in sorted(changed, key=lambda record: (record.service, record.instance.address)):
+                    if json:
+                        output.document({"change": "added" if sign == "+" else "removed", **_record_json(record)})
+                    else:
+                        output.line(f"{sign} {record.service} {_shown(record.instance.address)} {_state(record)}")
+            seen = found
+
+    from quorate.primitives.discovery.records import Record
+
+    with suppress(KeyboardInterrupt):  # the normal end
+        with_client(context, endpoints, data, timeout, work)
+
+
+@surviving_hangup()
+def dns(
+    context: typer.Context,
+    listen: Annotated[str, typer.Option("--listen", metavar="IP:PORT", help="For UDP and TCP.")] = "127.0.0.1:5353",
+    domain: Annotated[str, typer.Option("--domain", metavar="NAME", help="Whose names it answers; no others.")] = "internal",
+    ttl: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--ttl",
+            metavar="[SERVICE=]SECONDS",
+            show_default=False,
+            help="How long answers may be remembered. Default: 5. May be repeated.",
+        ),
+    ] = None,
+    stale: Annotated[float, typer.Option("--stale", min=5, metavar="SECONDS", help="Answer so long without the cluster.")] = 30,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+) -> None:
+    """Answer DNS queries with the instances that are registered, until Ctrl-C.
+
+    Names: SERVICE.internal, TAG.SERVICE.internal, _SERVICE._tcp.internal, NODE.node.internal.
+
+    Examples:
+
+    - `quorate dns --listen 127.0.0.1:5353 --domain internal`
+    - `dig -p 5353 @127.0.0.1 billing.internal SRV`
+    """
+    ttls: dict[str, int] = {}
+    for each in ttl or ():
+        name, _, seconds = each.rpartition("=")
+        try:
+            ttls[name.strip()] = whole_duration(seconds, "s")
+        except ValueError as error:
+            raise UsageError(f"--ttl takes SECONDS or SERVICE=SECONDS: {error}") from None
+    usual = ttls.pop("", 5)
+
+    async def work(client: "Client") -> None:
+        import asyncio
+
+        from quorate.primitives.discovery.dns.server import DnsServer
+
+        async with DnsServer(domain, listen=listen, on=client, ttl=usual, ttls=ttls, stale_max=stale) as server:
+            output.error_line(f"answering for {domain} on {server.address}; Ctrl-C ends it")
+            await asyncio.Event().wait()
+
+    try:
+        with_client(context, endpoints, data, TIMEOUT_S, work)
+    except KeyboardInterrupt:
+        pass  # the normal end
+    except ModuleNotFoundError as error:
+        raise UsageError(str(error)) from None
+
+
+def _show(services: "Services", *, json: bool) -> None:
+    records = [record for records in services.values() for record in records]
+    if json:
+        output.document([_record_json(record) for record in records])
+    elif not records:
+        output.line("no instance is registered")
+    else:
+        output.table(COLUMNS, [_row(record) for record in records])
+
+
+def _row(record: "Record") -> list[str]:
+    instance = record.instance
+    tags = " ".join(map(_shown, instance.tags))
+    return [
+        record.service,
+        _shown(instance.address),
+        _state(record),
+        _shown(instance.zone),
+        f"{instance.weight:g}",
+        tags,
+        _shown(record.who),
+    ]
+
+
+def _record_json(record: "Record") -> dict[str, Json]:
+    instance = record.instance
+    return {
+        "service": record.service,
+        "address": instance.address,
+        "healthy": record.is_healthy,
+        "zone": instance.zone,
+        "weight": instance.weight,
+        "tags": list(instance.tags),
+        "by": record.who,
+    }
+
+
+def _state(record: "Record") -> str:
+    return "healthy" if record.is_healthy else "unhealthy"
+
+
+def _shown(text: str) -> str:
+    """Without control characters that a terminal would interpret."""
+    return text_of(text.encode("utf-8", "surrogatepass"))
+
+
+def add_to(app: typer.Typer) -> None:
+    app.add_typer(service_app, name="service", rich_help_panel="Discovery and limits")
+    app.command("dns", rich_help_panel="Discovery and limits")(dns)

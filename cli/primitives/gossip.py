@@ -1,0 +1,123 @@
+"""`quorate gossip`: who is there, as a member sees it."""
+
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import UsageError
+from quorate.cli.options import JsonOption
+from quorate.cli.output import Column, Json, text_of
+from quorate.inputs.addresses import address
+from quorate.inputs.values import split_list
+
+if TYPE_CHECKING:
+    from quorate.primitives.gossip.observer import Observer
+    from quorate.protocols.gossip import Claim, Event
+
+REFRESH_S = 1.0
+"""As often as members ask each other."""
+COLUMNS = (Column("NAME"), Column("ADDRESS"), Column("STATE"), Column("TAGS"))
+STYLES = {"alive": "", "suspect": "yellow", "dead": "red", "left": "dim"}
+
+
+def gossip(
+    join: Annotated[
+        list[str],
+        typer.Option("--join", "-j", metavar="HOST:PORT", show_default=False, help="A member. May be repeated: one has to answer."),
+    ],
+    key_file: Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="The keys that the members have.")] = None,
+    json: JsonOption = False,
+) -> None:
+    """Show the members of a gossip, until Ctrl-C. In a pipe: once.
+
+    With --json, a line for each member that is there, and then one whenever a member joins, leaves, dies or changes. It only asks, and
+    becomes no member itself.
+
+    Examples:
+
+    - `quorate gossip --join 10.0.0.5:7946`
+    - `quorate gossip --join 10.0.0.5:7946 --json | jq .event`
+    """
+    import asyncio
+
+    from quorate.cluster.wire.tcp import join_address
+    from quorate.primitives.gossip.observer import Observer
+
+    try:
+        join = [join_address(*address(each)) for given in join for each in split_list(given) or [given]]
+    except ValueError as error:
+        raise UsageError(f"--join: {error}") from None
+
+    async def work() -> None:
+        observer = Observer(join, key_file=key_file)
+        try:
+            if json:
+                await _tell(observer)
+            elif sys.stdout.isatty():
+                await _watch(observer)
+            else:
+                output.table(COLUMNS, _rows(await observer.look()))
+        finally:
+            observer.close()
+
+    with suppress(KeyboardInterrupt):  # the normal end
+        asyncio.run(work())
+
+
+async def _watch(observer: "Observer") -> None:
+    import asyncio
+
+    from rich.console import Group
+    from rich.live import Live
+    from rich.text import Text
+
+    def shown(claims: "Sequence[Claim]") -> Group:
+        rows = _rows(claims)
+        count = sum(claim.is_live for claim in claims)
+        heading = Text(f"{output.count(count, 'member')}, as {observer.asked} sees them; Ctrl-C ends this view")
+        return Group(heading, output.rich_table(COLUMNS, rows, [STYLES[row[2]] for row in rows]))
+
+    with Live(shown(await observer.look()), auto_refresh=False) as live:
+        while True:
+            await asyncio.sleep(REFRESH_S)
+            live.update(shown(await observer.look()), refresh=True)
+
+
+async def _tell(observer: "Observer") -> None:
+    import asyncio
+    from random import Random
+
+    from quorate.protocols.gossip.membership import Membership
+
+    seen = Membership("", "", rng=Random())
+    while True:
+        for claim in await observer.look():
+            seen.hear(claim)
+        for event in seen.take_events():
+            output.document(_event_json(event))
+        await asyncio.sleep(REFRESH_S)
+
+
+def _rows(claims: "Sequence[Claim]") -> list[list[str]]:
+    return [
+        [_shown(claim.name), claim.address, claim.status.name.lower(), " ".join(_shown(f"{name}={value}") for name, value in claim.tags)]
+        for claim in sorted(claims, key=lambda claim: claim.name)
+    ]
+
+
+def _event_json(event: "Event") -> dict[str, Json]:
+    return {"event": type(event).__name__.lower(), "name": event.peer.name, "address": event.peer.address, "tags": dict(event.peer.tags)}
+
+
+def _shown(text: str) -> str:
+    """Without control characters that a terminal would interpret."""
+    return text_of(text.encode("utf-8", "surrogatepass"))
+
+
+def add_to(app: typer.Typer) -> None:
+    app.command("gossip", rich_help_panel="Discovery and limits")(gossip)

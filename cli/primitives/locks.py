@@ -1,0 +1,334 @@
+"""`quorate lock`, `locks` and `elect`: locks and elections for shell scripts, and for whoever looks after a cluster.
+
+Exit codes of `lock` and `elect` are those of timeout(1): a script tells by them whether its command ran.
+"""
+
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from enum import IntEnum
+from typing import TYPE_CHECKING, Annotated, NoReturn
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain, system_error
+from quorate.cli.invocation import with_client
+from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.output import Column, Json, text_of
+from quorate.clock import unix_ms
+from quorate.errors import BadRequest, QuorateError
+from quorate.primitives.errors import Busy
+
+if TYPE_CHECKING:
+    from quorate.cli.primitives.held_command import Signals
+    from quorate.cluster.client import Client
+    from quorate.primitives.backends.interface import Contender
+    from quorate.primitives.backends.keys.backend import KeyPlace
+    from quorate.primitives.coordination.locks import Grant
+    from quorate.primitives.coordination.survey import Line, Wait
+
+TTL_S = 10.0
+"""As in programs."""
+TTL_S_MIN = 1.0
+"""In less than that a command can hardly be told to end and do so."""
+TASK = "QUORATE_TASK"
+"""Commands that a locked command starts wait in its name, so that deadlocks between scripts are found."""
+NAMED_MAX = 3
+"""Of those who wait, in the table."""
+
+
+class Ran(IntEnum):
+    """Instead of the command's own code."""
+
+    NOT_OBTAINED = 124
+    NO_LOCK = 125
+    NOT_RUNNABLE = 126
+    NOT_FOUND = 127
+
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="Whatever its users agree on.")]
+TtlOption = Annotated[
+    float,
+    typer.Option(
+        "--ttl", min=TTL_S_MIN, max=3600, metavar="SECONDS", help="How long it outlives this process if that is cut off or killed."
+    ),
+]
+
+
+def lock(
+    context: typer.Context,
+    name: NameArgument,
+    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --.")],
+    timeout: Annotated[
+        float | None,
+        typer.Option(
+            "--timeout", "-t", min=0, max=86_400, metavar="SECONDS", help="Wait so long for the lock; 0: not at all. Default: for ever."
+        ),
+    ] = None,
+    ttl: TtlOption = TTL_S,
+    permits: Annotated[
+        int | None, typer.Option("--permits", min=1, metavar="N", show_default=False, help="A semaphore: N commands run at once.")
+    ] = None,
+    shared: Annotated[bool, typer.Option("--shared", help="Beside other shared holders, but never beside one that is not.")] = False,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+) -> None:
+    """Run a command under a lock of the cluster, one at a time in the order in which they came.
+
+    The command finds its fencing token in $QUORATE_FENCE. Signals are passed on to it and its children. When the lock can no longer be
+    renewed, they get SIGTERM before it can end and SIGKILL when it does, also if this process is killed or stands still.
+
+    Exit codes: the command's; 124 the lock was not free in time, 125 no cluster or the lock was lost, 126 and 127 the command cannot be run
+    or found.
+
+    Examples:
+
+    - `quorate lock deploy -- ./deploy.sh production`
+    - `quorate lock backup --timeout 0 -- pg_dump -f backup.sql`
+    - `quorate lock gpu --permits 4 -- python train.py`
+    """
+    if shared and permits is not None:
+        raise UsageError("--shared or --permits, not both: a semaphore has no shared holders")
+
+    def enter(place: "KeyPlace") -> "Awaitable[Grant]":
+        from quorate.primitives.coordination.locks import Admission, Lock, ReadWriteLock, Semaphore
+
+        admission: Admission = Lock(name, on=place, ttl=ttl, timeout=timeout)
+        if permits is not None:
+            admission = Semaphore(name, permits=permits, on=place, ttl=ttl, timeout=timeout)
+        elif shared:
+            admission = ReadWriteLock(name, on=place, ttl=ttl, timeout=timeout).read()
+        return admission.acquire()
+
+    _run(context, endpoints, data, enter, command, ttl)
+
+
+def elect(
+    context: typer.Context,
+    name: NameArgument,
+    command: Annotated[list[str] | None, typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --.")] = None,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Run nothing: print who leads, and each new leader.")] = False,
+    ttl: TtlOption = TTL_S,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Run a command while this process leads: of all that stand under this name, one at a time.
+
+    Should the leadership be lost, the command is ended as under `quorate lock`, and runs again once it is won again. When the command ends
+    by itself, so does this one, with its exit code, and another may lead.
+
+    Exit codes: the command's; 125 no cluster, 126 and 127 the command cannot be run or found.
+
+    Examples:
+
+    - `quorate elect scheduler -- python scheduler.py`
+    - `quorate elect scheduler --watch`
+    """
+    if watch == bool(command):
+        raise UsageError("give a command after --, or --watch")
+
+    def campaign(place: "KeyPlace") -> "Awaitable[Grant]":
+        from quorate.primitives.coordination.election import Election
+
+        return Election(name, on=place, ttl=ttl).campaign()
+
+    async def look(client: "Client") -> None:
+        from quorate.primitives.coordination.election import Election
+
+        async for leader in Election(name, on=client).observe():
+            if json:
+                output.document(None if leader is None else _contender_json(leader))
+            elif leader is None:
+                output.line("nobody leads")
+            else:
+                output.line(f"{leader.token:>8}  {_shown(leader.who)}{f'  {_shown(leader.note)}' if leader.note else ''}")
+
+    if command:
+        _run(context, endpoints, data, campaign, command, ttl, repeats=True)
+    with suppress(KeyboardInterrupt):  # the normal end
+        with_client(context, endpoints, data, TIMEOUT_S, look)
+
+
+def locks(
+    context: typer.Context,
+    take: Annotated[
+        str | None,
+        typer.Option("--break", metavar="NAME", help="Take this one away from whoever holds it; the next one gets in.", show_default=False),
+    ] = None,
+    kind: Annotated[str | None, typer.Option("--kind", metavar="lock|semaphore|election", help="Only these.", show_default=False)] = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Show who holds which lock, semaphore or leadership, since when, and who waits. Deadlocks are shown as circles.
+
+    A holder whose lock is taken away is told within about a second. Until then it may go on: only its token keeps it from doing harm.
+    Exit code 1 if there is nothing to take away.
+
+    Examples:
+
+    - `quorate locks`
+    - `quorate locks --break deploy`
+    """
+    from quorate.primitives.coordination.survey import KINDS, LISTED_MAX, circles, survey, take_away
+
+    if kind not in (None, *KINDS):
+        raise UsageError(f"--kind is one of {', '.join(KINDS)}, not {kind!r}")
+
+    async def work(client: "Client") -> "tuple[list[Line], bool]":
+        lines, has_more = await survey(client)
+        lines = [line for line in lines if kind in (None, line.kind) and take in (None, line.name)]
+        if take is not None:
+            if len(lines) > 1:
+                raise UsageError(f"{' and '.join(line.kind for line in lines)} have that name: say which one with --kind")
+            for line in lines:
+                await take_away(client, line)
+        return lines, has_more
+
+    lines, has_more = with_client(context, endpoints, data, timeout, work)
+    if take is not None:
+        _tell_taken(lines, take, json=json)
+        return
+    found = circles(lines)
+    if json:
+        output.document(
+            {"locks": [_line_json(line) for line in lines], "deadlocks": [[_wait_json(wait) for wait in each] for each in found]}
+        )
+    elif lines:
+        _show(lines)
+    else:
+        output.line("nobody holds a lock")
+    if not json:
+        for circle in found:
+            output.line("deadlock: " + "; ".join(_wait_text(wait) for wait in circle))
+    if has_more:
+        output.error_line(f"only the first {LISTED_MAX:,} that hold or wait are shown")
+
+
+def _run(
+    context: typer.Context,
+    endpoints: str | None,
+    data: str | None,
+    enter: "Callable[[KeyPlace], Awaitable[Grant]]",
+    command: list[str],
+    ttl: float,
+    *,
+    repeats: bool = False,
+) -> NoReturn:
+    """Run it once entered, and end with its exit code, or with that of what went wrong. `repeats`: enter again after a loss."""
+
+    async def working(client: "Client") -> int:
+        import asyncio
+
+        from quorate.cli.primitives.held_command import Signals
+        from quorate.primitives.backends.keys.backend import KeyPlace
+
+        place = KeyPlace(client)
+        if inherited := os.environ.get(TASK):
+            place.id = inherited
+        if task := asyncio.current_task():
+            task.set_name("command")
+        with Signals() as signals:
+            try:
+                while (code := await _run_under(await enter(place), command, ttl, place.id, signals)) is None:
+                    if not repeats:
+                        return Ran.NO_LOCK
+                return code
+            except asyncio.CancelledError:
+                if not signals.received:
+                    raise
+                return 128 + signals.received
+            finally:
+                await place.sessions.close()
+
+    try:
+        code = with_client(context, endpoints, data, TIMEOUT_S, working)
+    except (HintedError, QuorateError) as raised:
+        error, hint = (raised.error, raised.hint) if isinstance(raised, HintedError) else (raised, "")
+        if isinstance(error, BadRequest):
+            raise
+        output.error_line(explain(error, hint))
+        code = Ran.NOT_OBTAINED if isinstance(error, Busy) else Ran.NO_LOCK
+    except OSError as error:
+        output.error_line(f"error: {system_error(error)}")
+        code = Ran.NOT_FOUND if isinstance(error, FileNotFoundError) else Ran.NOT_RUNNABLE
+    raise ExitWith(code)
+
+
+async def _run_under(grant: "Grant", command: list[str], ttl: float, task: str, signals: "Signals") -> int | None:
+    """Its exit code; None if it was ended because the lock was lost, or nearly so."""
+    from quorate.cli.primitives.held_command import run_held
+    from quorate.primitives.backends.keys.backend import KeyHold
+
+    assert isinstance(grant.hold, KeyHold), grant
+    try:
+        environment = os.environ | {"QUORATE_FENCE": str(grant.hold.token), TASK: task}
+        ended = await run_held(command, grant.hold, ttl=ttl, environment=environment, signals=signals)
+        if not ended.is_lost:
+            return ended.code
+        loss = grant.loss() if not grant.hold.is_certain else f"{grant.name} could not be renewed in time"
+        output.error_line(f"error: {loss}\n  next: the command was ended where it stood; see how far it came")
+        return None
+    finally:
+        await grant.release()
+
+
+def _show(lines: "list[Line]") -> None:
+    columns = [
+        Column("KIND"),
+        Column("NAME"),
+        Column("HOLDER"),
+        Column("TOKEN", number=True),
+        Column("SINCE", number=True),
+        Column("WAITING", number=True),
+        Column("NEXT"),
+    ]
+    rows = []
+    for line in lines:
+        for place, holder in enumerate(line.holders):
+            who = f"{_shown(holder.who)}{', shared' if holder.is_shared else ''}"
+            row = [line.kind, _shown(line.name), who, str(holder.token), output.duration(max(0, unix_ms() - holder.since_ms))]
+            waiting = [_shown(each.who) for each in line.waiting]
+            named = ", ".join(waiting[:NAMED_MAX]) + (", ..." if len(waiting) > NAMED_MAX else "")
+            rows.append([*row, *((str(len(waiting)), named) if not place else ("", ""))])
+    output.table(columns, rows)
+
+
+def _tell_taken(lines: "list[Line]", name: str, *, json: bool) -> None:
+    taken = [holder for line in lines for holder in line.holders]
+    if json:
+        output.document({"taken_from": [_contender_json(holder) for holder in taken]})
+    else:
+        output.line(f"taken from {' and '.join(_shown(holder.who) for holder in taken)}" if taken else f"nobody holds {_shown(name)}")
+    if not taken:
+        raise ExitWith(Exit.NO)
+
+
+def _line_json(line: "Line") -> dict[str, Json]:
+    holders, waiting = ([_contender_json(each) for each in part] for part in (line.holders, line.waiting))
+    return {"kind": line.kind, "name": line.name, "holders": holders, "waiting": waiting}
+
+
+def _contender_json(who: "Contender") -> dict[str, Json]:
+    return {"who": who.who, "token": who.token, "since_ms": who.since_ms, "shared": who.is_shared, "note": who.note}
+
+
+def _wait_json(wait: "Wait") -> dict[str, Json]:
+    return {"who": wait.who.who, "kind": wait.line.kind, "name": wait.line.name, "for": wait.blocker.who}
+
+
+def _wait_text(wait: "Wait") -> str:
+    return f"{_shown(wait.who.who)} waits for {wait.line.kind} {_shown(wait.line.name)} behind {_shown(wait.blocker.who)}"
+
+
+def _shown(text: str) -> str:
+    """Without control characters that a terminal would interpret."""
+    return text_of(text.encode("utf-8", "surrogatepass"))
+
+
+def add_to(app: typer.Typer) -> None:
+    for command in (lock, locks, elect):
+        app.command(command.__name__, rich_help_panel="Locks")(command)

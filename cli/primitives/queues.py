@@ -1,0 +1,160 @@
+"""`quorate queue`: the state of a work queue, and its dead letters."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith
+from quorate.cli.invocation import with_client
+from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.output import Column, Json, text_of
+from quorate.clock import unix_ms
+
+if TYPE_CHECKING:
+    from quorate.primitives.coordination.queue import DeadLetter, Queue
+
+T = TypeVar("T")
+
+SHOWN_LENGTH = 60
+"""The characters of a job or an error that a table shows."""
+
+HELP = """Inspect a work queue, and list, requeue or discard its dead letters.
+
+Examples:
+
+- `quorate queue stats mail`
+- `quorate queue dead mail`
+"""
+queue_app = typer.Typer(help=HELP, no_args_is_help=True, rich_markup_mode="markdown")
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name of the queue.")]
+NumbersArgument = Annotated[
+    list[int] | None, typer.Argument(metavar="[NUMBER]...", min=0, show_default=False, help="The numbers of dead letters. Default: all.")
+]
+
+
+@queue_app.command("stats")
+def stats(
+    context: typer.Context,
+    name: NameArgument,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Count the waiting, running and delayed jobs of a queue, and its dead letters.
+
+    Example:
+
+    - `quorate queue stats mail --json`
+    """
+    counts = asdict(_with_queue(context, endpoints, data, timeout, name, lambda queue: queue.stats()))
+    if json:
+        output.document(counts)
+    else:
+        output.table([Column(state.upper(), number=True) for state in counts], [[f"{count:,}" for count in counts.values()]])
+
+
+@queue_app.command("dead")
+def dead(
+    context: typer.Context,
+    name: NameArgument,
+    after: Annotated[int, typer.Option("--after", min=0, metavar="NUMBER", help="List only dead letters with a larger number.")] = 0,
+    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="List at most this many.")] = 100,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """List the dead letters of a queue: the jobs that have used up their attempts.
+
+    Example:
+
+    - `quorate queue dead mail --after 1042`
+    """
+    found = _with_queue(context, endpoints, data, timeout, name, lambda queue: queue.dead_letters(after=after, limit=limit + 1))
+    letters = found[:limit]
+    if json:
+        output.document([_letter_json(letter) for letter in letters])
+    elif letters:
+        columns = [*(Column(title, number=True) for title in ("NUMBER", "ATTEMPTS", "AGE")), Column("ERROR"), Column("VALUE")]
+        output.table(columns, [_letter_row(letter) for letter in letters])
+    else:
+        output.line("no dead letters")
+    if len(found) > limit:
+        output.error_line(f"there are more: continue with --after {letters[-1].number}")
+
+
+@queue_app.command("retry")
+def retry(
+    context: typer.Context,
+    name: NameArgument,
+    numbers: NumbersArgument = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Requeue dead letters as new jobs at the back of the queue. The exit code is 1 if a given number does not exist.
+
+    Example:
+
+    - `quorate queue retry mail`
+    """
+    count = _with_queue(context, endpoints, data, timeout, name, lambda queue: queue.revive(numbers or None))
+    _report(count, numbers, "requeued", json=json)
+
+
+@queue_app.command("drop")
+def drop(
+    context: typer.Context,
+    name: NameArgument,
+    numbers: NumbersArgument = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Discard dead letters permanently. The exit code is 1 if a given number does not exist.
+
+    Example:
+
+    - `quorate queue drop mail 1042`
+    """
+    count = _with_queue(context, endpoints, data, timeout, name, lambda queue: queue.drop(numbers or None))
+    _report(count, numbers, "dropped", json=json)
+
+
+def _with_queue(
+    context: typer.Context, endpoints: str | None, data: str | None, timeout: float, name: str, work: "Callable[[Queue], Awaitable[T]]"
+) -> T:
+    from quorate.primitives.coordination.queue import Queue
+
+    return with_client(context, endpoints, data, timeout, lambda client: work(Queue(name, on=client)))
+
+
+def _report(count: int, numbers: list[int] | None, verb: str, *, json: bool) -> None:
+    if json:
+        output.document({"count": count})
+    else:
+        output.line(f"{output.count(count, 'dead letter')} {verb}")
+    if count < len(set(numbers or ())):
+        raise ExitWith(Exit.NO)
+
+
+def _letter_row(letter: "DeadLetter") -> list[str]:
+    texts = [text_of(letter.error.encode()), text_of(letter.value)]
+    shown = [text if len(text) <= SHOWN_LENGTH else f"{text[:SHOWN_LENGTH]}..." for text in texts]
+    return [str(letter.number), str(letter.attempts), output.duration(max(0, unix_ms() - letter.died_ms)), *shown]
+
+
+def _letter_json(letter: "DeadLetter") -> dict[str, Json]:
+    details: dict[str, Json] = {"attempts": letter.attempts, "died_ms": letter.died_ms, "error": letter.error}
+    return {"number": letter.number, **output.json_bytes("value", letter.value), **details}
+
+
+def add_to(app: typer.Typer) -> None:
+    app.add_typer(queue_app, name="queue", rich_help_panel="Queues")

@@ -1,0 +1,537 @@
+"""`quorate user`, `quorate role` and `quorate access`: who may do what."""
+
+import codecs
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from getpass import getpass
+from io import BytesIO
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from quorate.cli import invocation, output
+from quorate.cli.exits import Exit, ExitWith, UsageError
+from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.output import Column, Json
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.security.access.changes import Change
+from quorate.cluster.security.access.rights import Grant, Rights
+from quorate.cluster.wire.needs import Need, Verb
+from quorate.errors import Forbidden
+from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, read_lines
+from quorate.inputs.values import split_list
+
+if TYPE_CHECKING:
+    from quorate.cluster.client import Client
+    from quorate.cluster.client.access import AccessAdministration, Answers, UserInfo
+
+T = TypeVar("T")
+
+USER_HELP = """Add and remove users, and give them roles, tokens, passwords and limits.
+
+A change holds at every node when its command ends; exit code 4 if a node has not confirmed that.
+
+Examples:
+
+- `quorate user add shop --role app`
+- `quorate user token shop >shop.token`
+"""
+ROLE_HELP = """Say what the users of a role may do.
+
+Examples:
+
+- `quorate role allow app read,write --prefix app/`
+- `quorate role list`
+"""
+ACCESS_HELP = """Find out what is allowed, and what was refused.
+
+Examples:
+
+- `quorate access check shop write app/x`
+- `quorate access refused`
+"""
+user_app, role_app, access_app = (
+    typer.Typer(no_args_is_help=True, help=text, rich_markup_mode="markdown") for text in (USER_HELP, ROLE_HELP, ACCESS_HELP)
+)
+
+UserArgument = Annotated[str, typer.Argument(metavar="USER", show_default=False)]
+RoleArgument = Annotated[str, typer.Argument(metavar="ROLE", show_default=False)]
+VerbsArgument = Annotated[
+    str, typer.Argument(metavar="VERBS", show_default=False, help="Of read, write, operate, administer; with commas.")
+]
+PrefixOption = Annotated[str | None, typer.Option("--prefix", metavar="PREFIX", help="The keys that begin so; '' for all.")]
+KeyOption = Annotated[str | None, typer.Option("--key", metavar="KEY", help="This key alone; with --end, the keys from it on.")]
+EndOption = Annotated[str | None, typer.Option("--end", metavar="KEY", help="With --key: the first key after the range.")]
+GroupOption = Annotated[str | None, typer.Option("--group", "-g", metavar="NAME", help="Whose keys. Default: as before the sub-command.")]
+
+
+@dataclass(frozen=True, slots=True)
+class _Cluster:
+    """The one that a command means."""
+
+    context: typer.Context
+    endpoints: str | None
+    data: str | None
+    timeout: float
+
+    def administer(self, work: "Callable[[AccessAdministration], Awaitable[T]]") -> T:
+        from quorate.cluster.client.access import AccessAdministration
+
+        async def working(client: "Client") -> T:
+            try:
+                access = await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=self.timeout)
+            except Forbidden as refusal:
+                # The first request needs only `operate`, which would not be enough for those that follow.
+                raise Forbidden(refusal.message.replace(f"may not {Verb.OPERATE}", f"may not {Verb.ADMINISTER}")) from None
+            return await work(access)
+
+        return invocation.with_client(self.context, self.endpoints, self.data, self.timeout, working)
+
+    def change(self, change: Change, name: str, *arguments: object, said: str, json: bool, **fields: Json) -> None:
+        unconfirmed = self.administer(lambda access: access.change(change, name, *arguments))
+        if json:
+            output.document({"name": name, **fields, "unconfirmed": unconfirmed})
+        else:
+            output.line(said)
+        if unconfirmed:
+            output.error_line(
+                f"uncertain: the change is made, but not confirmed by {', '.join(unconfirmed)}\n"
+                "  next: a node that is down learns it when it starts; one that is cut off goes by the earlier rights until it is back"
+            )
+            raise ExitWith(Exit.UNCERTAIN)
+
+
+@user_app.command("add")
+def add_user(
+    context: typer.Context,
+    name: UserArgument,
+    roles: Annotated[list[str] | None, typer.Option("--role", metavar="ROLE", help="Repeatable.", show_default=False)] = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Add a user. It comes with a certificate of its name, a token or a password.
+
+    Examples:
+
+    - `quorate user add shop --role app`
+    """
+    _Cluster(context, endpoints, data, timeout).change(
+        Change.ADD_USER, name, roles or [], said=_has_roles(name, roles), json=json, roles=roles or []
+    )
+
+
+@user_app.command("roles")
+def set_roles(
+    context: typer.Context,
+    name: UserArgument,
+    roles: Annotated[list[str], typer.Argument(metavar="ROLE...", show_default=False)],
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Give a user these roles, in place of those that it has.
+
+    Examples:
+
+    - `quorate user roles shop app locks`
+    """
+    _Cluster(context, endpoints, data, timeout).change(Change.SET_ROLES, name, roles, said=_has_roles(name, roles), json=json, roles=roles)
+
+
+def _has_roles(name: str, roles: list[str] | None) -> str:
+    return f"User {name} has the roles: {', '.join(roles or ['none'])}."
+
+
+@user_app.command("remove")
+def remove_user(
+    context: typer.Context,
+    name: UserArgument,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Remove a user, and close its connections and watches.
+
+    Examples:
+
+    - `quorate user remove shop`
+    """
+    _Cluster(context, endpoints, data, timeout).change(Change.REMOVE_USER, name, said=f"User {name} is removed.", json=json)
+
+
+@user_app.command("token")
+def token(
+    context: typer.Context,
+    name: UserArgument,
+    retire: Annotated[bool, typer.Option("--retire", help="Make none, and end the older of its two.")] = False,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Make a token for a user and print it, this once.
+
+    The token before it stays valid until --retire, or until another is made.
+
+    Examples:
+
+    - `quorate user token shop >shop.token`
+    - `quorate user token shop --retire`
+    """
+    from quorate.cluster.security.access.secrets import new_token, token_digest
+
+    cluster = _Cluster(context, endpoints, data, timeout)
+    if retire:
+        cluster.change(Change.RETIRE_TOKEN, name, said=f"Only the newest token of {name} is valid.", json=json)
+    else:
+        made = new_token()
+        cluster.change(Change.ADD_TOKEN, name, token_digest(made), said=made, json=json, token=made)
+
+
+@user_app.command("password")
+def password(
+    context: typer.Context,
+    name: UserArgument,
+    remove: Annotated[bool, typer.Option("--remove", help="Leave it without one.")] = False,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Set the password of a user: at least 12 characters, typed or from standard input.
+
+    Examples:
+
+    - `quorate user password ada`
+    - `quorate user password ada <password.txt`
+    """
+    from quorate.cluster.security.access.secrets import password_digest
+
+    digest = b"" if remove else password_digest(_read_password(name))
+    said = f"User {name} has {'no' if remove else 'a new'} password."
+    _Cluster(context, endpoints, data, timeout).change(Change.SET_PASSWORD, name, digest, said=said, json=json)
+
+
+def _first_line() -> str:
+    line = sys.stdin.buffer.readline(SECRET_BYTES_MAX + 1)
+    # In UTF-16 the line end has a second byte, which readline leaves unread.
+    line += sys.stdin.buffer.read(len(line) % 2) if line.startswith(codecs.BOM_UTF16_LE) else b""
+    return next(read_lines(BytesIO(line), line_length_max=SECRET_BYTES_MAX), "").rstrip("\n")
+
+
+def _read_password(name: str) -> str:
+    try:
+        if not sys.stdin.isatty():
+            return _first_line()
+        typed, again = getpass(f"Password for {name}: "), getpass("Again: ")
+    except InputTooLarge as error:
+        raise UsageError(f"standard input: {error} for a password") from None
+    except (ValueError, EOFError):
+        raise UsageError("a password is one line of text in UTF-8") from None
+    if typed != again:
+        raise UsageError("the two passwords differ; nothing was changed")
+    return typed
+
+
+@user_app.command("limit")
+def limit(
+    context: typer.Context,
+    name: UserArgument,
+    connections: Annotated[
+        int | None, typer.Option("--connections", min=0, max=10**9, metavar="N", help="At once; 0 for the default.")
+    ] = None,
+    rate: Annotated[int | None, typer.Option("--rate", min=0, max=10**9, metavar="N", help="Requests a second; 0 for no limit.")] = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Limit what a user takes of each node.
+
+    Examples:
+
+    - `quorate user limit shop --connections 100 --rate 5000`
+    """
+    if connections is None and rate is None:
+        raise UsageError("give --connections, --rate or both; `quorate user list` shows the limits")
+    _Cluster(context, endpoints, data, timeout).change(
+        Change.LIMIT, name, connections, rate, said=f"The limits of {name} are set.", json=json
+    )
+
+
+@user_app.command("list")
+def list_users(
+    context: typer.Context,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Show the users, and the administrators that the nodes' configuration names.
+
+    Examples:
+
+    - `quorate user list`
+    """
+    from quorate.cluster.client.access import UserInfo
+
+    administrators, added, _ = _Cluster(context, endpoints, data, timeout).administer(_everything)
+    users = dict.fromkeys(administrators, UserInfo()) | added
+    if json:
+        output.document([{"name": name, "administrator": name in administrators, **user._asdict()} for name, user in users.items()])
+        return
+    rows = [
+        [
+            name,
+            "(administrator)" if name in administrators else ", ".join(user.roles),
+            "yes" if user.has_password else "no",
+            *(str(number or "-") for number in (user.token_count, user.connections_max, user.rate_max)),
+        ]
+        for name, user in users.items()
+    ]
+    numbers = [Column(title, number=True) for title in ("TOKENS", "CONNECTIONS", "RATE")]
+    output.table([Column("USER"), Column("ROLES"), Column("PASSWORD"), *numbers], rows)
+
+
+async def _everything(access: "AccessAdministration") -> "tuple[list[str], dict[str, UserInfo], dict[str, list[Grant]]]":
+    return access.administrators, *await access.read()
+
+
+@role_app.command("allow")
+def allow(
+    context: typer.Context,
+    name: RoleArgument,
+    verbs: VerbsArgument,
+    prefix: PrefixOption = None,
+    key: KeyOption = None,
+    end: EndOption = None,
+    group: GroupOption = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Give a role rights; it is made if it is new.
+
+    read: get, range, watch. write: put, delete, leases. operate: status, members, hand-over, snapshot, backup. administer: users and
+    roles, and so everything.
+
+    Examples:
+
+    - `quorate role allow app read,write --prefix app/`
+    - `quorate role allow app read --prefix '' --group orders`
+    - `quorate role allow on-call operate`
+    """
+    grants = _grants(context, verbs, prefix, key, end, group)
+    cluster = _Cluster(context, endpoints, data, timeout)
+    if group and group not in (known := cluster.administer(lambda access: access.groups())):
+        output.error_line(f"warning: there is no group {group!r} yet; there are: {', '.join(known)}")
+    cluster.change(Change.ALLOW, name, grants, said="\n".join(f"Role {name} may {grant}." for grant in grants), json=json)
+
+
+@role_app.command("revoke")
+def revoke(
+    context: typer.Context,
+    name: RoleArgument,
+    verbs: VerbsArgument,
+    prefix: PrefixOption = None,
+    key: KeyOption = None,
+    end: EndOption = None,
+    group: GroupOption = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Take back rights of a role, as they were given.
+
+    Examples:
+
+    - `quorate role revoke app write --prefix app/`
+    """
+    grants = _grants(context, verbs, prefix, key, end, group)
+    _Cluster(context, endpoints, data, timeout).change(
+        Change.REVOKE, name, grants, said="\n".join(f"Taken from role {name}: {grant}." for grant in grants), json=json
+    )
+
+
+def _grants(context: typer.Context, words: str, prefix: str | None, key: str | None, end: str | None, group: str | None) -> list[Grant]:
+    try:
+        verbs = [Verb(word) for word in split_list(words.lower()) or [words]]
+    except ValueError:
+        raise UsageError(f"the verbs are {', '.join(Verb)}, not {words!r}") from None
+    if Verb.OPERATE in verbs or Verb.ADMINISTER in verbs:
+        if Verb.READ in verbs or Verb.WRITE in verbs or (prefix, key, end, group) != (None, None, None, None):
+            raise UsageError("operate and administer are for the whole cluster: name them without keys, a group, read and write")
+        return list(map(Grant, verbs))
+    return [Grant(verb, group or invocation.of(context).group or DEFAULT_GROUP, *_bounds(prefix, key, end)) for verb in verbs]
+
+
+def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes, bytes]:
+    from quorate.cluster.kv import commands
+
+    match prefix, key, end:
+        case str(beginning), None, None:
+            return commands.prefix(output.bytes_of(beginning))
+        case None, str(only), None:
+            return commands.single(output.bytes_of(only))
+        case None, str(first), str(after) if output.bytes_of(first) < output.bytes_of(after):
+            return output.bytes_of(first), output.bytes_of(after)
+    raise UsageError("say which keys: --prefix PREFIX ('' for all), or one key, or a key and a later --end")
+
+
+@role_app.command("remove")
+def remove_role(
+    context: typer.Context,
+    name: RoleArgument,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Remove a role that no user has.
+
+    Examples:
+
+    - `quorate role remove app`
+    """
+    _Cluster(context, endpoints, data, timeout).change(Change.REMOVE_ROLE, name, said=f"Role {name} is removed.", json=json)
+
+
+@role_app.command("list")
+def list_roles(
+    context: typer.Context,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Show the roles and their rights.
+
+    Examples:
+
+    - `quorate role list`
+    """
+    _, _, roles = _Cluster(context, endpoints, data, timeout).administer(_everything)
+    if json:
+        output.document([{"name": name, "rights": list(map(_grant_json, grants))} for name, grants in roles.items()])
+    else:
+        rows = [[name, right] for name, grants in roles.items() for right in list(map(str, grants)) or ["nothing"]]
+        output.table([Column("ROLE"), Column("MAY")], rows)
+
+
+def _grant_json(grant: Grant) -> dict[str, Json]:
+    return {"verb": grant.verb, "group": grant.group, **output.json_bytes("start", grant.start), **output.json_bytes("end", grant.end)}
+
+
+@access_app.command("check")
+def check(
+    context: typer.Context,
+    name: UserArgument,
+    verbs: VerbsArgument,
+    key: Annotated[str | None, typer.Argument(metavar="[KEY]", show_default=False)] = None,
+    prefix: PrefixOption = None,
+    group: GroupOption = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Say whether a user may do this: exit code 0 if so, else 1.
+
+    Examples:
+
+    - `quorate access check shop write app/x`
+    - `quorate access check shop read --prefix app/`
+    - `quorate access check shop operate`
+    """
+    from quorate.cluster.security.access.owners import tag_of
+
+    asked = _grants(context, verbs, prefix, key, None, group)
+    administrators, users, roles = _Cluster(context, endpoints, data, timeout).administer(_everything)
+    rights = Rights([grant for role in users[name].roles for grant in roles[role]] if name in users else [], tag_of(name))
+    allowed = {each: name in administrators or rights.allow(Need(*each)) for each in asked}
+    if json:
+        output.document({"name": name, "allowed": all(allowed.values())})
+    elif name not in (*users, *administrators):
+        output.line(f"There is no user {name}.")
+    else:
+        output.line("\n".join(f"User {name} {'may' if may else 'may not'} {each}." for each, may in allowed.items()))
+    if not all(allowed.values()):
+        raise ExitWith(Exit.NO)
+
+
+@access_app.command("refused")
+def refused(
+    context: typer.Context,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Show what each node has refused since it started; with access.mode = "observe", what it would have.
+
+    Exit code 4 if a node does not answer.
+
+    Examples:
+
+    - `quorate access refused`
+    """
+    from quorate.cluster.security.access.audit import Refusals
+
+    answers = ask_all(context, endpoints, data, timeout, "access_refused")
+    found = [
+        (node, Refusals(*row[: len(Refusals._fields)])) for node, rows in answers.given.items() if isinstance(rows, list) for row in rows
+    ]
+    if json:
+        output.document([{"node": node, **each._asdict()} for node, each in found])
+    elif found:
+        now_ms = round(time.time() * 1000)
+        rows = [
+            [
+                node,
+                each.user or "-",
+                each.address,
+                each.method,
+                str(each.times),
+                output.duration(max(0, now_ms - each.last_unix_ms)),
+                each.reason,
+            ]
+            for node, each in found
+        ]
+        titles = ("NODE", "USER", "FROM", "REQUEST", "TIMES", "AGO", "WHY")
+        output.table(
+            [Column(title, number=title in ("TIMES", "AGO")) for title in titles],
+            [[output.text_of(cell.encode()) for cell in row] for row in rows],
+        )
+    else:
+        output.line("Nothing was refused.")
+    end_if_incomplete(answers)
+
+
+def ask_all(context: typer.Context, endpoints: str | None, data: str | None, timeout: float, method: str) -> "Answers":
+    """Every node; an error if none answers."""
+    from quorate.cluster.client.access import ask_every_node
+
+    answers = invocation.with_client(context, endpoints, data, timeout, lambda client: ask_every_node(client, method))
+    if not answers.given:
+        raise next(iter(answers.missing.values()))
+    return answers
+
+
+def end_if_incomplete(answers: "Answers") -> None:
+    for node, error in answers.missing.items():
+        output.error_line(f"uncertain: {node} is left out: {error.message}")
+    if answers.missing:
+        raise ExitWith(Exit.UNCERTAIN)
+
+
+def add_to(app: typer.Typer) -> None:
+    for name, commands in (("user", user_app), ("role", role_app), ("access", access_app)):
+        app.add_typer(commands, name=name, rich_help_panel="Security")

@@ -1,0 +1,161 @@
+"""`quorate certificates`: make them, and see when they end."""
+
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Annotated, NamedTuple
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith, UsageError
+from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.output import Column
+from quorate.cli.security.access import ask_all, end_if_incomplete
+from quorate.cluster.security.access.changes import NAME
+
+SOON = timedelta(days=30)
+HELP = """Make certificates for TLS, and see when they end.
+
+Examples:
+
+- `quorate certificates create certificates --node n1=10.0.0.1 --user ada`
+- `quorate certificates show`
+"""
+certificates_app = typer.Typer(no_args_is_help=True, help=HELP, rich_markup_mode="markdown")
+
+
+class _Ending(NamedTuple):
+    where: str
+    what: str
+    ends: datetime
+
+
+@certificates_app.command("create")
+def create(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", show_default=False)],
+    nodes: Annotated[
+        list[str] | None, typer.Option("--node", metavar="NAME[=HOST,...]", help="With the hosts that browsers and curl check. Repeatable.")
+    ] = None,
+    users: Annotated[list[str] | None, typer.Option("--user", metavar="NAME", help="Repeatable.")] = None,
+    days: Annotated[int, typer.Option("--days", min=1, max=36_500, metavar="DAYS", help="Until they end.")] = 365,
+    signed_by: Annotated[Path | None, typer.Option("--signed-by", metavar="DIR", help="Use the authority of that directory.")] = None,
+    json: JsonOption = False,
+) -> None:
+    """Make a certificate and a key for each node and user, and an authority if the directory has none.
+
+    Nothing is overwritten. Whoever has authority.key can make any certificate: no node needs it.
+
+    Examples:
+
+    - `quorate certificates create certificates --node n1=10.0.0.1 --node n2=10.0.0.2 --node n3=10.0.0.3 --user ada`
+    - `quorate certificates create certificates --user shop`
+    - `quorate certificates create renewed --signed-by certificates --node n1=10.0.0.1`
+    """
+    from quorate.cluster.security.tls import authority
+
+    hosts: dict[str, list[str]] = {}
+    for given in nodes or []:
+        name, _, listed = given.partition("=")
+        try:
+            hosts.setdefault(name, []).extend(_checked_host(host.strip(" []")) for host in listed.split(",") if host)
+        except ValueError as error:
+            raise UsageError(f"--node {given}: {error}") from None
+    if not hosts and not users:
+        raise UsageError("say for whom: --node NAME=HOST, or --user NAME")
+    if wrong := [name for name in (*hosts, *(users or [])) if not NAME.fullmatch(name)]:
+        raise UsageError(f"a name is 1 to 64 ASCII letters, digits, '_', '.', '@' or '-', not {wrong[0]!r}")
+    made = authority.create(directory, nodes=hosts, users=users or [], life=timedelta(days=days), signed_by=signed_by)
+    ends = min(ends for path in made if path.suffix == ".pem" for _, ends in authority.read(path))
+    if ends < datetime.now(UTC) + timedelta(days=days) - authority.CLOCK_SKEW:
+        output.error_line(f"The new certificates expire on {ends:%F}, together with their authority, and not after {days} days.")
+    if json:
+        output.document({"files": list(map(str, made))})
+    else:
+        output.line(f"Made in {directory}: {' '.join(path.name for path in made)}")
+
+
+def _checked_host(host: str) -> str:
+    """Also accepts a wildcard. Raises ValueError."""
+    from quorate.cluster.wire.tcp import checked_host
+
+    if "*" not in host:
+        return checked_host(host)
+    if not host.startswith("*.") or host.rstrip(".").count(".") < 2 or "*" in host[1:]:
+        raise ValueError(f'a wildcard is the whole first label of at least three, like "*.nodes.example.com", not {host!r:.80}')
+    return "*." + checked_host(host[2:])
+
+
+@certificates_app.command("show")
+def show(
+    context: typer.Context,
+    paths: Annotated[list[Path] | None, typer.Argument(metavar="[FILE|DIR]...", show_default=False)] = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Show when certificates end: those that the nodes use, or those in files.
+
+    Exit code 1 if one ends within 30 days, or a node cannot use its newest files; else 4 if a node does not answer.
+
+    Examples:
+
+    - `quorate certificates show`
+    - `quorate certificates show certificates`
+    """
+    from quorate.cluster.client.access import SecurityStatus
+
+    if paths:
+        _show(_in_files(paths), [], json=json)
+        return
+    answers = ask_all(context, endpoints, data, timeout, "security")
+    nodes = {node: SecurityStatus.decode(reply) for node, reply in answers.given.items()}
+    endings = [
+        _Ending(node, what, datetime.fromtimestamp(ends, UTC)) for node, its in nodes.items() for what, ends in its.ends_unix_s.items()
+    ]
+    if not endings:
+        raise UsageError('these nodes have no certificates: their tls.mode is "off"')
+    _show(endings, [f"{node} does not use its newest files: {its.problem}" for node, its in nodes.items() if its.problem], json=json)
+    end_if_incomplete(answers)
+
+
+def _in_files(paths: list[Path]) -> list[_Ending]:
+    from quorate.cluster.security.tls import authority
+
+    files = [file for path in paths for file in (_certificate_files(path) if path.is_dir() else [path])]
+    if not files:
+        raise UsageError(f"no file in {paths[0]} holds a certificate and ends in .pem, .crt or .cer")
+    return [_Ending(str(file), names, ends) for file in files for names, ends in authority.read(file)]
+
+
+def _certificate_files(directory: Path) -> list[Path]:
+    """Leaves out keys and signing requests, which many tools also save as .pem."""
+    from quorate.cluster.security.tls.pem import CERTIFICATE, PemFile
+
+    files = [file for file in sorted(directory.iterdir()) if file.suffix.lower() in (".pem", ".crt", ".cer") and file.is_file()]
+    for file in files.copy():
+        with suppress(OSError):  # the cause is reported when the file is shown
+            if not PemFile.read(file).of_kind(CERTIFICATE):
+                files.remove(file)
+    return files
+
+
+def _show(endings: list[_Ending], problems: list[str], *, json: bool) -> None:
+    now = datetime.now(UTC)
+    problems += [
+        f"{where}: {what} {'ends' if ends > now else 'ended'} on {ends:%F}; renew it" for where, what, ends in endings if ends < now + SOON
+    ]
+    if json:
+        output.document({"certificates": [each._asdict() | {"ends": each.ends.isoformat()} for each in endings], "problems": problems})
+    else:
+        rows = [[where, what, f"{ends:%F}", str((ends - now).days)] for where, what, ends in endings]
+        output.table([Column("WHERE"), Column("WHAT"), Column("ENDS"), Column("DAYS", number=True)], rows)
+        for problem in problems:
+            output.line(problem)
+    if problems:
+        raise ExitWith(Exit.NO)
+
+
+def add_to(app: typer.Typer) -> None:
+    app.add_typer(certificates_app, name="certificates", rich_help_panel="Security")

@@ -1,0 +1,1 @@
+"""The commands of the test kit: `sim`, `chaos`, `proxy`, `verify`, `compare` and `bench`."""

@@ -1,0 +1,159 @@
+"""A command for each fault of the vocabulary: `quorate chaos VERB ...`.
+
+The vocabulary parses everything after the verb, so that commands, scenarios and errors use the same syntax."""
+
+import asyncio
+import signal
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import cache
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from typer.main import get_command_from_info
+from typer.models import CommandInfo
+
+from quorate.cli import output
+from quorate.cli.option_values import with_readers
+from quorate.cli.options import DataOption, JsonOption
+from quorate.cli.output import Json
+from quorate.cli.testkit.chaos import cluster_of, run
+from quorate.inputs.values import folded
+from quorate.testkit.chaos.faults import units
+from quorate.testkit.chaos.faults.kinds import Fault, LinkFault, NodeFault
+from quorate.testkit.chaos.faults.vocabulary import SYNONYMS, VERBS, parse, usage
+
+if TYPE_CHECKING:
+    from typer._click import Command
+
+    from quorate.cluster.local import LocalCluster
+    from quorate.testkit.chaos.faults.injection import Injection
+    from quorate.testkit.chaos.faults.injector import FaultInjector
+
+TTL = "30s"
+ENDING = (signal.SIGTERM, signal.SIGHUP)
+"""With Ctrl-C, the signals that first end a fault in the foreground."""
+
+
+@cache
+def command(word: str) -> "Command | None":
+    """The command of a verb, or of another word for it; None if it is none."""
+    verb = SYNONYMS.get(folded(word), folded(word))
+    if verb not in VERBS:
+        return None
+
+    def fault(
+        context: typer.Context,
+        words: Annotated[list[str] | None, typer.Argument(metavar="WORD", help=f"Written: {usage(verb)}", show_default=False)] = None,
+        ttl: Annotated[str, typer.Option("--for", metavar="TIME", help="How long: 500ms, 10s, 5m; at most 1h.")] = TTL,
+        seed: Annotated[int, typer.Option("--seed", min=0, help="Of its dice: which frames, who is `random`.")] = 0,
+        hold: Annotated[bool, typer.Option("--hold", help="Stay until it ends, and say what it touched.")] = False,
+        data: DataOption = None,
+        json: JsonOption = False,
+    ) -> None:
+        ttl_s, said = units.ttl_s("--for", ttl), parse([verb, *(words or [])])
+        run(_inject(cluster_of(context, data), said, ttl_s, seed, hold=hold, json=json))
+
+    # -h is no option here: clock n3 -1h.
+    settings = {"ignore_unknown_options": True, "help_option_names": ["--help"], "max_content_width": 120}
+    short = _doc(verb).partition(". ")[0].rstrip(".")
+    info = CommandInfo(verb, callback=fault, help=_help(verb), short_help=f"{short}.", context_settings=settings)
+    return with_readers(get_command_from_info(info, pretty_exceptions_short=True, rich_markup_mode="markdown"))
+
+
+def _doc(verb: str) -> str:
+    doc = type(parse(VERBS[verb].example)).__doc__ or ""
+    return " ".join(doc.split())
+
+
+def _help(verb: str) -> str:
+    fault = parse(VERBS[verb].example)
+    words = [_doc(verb), f"Written: `{usage(verb)}`"]
+    if isinstance(fault, LinkFault):
+        words.append("Needs the fault proxy: `quorate up --proxy`. Several faults of the same links at once: with + in between.")
+    elif isinstance(fault, NodeFault) and not fault.ends_itself:
+        words.append("Stays in the foreground until its time is over and ends it then; Ctrl-C ends it at once.")
+    quoted = VERBS[verb].example.replace(">", ":")
+    words.append(f"Examples:\n\n- `quorate chaos {quoted}`\n- `quorate chaos {quoted} --for 5s`")
+    return "\n\n".join(words)
+
+
+async def _inject(cluster: "LocalCluster", fault: Fault, ttl_s: float, seed: int, *, hold: bool, json: bool) -> None:
+    """If this process is killed, a watchdog ends faults that do not end by themselves."""
+    from quorate.testkit.chaos.faults.injector import FaultInjector
+    from quorate.testkit.chaos.faults.watchdogs import FaultWatchdog
+
+    guard = FaultWatchdog(cluster)
+    async with FaultInjector(cluster) as injector, _signals_cancel():
+        try:
+            injection = await injector.begin(fault, ttl_s=ttl_s, seed=seed, before=guard.watch)
+            is_over = injection.ended_ns is not None
+            if not is_over and (hold or not injection.ends_itself):
+                await _hold(injector, injection, json=json)
+                is_over = True
+        finally:
+            if not injector.unended:
+                guard.release()
+    if json:
+        output.document(_as_json(injection))
+    elif is_over:
+        for line in _told(injection):
+            output.line(line)
+    else:
+        output.line(_began(injection))
+
+
+async def _hold(injector: "FaultInjector", injection: "Injection", *, json: bool) -> None:
+    """Wait until its time is over or the command is interrupted."""
+    try:
+        if not json:
+            output.line(f"{injection.text}: for {units.format_ms(injection.ttl_s * 1000)}; Ctrl-C ends it at once.")
+        await asyncio.sleep(injection.ttl_s)
+    except asyncio.CancelledError:
+        pass  # an early end is no error
+    finally:
+        await injector.end(injection)
+
+
+@asynccontextmanager
+async def _signals_cancel() -> AsyncIterator[None]:
+    """A closed terminal, and `kill`, end the command as Ctrl-C does."""
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
+    for number in ENDING:
+        loop.add_signal_handler(number, task.cancel)
+    try:
+        yield
+    finally:
+        for number in ENDING:
+            loop.remove_signal_handler(number)
+
+
+def _began(injection: "Injection") -> str:
+    words = f"{injection.text}: for {units.format_ms(injection.ttl_s * 1000)}"
+    if isinstance(injection.fault, LinkFault):
+        words += f", on {', '.join(injection.links)}. `quorate chaos heal {injection.id}` ends it."
+        for id, links in injection.took_over.items():
+            words += f" On {', '.join(links)} it rules in place of {id}, which rules again afterwards if it still lives."
+        return words
+    return f"{words}; the node ends it itself, and `quorate chaos heal` everything."
+
+
+def _told(injection: "Injection") -> list[str]:
+    touched = ", ".join(f"{what} {count:,}" for what, count in injection.touched.items()) or "nothing"
+    return [f"{injection.text}: over. Touched: {touched}.", *injection.notes]
+
+
+def _as_json(injection: "Injection") -> dict[str, Json]:
+    return {
+        "id": injection.id,
+        "fault": str(injection.fault),
+        "nodes": list(injection.nodes),
+        "links": list(injection.links),
+        "ttl_s": injection.ttl_s,
+        "seed": injection.seed,
+        "took_over": {id: list(links) for id, links in injection.took_over.items()},
+        "ended": injection.ended_ns is not None,
+        "touched": dict(injection.touched),
+        "notes": list(injection.notes),
+    }

@@ -1,0 +1,243 @@
+"""`quorate chaos run`: a whole run with a verdict, and `quorate chaos scenarios`: the built-in scenarios.
+
+The exit code is the verdict: 0 passed, 1 violated, 2 unknown or inconclusive. Failures before a verdict have other codes: 64 for an invalid
+command or scenario, and the common ones for a cluster that is not available."""
+
+import asyncio
+import os
+import secrets
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith, Misused
+from quorate.cli.options import JsonOption
+from quorate.cli.output import Column
+from quorate.cli.testkit.verification import VerifyCommand
+from quorate.errors import BadRequest, QuorateError
+
+if TYPE_CHECKING:
+    from quorate.testkit.chaos.record import RunRecord
+    from quorate.testkit.chaos.run import RunOptions
+    from quorate.testkit.chaos.scenario import Scenario
+    from quorate.testkit.chaos.workloads.workload import Workload
+
+ENGINE_DEFAULT = "raft"
+SEED_BITS = 31
+CHECK_S = 120.0
+
+
+def run(
+    scenario: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[SCENARIO]",
+            show_default=False,
+            help="A name of `quorate chaos scenarios`, or a file *.yaml. Some workloads have their own.",
+        ),
+    ] = None,
+    engine: Annotated[
+        str | None, typer.Option("--engine", case_sensitive=False, metavar="NAME", help="Of the cluster that is started. Default: raft.")
+    ] = None,
+    seed: Annotated[int | None, typer.Option("--seed", metavar="N", min=0, help="Of the faults and clients. Default: a new one.")] = None,
+    workload: Annotated[
+        str | None,
+        typer.Option(
+            "--workload", case_sensitive=False, metavar="NAME", help="What the clients do: that of an installed service. Default: keys."
+        ),
+    ] = None,
+    duration: Annotated[str | None, typer.Option("--duration", metavar="TIME", help="Of the faults, as 30s or 10m.")] = None,
+    out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="For history, record and report. Default: a new one.")] = None,
+    data: Annotated[
+        Path | None, typer.Option("--data", "-d", metavar="DIR", help="Use the local cluster of that directory, which runs, instead.")
+    ] = None,
+    check_limit: Annotated[float, typer.Option("--check-limit", metavar="SECONDS", min=1, help="For each checker.")] = CHECK_S,
+    json: JsonOption = False,
+) -> None:
+    """Break a cluster under load, heal it, and judge what its clients were told.
+
+    Starts a cluster behind a fault proxy (or takes a local one that runs), and then: load, faults by the scenario and the seed, healing,
+    convergence, final reads of every key at every node, checkers. Everything that was seen goes into DIR.
+
+    Exit code 0: passed. 1: violated. 2: unknown or inconclusive, which is no pass. 64: the command or the scenario cannot be understood;
+    nothing was started. Ctrl-C, SIGTERM and a closed terminal heal first.
+
+    Examples:
+
+    - `quorate chaos run leader-kill-loop`
+    - `quorate chaos run everything --engine zab --seed 7 --duration 10m`
+    - `quorate chaos run mine.yaml --data ./cluster --json | jq -r .verdict`
+    - `quorate chaos run --workload transactions`
+    """
+    from quorate.testkit.chaos import scenario_files
+    from quorate.testkit.chaos.yaml_tree import BadScenario
+
+    kind = _workload(workload)
+    if scenario is None and not kind.scenario:
+        raise Misused("name a SCENARIO: one of `quorate chaos scenarios`, or a file *.yaml")
+    try:
+        found = scenario_files.find(scenario or kind.scenario)
+        duration_s = _seconds(duration) if duration else found.duration_s
+    except BadScenario as error:
+        raise Misused(error.message) from None
+    chosen = _engine(found, engine, data)
+    options = _run_options(found, scenario or "", chosen, seed, duration_s, out, check_limit, workload)
+    record = _run(options, data, quiet=json)
+    if json:
+        output.line(record.to_json())
+    else:
+        _show(record, options.directory)
+    raise ExitWith(record.verdict.exit_code)
+
+
+def _workload(name: str | None) -> "type[Workload]":
+    from quorate.testkit.chaos.workloads.load import KEYS, named
+
+    try:
+        return named(name or KEYS)
+    except BadRequest as error:
+        raise Misused(f"--workload: {error.message}") from None
+
+
+def _seconds(text: str) -> float:
+    from quorate.testkit.chaos.faults.units import NotAFault, long_duration_ms
+
+    try:
+        return long_duration_ms("--duration", text) / 1_000
+    except NotAFault as error:
+        raise Misused(error.message) from None
+
+
+def _engine(scenario: "Scenario", engine: str | None, data: Path | None) -> str:
+    from quorate.protocols.engines import ENGINES
+
+    if engine is not None and engine not in ENGINES:
+        raise Misused(f"--engine is one of {', '.join(ENGINES)}, not {engine!r}")
+    if engine and scenario.engine and engine != scenario.engine:
+        raise Misused(f"{scenario.name} is about {scenario.engine}; leave out --engine {engine}")
+    if data is not None:
+        return engine or scenario.engine
+    return engine or scenario.engine or ENGINE_DEFAULT
+
+
+def _run_options(
+    scenario: "Scenario",
+    word: str,
+    engine: str,
+    seed: int | None,
+    duration_s: float,
+    out: Path | None,
+    check_limit: float,
+    workload: str | None,
+) -> "RunOptions":
+    from quorate.testkit.chaos.run import HISTORY, STATES_MAX, RunOptions
+    from quorate.testkit.chaos.schedule import Unplannable, schedule
+    from quorate.testkit.chaos.workloads.load import KEYS
+    from quorate.testkit.checkers.verdict import Budget
+
+    chosen = secrets.randbits(SEED_BITS) if seed is None else seed
+    try:
+        schedule(scenario, chosen, duration_s)
+    except Unplannable as error:
+        raise Misused(f"--duration: {error.message}") from None
+    directory = out if out is not None else Path(tempfile.mkdtemp(prefix=f"quorate-{scenario.name}-"))
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise Misused(f"cannot make {directory}: {error.strerror}") from None
+    if (directory / HISTORY).exists():
+        raise Misused(f"{directory} holds the history of another run; give --out a new directory")
+    budget = Budget(check_limit, STATES_MAX)
+    return RunOptions(scenario, engine, chosen, duration_s, directory.absolute(), word, budget, workload or KEYS)
+
+
+def _run(options: "RunOptions", data: Path | None, *, quiet: bool) -> "RunRecord":
+    from quorate.cluster.local import LocalCluster
+    from quorate.cluster.security.tls.credentials import VARIABLES
+    from quorate.testkit.chaos.execution import execute
+
+    # Workloads make their own clients, some in other processes. The caller's credentials are for another cluster or user.
+    for variable in VARIABLES.values():
+        os.environ.pop(variable, None)
+    if data is not None:
+        with suppress(QuorateError):  # the run says what is wrong with the cluster
+            os.environ.update(LocalCluster.open(data).credentials.as_environment())
+
+    def report_progress(words: str) -> None:
+        # Closing the terminal ends the run; a failed write must not end the healing.
+        with suppress(OSError):
+            if not quiet:
+                print(words, file=sys.stderr, flush=True)  # noqa: T201
+
+    try:
+        return execute(options, report_progress, data=data)
+    except asyncio.CancelledError:
+        output.error_line("interrupted before anything was injected")
+        raise ExitWith(Exit.INTERRUPTED) from None
+
+
+def _show(record: "RunRecord", directory: Path) -> None:
+    from quorate.testkit.chaos.checks.resource_growth import figures, growths, sentence
+
+    output.line(f"{record.verdict.value.upper()}  {record.name} ({record.engine}, seed {record.seed})")
+    for reason in record.reasons:
+        output.line(f"  {reason}")
+    counts = record.counts
+    output.line()
+    output.line(
+        f"{counts.operations:,} operations: {counts.acknowledged:,} acknowledged, {counts.failed:,} failed, {counts.unknown:,} unknown; "
+        f"{len(record.faults)} faults"
+    )
+    output.line(" ".join(filter(None, (sentence(record.held), figures(growths(record.held))))))
+    bands = {band.id: band for band in record.faults}
+    rows = []
+    for gap in record.gaps:
+        band = bands[gap.fault]
+        touched = ", ".join(f"{count:,} {what}" for what, count in band.touched.items() if count)
+        times = [_ms(time) for time in (gap.first_error_ms, gap.election_ms, gap.unavailable_ms, gap.heal_to_first_success_ms)]
+        rows.append([f"{band.start_ms / 1_000:.1f} s", band.text, touched or "nothing", *times])
+    titles = ("AT", "FAULT", "TOUCHED", "FIRST ERROR", "ELECTION", "AWAY", "HEALED TO ANSWER")
+    output.table([Column(title) for title in titles], rows)
+    output.line()
+    output.line(f"Again: {record.command}")
+    output.line(f"Report, record, history and the nodes' logs: {directory}")
+
+
+def _ms(time: float | None) -> str:
+    return "-" if time is None else f"{time:,.0f} ms"
+
+
+def scenarios(json: JsonOption = False) -> None:
+    """List the scenarios that `quorate chaos run` knows by name.
+
+    Those marked as controls must end VIOLATED: they show that the checkers see.
+
+    Examples:
+
+    - `quorate chaos scenarios`
+    - `quorate chaos scenarios --json | jq -r '.[] | select(.control | not) | .name'`
+    """
+    from quorate.testkit.chaos import scenario_files
+
+    found = [scenario_files.named(name) for name in scenario_files.names()]
+    if json:
+        output.document(
+            [
+                {"name": each.name, "doc": each.doc, "nodes": each.nodes, "engine": each.engine, "control": each.expect.control}
+                for each in found
+            ]
+        )
+        return
+    rows = [[each.name, str(each.nodes), each.doc] for each in sorted(found, key=lambda each: (each.expect.control, each.name))]
+    output.table([Column("NAME"), Column("NODES"), Column("WHAT")], rows)
+
+
+def add_to(app: typer.Typer) -> None:
+    """To the `quorate chaos` commands."""
+    app.command("run", cls=VerifyCommand)(run)
+    app.command("scenarios")(scenarios)

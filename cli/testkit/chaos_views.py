@@ -1,0 +1,161 @@
+"""How `quorate chaos status` and `events` show the state of the proxy and the nodes."""
+
+import json as json_module
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from quorate.cli import output
+from quorate.cli.output import Column, Json
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.testkit.chaos.faults.units import format_number, format_rate
+
+if TYPE_CHECKING:
+    from quorate.testkit.chaos.faults.devices import DeviceState
+    from quorate.testkit.chaos.faults.injector import ClusterView, NodeView
+    from quorate.testkit.chaos.faults.links import LinkView
+
+DISK_WORDS = {"stall": "stalled", "skip_sync": "lying", "fail_write": "full", "fail_sync": "failing", "free_bytes": "nearly full"}
+CLIENT = "client"
+NS_PER_MS, NS_PER_S = 1_000_000, 1_000_000_000
+PPM_PER_PERCENT = 10_000
+OPEN = "open"
+SHARES = {"drop_ppm": "drop", "duplicate_ppm": "double", "reorder_ppm": "reorder", "corrupt_ppm": "corrupt", "tear_ppm": "tear"}
+WORDS = {
+    "cut": "cut",
+    "refuse": "refuse",
+    "black_hole": "black hole",
+    "half_open": "half open",
+    "slicer": "sliced",
+    "slow_close_ns": "slow close",
+    "close_after_bytes": "limited",
+    "forges": "forged",
+}
+NODE_COLUMNS = (Column("NODE"), Column("PROCESS"), Column("ROLE"), Column("TERM", number=True), Column("DISK"), Column("CLOCK"))
+
+
+def link_words(link: "LinkView") -> str:
+    """What a link does, in a few words: "open", "cut", "50ms±30ms pareto, drop 10%"."""
+    if link.state == "toxic":
+        return "toxics"
+    said = [words for name, words in WORDS.items() if link.fault.get(name)]
+    delay, jitter = _number(link.fault, "delay_ns"), _number(link.fault, "jitter_ns")
+    if link.fault.get("jitter") == "uniform" and jitter:
+        delay, jitter = delay + jitter / 2, jitter / 2
+    if jitter:
+        said.append(f"{format_number(delay / NS_PER_MS)}±{format_number(jitter / NS_PER_MS)}ms {link.fault.get('jitter')}")
+    elif delay:
+        said.append(f"{format_number(delay / NS_PER_MS)}ms")
+    said += [f"{words} {format_number(share / PPM_PER_PERCENT)}%" for name, words in SHARES.items() if (share := _number(link.fault, name))]
+    if rate := _number(link.fault, "bytes_per_s"):
+        said.append(format_rate(int(rate)))
+    if "reset_after_ns" in link.fault:
+        said.append("reset")
+    return ", ".join(said) or (OPEN if link.state == OPEN else link.state)
+
+
+def _number(fault: Mapping[str, object], name: str) -> float:
+    value = fault.get(name)
+    return value if isinstance(value, (int, float)) and not isinstance(value, bool) else 0
+
+
+def show(view: "ClusterView") -> None:
+    cells = [_node_row(name, node) for name, node in view.nodes.items()]
+    output.table(NODE_COLUMNS, cells)
+    output.line()
+    if not view.has_proxy:
+        output.line("No fault proxy stands between the nodes: begin with `quorate up --proxy` to break links.")
+        return
+    if view.proxy_error:
+        output.line(f"Nothing is known of the links: {view.proxy_error}.")
+        return
+    ends = [*view.nodes, *([CLIENT] if any(_is_faulty_for_clients(link) for link in view.links.values()) else [])]
+    rows = [[f"{source} >", *("" if source == other else _cell(view.links, source, other) for other in ends)] for source in ends]
+    output.table([Column("FROM \\ TO"), *map(Column, ends)], rows)
+    for id, left_s in view.transactions.items():
+        links = [name for name, link in view.links.items() if link.by == id]
+        rules = f"rules {', '.join(links)}" if links else "rules no link now"
+        output.line(f"{id}: {rules}, for another {output.duration(round(left_s * 1000))}; `quorate chaos heal {id}` ends it.")
+    if not view.transactions:
+        output.line("No fault of links lives.")
+
+
+def _cell(links: Mapping[str, "LinkView"], source: str, destination: str) -> str:
+    link = links.get(f"{source}>{destination}")
+    return "" if link is None else link_words(link)
+
+
+def _is_faulty_for_clients(link: "LinkView") -> bool:
+    return CLIENT in link.name.split(">") and link.state != OPEN
+
+
+def _node_row(name: str, node: "NodeView") -> list[str]:
+    group = node.status.groups.get(DEFAULT_GROUP) if node.status is not None else None
+    role, term = (group.role, str(group.term)) if group is not None else ("", "")
+    process = node.process if node.status is not None or node.process != "running" else "silent"
+    return [name, process, role, term, _disk_words(node.devices), _clock_words(node.devices)]
+
+
+def _disk_words(devices: "DeviceState | None") -> str:
+    if devices is None or not devices.disk:
+        return ""
+    disk, said = devices.disk, []
+    if delay_ms := disk.get("sync_delay_ms"):
+        said.append(f"slow by {delay_ms}ms")
+    said += [words for name, words in DISK_WORDS.items() if disk.get(name) is not None and disk.get(name) is not False]
+    return f"{', '.join(said)}{_left(devices.disk_ends_in_ms)}"
+
+
+def _clock_words(devices: "DeviceState | None") -> str:
+    if devices is None or not (devices.clock_offset_ms or devices.clock_drift_ppm):
+        return ""
+    drift = f", {devices.clock_drift_ppm:+} ppm" if devices.clock_drift_ppm else ""
+    return f"{devices.clock_offset_ms / 1000:+g} s{drift}{_left(devices.clock_ends_in_ms)}"
+
+
+def _left(ms: int) -> str:
+    return f" ({output.duration(ms)} left)" if ms else ""
+
+
+def as_json(view: "ClusterView") -> dict[str, Json]:
+    nodes: dict[str, Json] = {}
+    for name, node in view.nodes.items():
+        group = node.status.groups.get(DEFAULT_GROUP) if node.status is not None else None
+        devices = node.devices
+        nodes[name] = {
+            "process": node.process,
+            "answers": node.status is not None,
+            "ready": node.status is not None and node.status.ready,
+            "role": group.role if group is not None else None,
+            "term": group.term if group is not None else None,
+            "switches": devices is not None,
+            "disk": {key: value for key, value in devices.disk.items() if isinstance(value, int)} if devices else {},
+            "disk_ends_in_ms": devices.disk_ends_in_ms if devices else 0,
+            "clock_offset_ms": devices.clock_offset_ms if devices else 0,
+            "clock_drift_ppm": devices.clock_drift_ppm if devices else 0,
+            "clock_ends_in_ms": devices.clock_ends_in_ms if devices else 0,
+        }
+    links: dict[str, Json] = {
+        name: {"does": link_words(link), "state": link.state, "mode": link.mode, "by": link.by, "counts": dict(link.counts)}
+        for name, link in view.links.items()
+    }
+    return {
+        "proxy": view.has_proxy,
+        "proxy_answers": view.has_proxy and not view.proxy_error,
+        "nodes": nodes,
+        "links": links,
+        "transactions": dict(view.transactions),
+    }
+
+
+def event_line(event: Mapping[str, object], *, json: bool) -> str:
+    """One event of the proxy."""
+    if json:
+        return json_module.dumps(event, ensure_ascii=False)
+    time_ns, rest = event.get("time_ns"), {name: value for name, value in event.items() if name not in ("event", "number", "time_ns")}
+    clock = f"{time_ns / NS_PER_S:.3f}" if isinstance(time_ns, int) else ""
+    facts = "  ".join(f"{name}={_fact(value)}" for name, value in rest.items())
+    return f"{event.get('number')} {clock:>12} {event.get('event')}  {facts}".rstrip()
+
+
+def _fact(value: object) -> str:
+    return ",".join(map(str, value)) if isinstance(value, list) else str(value)

@@ -1,0 +1,207 @@
+"""What `quorate sim` does: many seeds on many workers, or one seed with its trace, or shrunk. The options are in simulation.py."""
+
+import os
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from itertools import count
+from pathlib import Path
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith, UsageError
+from quorate.cli.output import Json
+from quorate.cli.progress import Show, progress
+from quorate.cli.testkit import seed_summary
+from quorate.cli.testkit.seed_summary import Tally
+from quorate.cli.testkit.seeds import Job, Outcome, run_here, until
+from quorate.testkit.engine_simulator.campaign import Result
+from quorate.testkit.engine_simulator.case import Case
+from quorate.testkit.engine_simulator.shrink import RUNS_MAX, Shrunk, shrink
+from quorate.testkit.engine_simulator.trace import describe_settings
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
+from quorate.testkit.worker_pool import WorkerDied, WorkerPool
+
+TRACE_LINES_SHOWN = 400
+"""The end of a trace is where the violation is."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReportOptions:
+    """How to report a single seed."""
+
+    trace: bool
+    whole: bool
+    file: Path | None
+    small: bool
+    """Shrink it first."""
+    json: bool
+
+
+# --- many seeds ---
+
+
+def fresh_seed() -> int:
+    """A seed that was not run before: milliseconds since 1970, so that even long runs do not overlap."""
+    return time.time_ns() // 1_000_000
+
+
+def cores() -> int:
+    return len(os.sched_getaffinity(0))
+
+
+@contextmanager
+def outcomes(job: Job, seeds: Iterable[int], workers: int) -> Iterator[Iterator[Outcome]]:
+    """The outcomes of these seeds, as they complete. One worker means this process."""
+    if workers == 1:
+        yield run_here(job, seeds)
+    else:
+        with WorkerPool(job, workers) as pool:
+            yield (outcome for _, outcome in pool.run(seeds))
+
+
+def many(job: Job, first: int, seeds: int | None, workers: int | None, seconds: float | None, *, small: bool, json: bool) -> None:
+    """Run seeds from `first` on, and report the results."""
+    wanted: Iterable[int] = count(first) if seeds is None else range(first, first + seeds)
+    workers = min(workers or cores(), seeds or workers or cores())
+    sums, began, problem, interrupted = Tally(job), time.monotonic(), None, False
+    with progress(seconds or seeds or 1, silent=json) as show:
+        try:
+            with outcomes(job, wanted if seconds is None else until(seconds, wanted), workers) as found:
+                for outcome in found:
+                    sums.add(outcome)
+                    show_rate(show, sums, time.monotonic() - began, by_time=seconds is not None)
+        except KeyboardInterrupt:
+            interrupted = True
+        except WorkerDied as died:
+            problem = died
+    took = time.monotonic() - began
+    report(sums, first, took, workers, interrupted=interrupted, json=json)
+    if problem is not None:
+        raise problem
+    if small and sums.failures and not interrupted:
+        report_seed(job, min(failure.seed for failure in sums.failures), ReportOptions(False, False, None, True, json))
+    if sums.failures:
+        raise ExitWith(Exit.NO)
+    if interrupted:
+        raise ExitWith(Exit.INTERRUPTED)
+
+
+def show_rate(show: Show, sums: Tally, took: float, *, by_time: bool) -> None:
+    rate = sums.events / took if took else 0.0
+    show(took if by_time else sums.seeds, f"{output.count(sums.seeds, 'seed')}, {len(sums.failures)} broke; {rate:,.0f} events a second")
+
+
+def report(sums: Tally, first: int, took: float, workers: int, *, interrupted: bool, json: bool) -> None:
+    rate = sums.events / took if took else 0.0
+    if json:
+        figures: dict[str, Json] = {"workers": workers, "seconds": round(took, 3), "events_per_s": round(rate)}
+        output.document({**seed_summary.document(sums), "first_seed": first, "interrupted": interrupted, **figures})
+        return
+    for text in (*seed_summary.failure_lines(sums), *seed_summary.coverage_lines(sums.coverage), *seed_summary.never_lines(sums.coverage)):
+        output.line(text)
+    for text in seed_summary.counted(sums.counts):
+        output.line(text)
+    which = f"{output.count(sums.seeds, 'seed')} from {first}" + (", then interrupted" if interrupted else "")
+    fate = f"{len(sums.failures):,} broke" if sums.failures else "all held"
+    output.line(f"{sums.job.what()}: {which}: {fate}; {sums.events:,} events in {took:.1f} s, {rate:,.0f} a second")
+
+
+# --- one seed ---
+
+
+def report_seed(job: Job, seed: int, report_options: ReportOptions) -> Result:
+    """Run one seed, shrink it if asked to, and report the result."""
+    subject = job.subject()
+    traced = report_options.trace or report_options.file is not None
+    case = replace(job.case, seed=seed)
+    result = subject.run(case, trace=traced)
+    document: dict[str, Json] = {}
+    if report_options.small and result.violation is not None:
+        with progress(RUNS_MAX, silent=report_options.json) as show:
+            small = shrink(case, subject.run, progress=lambda runs, best: show(runs, f"{runs} runs; smallest: {best.options()}"))
+        document["shrunk_from"] = facts(job, case, result)
+        document["runs"], document["minimal"] = small.runs, small.minimal
+        if not report_options.json:
+            output.line(shrink_summary(result, small))
+        case, result = small.case, subject.run(small.case, trace=True) if traced else small.result
+    if report_options.file is not None:
+        write(report_options.file, result)
+    if report_options.json:
+        lines: dict[str, Json] = {"trace": list(result.lines)} if report_options.trace else {}
+        output.document({**facts(job, case, result), **document, **lines})
+    else:
+        if report_options.trace:
+            print_trace(result, whole=report_options.whole)
+        print_result(job, case, result)
+        if report_options.small and result.violation is None:
+            output.line(f"seed {seed} holds: there was nothing to shrink")
+    return result
+
+
+def one(job: Job, report_options: ReportOptions) -> None:
+    """Report the job's own seed; the exit code says whether it held."""
+    if report_seed(job, job.case.seed, report_options).violation is not None:
+        raise ExitWith(Exit.NO)
+
+
+def facts(job: Job, case: Case, result: Result) -> dict[str, Json]:
+    violation = result.violation
+    strikes: list[Json] = [
+        {"number": strike.number, "at_ms": strike.at_ns / MILLISECOND, "fault": strike.fault, "hit": strike.hit}
+        for strike in result.strikes
+    ]
+    return {
+        "engine": job.engine,
+        "seed": case.seed,
+        "steps": case.steps,
+        "nodes": result.settings.nodes,
+        "clients": result.settings.clients,
+        "events": result.events,
+        "fingerprint": f"{result.fingerprint:016x}",
+        "violation": None if violation is None else {"invariant": violation.invariant, "detail": violation.detail, "phase": result.phase},
+        "strikes": strikes,
+        "replay": job.command(case),
+    }
+
+
+def size(result: Result) -> str:
+    parts = (
+        (result.events, "event"),
+        (len(result.strikes), "strike"),
+        (result.settings.nodes, "node"),
+        (result.settings.clients, "client"),
+    )
+    return ", ".join(output.count(number, noun) for number, noun in parts)
+
+
+def shrink_summary(before: Result, small: Shrunk) -> str:
+    fate = "nothing can be left out" if small.minimal else "perhaps more can be left out"
+    lines = [f"seed {before.seed}: {size(before)}", f"shrunk in {output.count(small.runs, 'run')}: {size(small.result)}; {fate}"]
+    lines += [f"{strike.at_ns / MILLISECOND:>12.3f} ms  {strike.number} {strike.fault} {strike.hit}" for strike in small.result.strikes]
+    return "\n".join(lines)
+
+
+def write(file: Path, result: Result) -> None:
+    try:
+        file.write_text("".join(f"{line}\n" for line in result.lines), "utf-8")
+    except OSError as error:
+        raise UsageError(f"the trace cannot be written to {file}: {error.strerror}") from None
+
+
+def print_trace(result: Result, *, whole: bool) -> None:
+    output.line(describe_settings(result.settings))
+    shown = result.lines if whole else result.lines[-TRACE_LINES_SHOWN:]
+    if len(shown) < len(result.lines):
+        output.line(f"... {len(result.lines) - len(shown):,} earlier lines; --whole-trace shows them")
+    for text in shown:
+        output.line(text)
+
+
+def print_result(job: Job, case: Case, result: Result) -> None:
+    if result.violation is None:
+        output.line(f"{job.what()}: seed {result.seed} held: {size(result)}; fingerprint {result.fingerprint:016x}")
+        return
+    output.line(f"{job.what()}: seed {result.seed} broke after {result.events:,} events: {result.violation.invariant}")
+    output.line(f"  {result.violation.detail}")
+    output.line(f"  replay: {job.command(case)}")

@@ -1,0 +1,103 @@
+"""A verdict in the terminal: the answer, a short proof, the counts, and how much is not shown."""
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from quorate.cli import output
+from quorate.cli.output import Column
+from quorate.testkit.reports import formatting
+
+if TYPE_CHECKING:
+    from quorate.testkit.checkers.histories.history import History
+    from quorate.testkit.checkers.verdict import Finding, Verdict
+
+FINDINGS_MAX = 5
+"""Findings that a terminal shows; --json and --html have all that the checker gave."""
+OPERATIONS_MAX = 16
+"""Operations of one finding that a terminal shows."""
+COLUMNS_MAX = 72
+"""Of one operation."""
+STYLES = {"valid": "bold green", "invalid": "bold red", "unknown": "bold yellow"}
+
+
+def show(history: "History", verdict: "Verdict") -> None:
+    """All of it on standard output."""
+    _headline(verdict.answer.value, formatting.visible(f"{history.source or 'history'} ({verdict.model})"))
+    output.line(formatting.visible(verdict.reason))
+    named = formatting.transaction_names(history)
+    for finding in verdict.findings[:FINDINGS_MAX]:
+        output.line()
+        _finding(finding, named)
+    _hidden(len(verdict.findings) - FINDINGS_MAX, "more finding")
+    output.line()
+    output.line("; ".join(f"{name.replace('_', ' ')} {formatting.fact(fact)}" for name, fact in verdict.facts.items()))
+    if "cut_off" in history.facts:
+        output.line(f"The file is cut off: {formatting.fact(history.facts['cut_off'])}")
+
+
+def _headline(answer: str, rest: str) -> None:
+    if not sys.stdout.isatty():
+        output.line(f"{answer.upper()}  {rest}")
+        return
+    from rich.console import Console
+    from rich.text import Text
+
+    Console().print(Text.assemble((answer.upper(), STYLES[answer]), "  ", rest))
+
+
+def _finding(finding: "Finding", named: Mapping[int, str]) -> None:
+    output.line(formatting.visible(finding.name) + (f", key {formatting.key(finding.key)}" if finding.key is not None else ""))
+    for line in finding.why.splitlines():
+        output.line(f"  {formatting.visible(line)}")
+    for edge in finding.cycle[:OPERATIONS_MAX]:
+        ends = f"{named.get(edge.source.called, '?')} -> {named.get(edge.target.called, '?')}"
+        output.line(f"  {ends} {edge.kind}: {formatting.visible(edge.reason)}")
+    _hidden(len(finding.cycle) - OPERATIONS_MAX, "more dependency of the cycle", "more dependencies of the cycle")
+    if finding.order or finding.stuck:
+        _order(finding)
+    elif finding.operations:
+        shown = range(min(len(finding.operations), OPERATIONS_MAX))
+        _table(finding, [(named.get(finding.operations[index].called, ""), index, "") for index in shown], "NAME")
+        _hidden(len(finding.operations) - OPERATIONS_MAX, "more operation")
+    if left_out := formatting.left_out(finding):
+        output.line(left_out)
+
+
+def _order(finding: "Finding") -> None:
+    """The end of the longest valid order, and the candidates for the next operation."""
+    first = max(len(finding.order) - OPERATIONS_MAX, 0)
+    _hidden(first, "earlier step")
+    states = dict(enumerate(finding.states))
+    rows = [(str(step + 1), finding.order[step], states.get(step, "")) for step in range(first, len(finding.order))]
+    rows += [("stuck", index, "does not fit") for index in finding.stuck[:OPERATIONS_MAX]]
+    _table(finding, rows, "STEP")
+    _hidden(len(finding.stuck) - OPERATIONS_MAX, "more operation that does not fit", "more operations that do not fit")
+
+
+def _table(finding: "Finding", rows: Sequence[tuple[str, int, str]], first: str) -> None:
+    """Rows of (first column, position of the operation, state after it). A column with nothing in it is left out."""
+    with_names, with_states = any(name for name, _, _ in rows), any(state for _, _, state in rows)
+    columns = [*([Column(first)] if with_names else []), Column("OPERATION"), Column("PROCESS", number=True), Column("LINE", number=True)]
+    columns += [Column("STATE AFTER IT")] if with_states else []
+    cells = []
+    for name, index, state in rows:
+        each = finding.operations[index]
+        said = formatting.shorten(formatting.operation(each, with_key=each.key != finding.key), COLUMNS_MAX)
+        cells.append(
+            [
+                *([name] if with_names else []),
+                said,
+                str(each.process),
+                str(each.line or ""),
+                *([formatting.visible(state)] if with_states else []),
+            ]
+        )
+    output.table(columns, cells)
+
+
+def _hidden(number: int, noun: str, plural: str = "") -> None:
+    """Prints how many are not shown, if any."""
+    if number > 0:
+        said = f"{number:,} {plural}" if plural and number > 1 else formatting.counted(number, noun)
+        output.line(f"... {said} not shown; --html and --json have more.")

@@ -1,0 +1,1 @@
+"""The commands for distributed transactions, outboxes and topics."""

@@ -1,0 +1,149 @@
+"""What `quorate transactions` shows people of a survey: the list, the time line of one transaction, who holds locks.
+
+Names, reasons and errors come from other programs: control characters in them never reach the terminal.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, NamedTuple
+
+from quorate.cli import output
+from quorate.cli.output import Column, text_of
+from quorate.transactions.coordinator.unfinished import BRANCH_STATES, STATES, Survey, Unfinished, participant
+from quorate.transactions.records import BranchState, Mode, State
+
+if TYPE_CHECKING:
+    from quorate.transactions.outbox.administration import Survey as OutboxSurvey
+
+
+def printable(text: str) -> str:
+    """Without control characters that a terminal would interpret."""
+    return text_of(text.encode("utf-8", "surrogatepass"))
+
+
+def show_all(found: Survey) -> None:
+    columns = [Column("TRANSACTION"), Column("DECIDED"), Column("SINCE", number=True), Column("WAITS FOR"), Column("WHY")]
+    output.table(columns, [_row(each, found.now_ms) for each in found.shown])
+
+
+def _row(each: Unfinished, now_ms: int) -> list[str]:
+    since = _duration(each.since_ms, now_ms)
+    return [each.transaction.gid, STATES[each.transaction.state], since, printable(each.waits_for), printable(each.why)]
+
+
+def show_one(each: Unfinished, now_ms: int) -> None:
+    """Its time line, and its branches."""
+    for line in _time_line(each, now_ms):
+        output.line(line)
+    if each.transaction.branches:
+        columns = [Column("BRANCH"), Column("PARTICIPANT"), Column("STATE"), Column("ATTEMPTS", number=True), Column("NEXT"), Column("WHY")]
+        output.line()
+        output.line(output.plain_table(columns, _branches(each, now_ms)))
+
+
+def _time_line(each: Unfinished, now_ms: int) -> Iterator[str]:
+    transaction = each.transaction
+    yield f"{_clock(transaction.began_ms)}  begun{f' by process {printable(transaction.worker)}' if transaction.worker else ''}"
+    if transaction.state == State.ACTIVE:
+        yield f"{_clock(now_ms)}  undecided; waits for {printable(each.waits_for)}"
+        yield f"{_clock(transaction.deadline_ms)}  rolled back, if nobody has decided by then"
+    else:
+        reason = f": {printable(transaction.reason)}" if transaction.reason else ""
+        yield f"{_clock(transaction.decided_ms)}  {STATES[transaction.state]}{reason}"
+        yield f"{_clock(now_ms)}  waits for {printable(each.waits_for)}, for {_duration(each.since_ms, now_ms)}"
+
+
+def _branches(each: Unfinished, now_ms: int) -> Iterator[list[str]]:
+    awaited = {branch.branch: branch for branch in each.awaited}
+    for branch in each.transaction.branches:
+        cells = [printable(branch.id), printable(participant(branch)), BRANCH_STATES[branch.state]]
+        if (attempts := awaited.get(branch.id)) is None:
+            yield [*cells, "", "", printable(branch.note)]
+        else:
+            next_attempt = f"in {_duration(now_ms, attempts.next_ms)}" if attempts.next_ms else ""
+            yield [*cells, str(attempts.attempt_count), next_attempt, printable(attempts.why)]
+
+
+class Lock(NamedTuple):
+    """A branch that is prepared in a database, or about to be; or one of the AT mode, with the rows that it has changed."""
+
+    database: str
+    branch: str
+    gid: str
+    state: str
+    began_ms: int
+    rows: str = ""
+    """Empty where only the database knows them."""
+
+
+def locks_of(found: Survey, rows: Mapping[tuple[str, str], str]) -> list[Lock]:
+    """By database, the oldest first. `rows`: see Administration.locks."""
+    locks = [
+        Lock(
+            branch.resource,
+            branch.id,
+            each.transaction.gid,
+            STATES[each.transaction.state],
+            each.transaction.began_ms,
+            rows.get((each.transaction.gid, branch.id), ""),
+        )
+        for each in found.shown
+        for branch in each.transaction.branches
+        if (branch.mode == Mode.XA and branch.state == BranchState.OPEN) or (each.transaction.gid, branch.id) in rows
+    ]
+    return sorted(locks, key=lambda lock: (lock.database, lock.began_ms))
+
+
+def show_locks(locks: list[Lock], now_ms: int) -> None:
+    columns = [Column("DATABASE"), Column("TRANSACTION"), Column("BRANCH"), Column("BEGAN", number=True), Column("DECIDED"), Column("ROWS")]
+    rows = [
+        [
+            printable(lock.database),
+            lock.gid,
+            printable(lock.branch),
+            f"{_duration(lock.began_ms, now_ms)} ago",
+            lock.state,
+            printable(lock.rows),
+        ]
+        for lock in locks
+    ]
+    output.table(columns, rows)
+
+
+def _duration(from_ms: int, to_ms: int) -> str:
+    """The two may be of different clocks."""
+    return output.duration(max(0, to_ms - from_ms))
+
+
+def _clock(ms: int) -> str:
+    return datetime.fromtimestamp(ms / 1000).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+
+
+def show_outboxes(surveys: "Sequence[OutboxSurvey]") -> None:
+    """What waits in each local message table, and then what was given up."""
+    counts = [Column("WAITING", number=True), Column("OLDEST", number=True)]
+    rows = []
+    for each in surveys:
+        claimed = ", ".join(f"{printable(relay)} ({count:,})" for relay, count in each.claimed.items())
+        oldest = output.duration(each.oldest_ms) if each.waiting else ""
+        rows.append([each.database, f"{each.waiting:,}", oldest, claimed, printable(each.error or "")])
+    output.table([Column("DATABASE"), *counts, Column("CLAIMED BY"), Column("LAST ERROR")], rows)
+    letters = [(each.database, letter) for each in surveys for letter in each.dead_letters]
+    if not letters:
+        return
+    output.line()
+    columns = [Column("DEAD LETTER"), Column("DATABASE"), Column("TOPIC"), Column("KEY"), Column("ATTEMPTS", number=True)]
+    output.table(
+        [*columns, Column("AGE", number=True), Column("LAST ERROR")],
+        [
+            [
+                *(printable(text) for text in (letter.id, database, letter.topic, letter.key or "")),
+                f"{letter.attempts:,}",
+                output.duration(letter.died_before_ms),
+                printable(letter.error or ""),
+            ]
+            for database, letter in letters
+        ],
+    )
+    if (more := sum(each.dead for each in surveys) - len(letters)) > 0:
+        output.error_line(f"{more:,} more, given up earlier: see the table quorate_dead_letters")

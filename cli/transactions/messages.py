@@ -1,0 +1,334 @@
+"""`quorate transactions messages`: topics, who is behind, what waits for its transaction, and dead letters."""
+
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import UsageError
+from quorate.cli.invocation import pass_on, with_client
+from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.inputs.values import duration
+
+if TYPE_CHECKING:
+    from quorate.transactions.topics.administration import Survey, TopicsAdministration
+    from quorate.transactions.topics.records import Failed
+
+PERIOD_YEARS_MAX = 3_000
+"""Allows `999999d`, which people write for "forever"."""
+T = TypeVar("T")
+
+SHOWN_LENGTH = 60
+"""Of a body, in a table."""
+
+HELP = """Messages that programs send with their transactions: topics, and the groups that consume them.
+
+Without a sub-command it lists every group with what it has not done, and messages that wait for the decision of their transaction.
+
+Examples:
+
+- `quorate transactions messages`
+- `quorate transactions messages dead orders billing`
+"""
+messages_app = typer.Typer(invoke_without_command=True, help=HELP, rich_markup_mode="markdown")
+
+TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", show_default=False, help="The topic.")]
+GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", show_default=False, help="The group of consumers.")]
+SequencesArgument = Annotated[
+    list[int] | None, typer.Argument(metavar="[NUMBER]...", min=0, show_default=False, help="Sequence numbers of messages. [default: all]")
+]
+
+
+@messages_app.callback()
+def messages(
+    context: typer.Context,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    if context.invoked_subcommand is not None:
+        pass_on(context, endpoints, data)
+        return
+    found = _with_topics(context, endpoints, data, timeout, lambda topics: topics.survey())
+    if json:
+        output.document(_as_json(found))
+    else:
+        _show(found, int(time.time() * 1000))
+
+
+@messages_app.command("dead")
+def dead(
+    context: typer.Context,
+    topic: TopicArgument,
+    group: GroupArgument,
+    after: Annotated[int, typer.Option("--after", metavar="NUMBER", min=0, help="Only those after this one.")] = 0,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """List messages that a group has failed to consume 16 times, 100 at most.
+
+    Example:
+
+    - `quorate transactions messages dead orders billing`
+    """
+    letters = _with_topics(context, endpoints, data, timeout, lambda topics: topics.dead_letters(topic, group, after=after))
+    if json:
+        output.document([_letter_json(letter) for letter in letters])
+    elif letters:
+        columns = [output.Column("NUMBER", number=True), output.Column("ID"), output.Column("WHY"), output.Column("BODY")]
+        output.table(columns, [_letter_row(letter) for letter in letters])
+    else:
+        output.line("no dead letters")
+
+
+@messages_app.command("retry")
+def retry(
+    context: typer.Context,
+    topic: TopicArgument,
+    group: GroupArgument,
+    numbers: SequencesArgument = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Deliver dead letters again, once their cause is mended.
+
+    Example:
+
+    - `quorate transactions messages retry orders billing`
+    """
+    count = _with_topics(context, endpoints, data, timeout, lambda topics: topics.revive(topic, group, numbers or ()))
+    _tell_count(count, "delivered again", json=json)
+
+
+@messages_app.command("drop")
+def drop(
+    context: typer.Context,
+    topic: TopicArgument,
+    group: GroupArgument,
+    numbers: SequencesArgument = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Forget dead letters for good.
+
+    Example:
+
+    - `quorate transactions messages drop orders billing 17`
+    """
+    count = _with_topics(context, endpoints, data, timeout, lambda topics: topics.drop(topic, group, numbers or ()))
+    _tell_count(count, "dropped", json=json)
+
+
+@messages_app.command("resolve")
+def resolve(
+    context: typer.Context,
+    transaction: Annotated[str, typer.Argument(metavar="TRANSACTION", show_default=False, help="As the list shows it.")],
+    outcome: Annotated[str, typer.Argument(metavar="OUTCOME", case_sensitive=False, show_default=False, help="`publish` or `drop`.")],
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Publish or drop messages that wait for a database that is gone for good. Look first whether it has committed.
+
+    Example:
+
+    - `quorate transactions messages resolve 019b4c2a7f003fa9c81d5e6b7a0912cd drop`
+    """
+    if outcome not in ("publish", "drop"):
+        raise UsageError(f"messages are to `publish` or to `drop`, not {outcome!r}")
+    is_published = _with_topics(context, endpoints, data, timeout, lambda topics: topics.resolve(transaction, publish=outcome == "publish"))
+    if json:
+        output.document({"transaction": transaction, "published": is_published})
+    else:
+        output.line("published" if is_published else "dropped")
+
+
+@messages_app.command("replay")
+def replay(
+    context: typer.Context,
+    topic: TopicArgument,
+    group: GroupArgument,
+    start: Annotated[
+        int | None, typer.Option("--from", metavar="NUMBER", min=0, help="From this sequence number on, also if that skips some.")
+    ] = None,
+    since: Annotated[str | None, typer.Option("--since", metavar="TIME", help='Published in the last "30m", "2h" or "1d".')] = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Deliver messages to a group again, as far as they are kept.
+
+    Example:
+
+    - `quorate transactions messages replay orders billing --since 2h`
+    """
+    if (start is None) == (since is None):
+        raise UsageError("say where to begin: --from NUMBER, or --since TIME")
+    since_ms = None if since is None else int(time.time() * 1000) - _parsed_ms("--since", since)
+    first = _with_topics(
+        context, endpoints, data, timeout, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms)
+    )
+    if json:
+        output.document({"topic": topic, "group": group, "next": first})
+    else:
+        output.line(f"the group goes on with message {first}")
+
+
+@messages_app.command("keep")
+def keep(
+    context: typer.Context,
+    topic: TopicArgument,
+    period: Annotated[str, typer.Option("--for", metavar="TIME", help='Such as "30m", "12h" or "7d".')] = "1d",
+    count: Annotated[int, typer.Option("--count", metavar="N", min=0, help="While the topic has no more messages than this.")] = 100_000,
+    mib: Annotated[int, typer.Option("--mib", metavar="MIB", min=0, help="While they take no more memory than this.")] = 32,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Say how long messages are kept that every group is done with. What a group has not done is always kept.
+
+    Example:
+
+    - `quorate transactions messages keep orders --for 2h`
+    """
+    ms = _parsed_ms("--for", period)
+    _with_topics(context, endpoints, data, timeout, lambda topics: topics.keep(topic, ms=ms, count=count, size=mib << 20))
+    if json:
+        output.document({"topic": topic, "ms": ms, "count": count, "bytes": mib << 20})
+    else:
+        output.line(f"kept for {output.duration(ms)}, while there are at most {count:,}, of {mib} MiB")
+
+
+@messages_app.command("forget")
+def forget(
+    context: typer.Context,
+    topic: TopicArgument,
+    group: Annotated[str, typer.Argument(metavar="[GROUP]", show_default=False, help="The group. [default: the topic itself]")] = "",
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Remove a group that consumes no more, with its dead letters; or a topic without groups, with its messages.
+
+    Example:
+
+    - `quorate transactions messages forget orders old-billing`
+    """
+    _with_topics(context, endpoints, data, timeout, lambda topics: topics.forget(topic, group))
+    if json:
+        output.document({"topic": topic, "group": group or None})
+    else:
+        output.line("removed")
+
+
+def _with_topics(
+    context: typer.Context, endpoints: str | None, data: str | None, timeout: float, work: "Callable[[TopicsAdministration], Awaitable[T]]"
+) -> T:
+    from secrets import token_hex
+
+    from quorate.transactions.topics.administration import TopicsAdministration
+
+    return with_client(context, endpoints, data, timeout, lambda client: work(TopicsAdministration(client, "", token_hex)))
+
+
+def _parsed_ms(option: str, text: str) -> int:
+    try:
+        return round(duration(text, years_max=PERIOD_YEARS_MAX) * 1000)
+    except ValueError as error:
+        raise UsageError(f"{option}: {error}") from None
+
+
+def _tell_count(count: int, done: str, *, json: bool) -> None:
+    if json:
+        output.document({"count": count})
+    else:
+        output.line(f"{output.count(count, 'message')} {done}")
+
+
+def _show(found: "Survey", now_ms: int) -> None:
+    from quorate.cli.transactions.listing import printable
+
+    if not found.topics and not found.held_count:
+        output.line("there are no topics")
+        return
+    columns = [
+        output.Column("TOPIC"),
+        output.Column("GROUP"),
+        *(output.Column(title, number=True) for title in ("NOT DONE", "OLDEST", "FAILED", "DEAD")),
+    ]
+    rows = []
+    for topic in found.topics:
+        for group in topic.groups:
+            oldest = output.duration(max(0, now_ms - group.oldest_ms)) if group.oldest_ms else ""
+            counts = f"{group.backlog:,}", oldest, f"{group.failed_count:,}", f"{group.dead_count:,}"
+            rows.append([printable(topic.name), printable(group.name), *counts])
+        if not topic.groups:
+            rows.append([printable(topic.name), "none yet", f"{topic.message_count:,}", "", "", ""])
+    output.table(columns, rows)
+    if found.held_count:
+        output.line()
+        columns = [output.Column("TRANSACTION"), output.Column("TOPICS"), output.Column("SINCE", number=True), output.Column("WAITS FOR")]
+        held = [
+            [
+                printable(each.id),
+                printable(", ".join(sorted(set(each.topics)))),
+                output.duration(max(0, now_ms - each.held_ms)),
+                found.why(each),
+            ]
+            for each in found.held
+        ]
+        output.table(columns, held)
+
+
+def _as_json(found: "Survey") -> dict[str, output.Json]:
+    return {
+        "bytes": found.size,
+        "topics": [topic._asdict() | {"groups": [group._asdict() for group in topic.groups]} for topic in found.topics],
+        "held_count": found.held_count,
+        "held": [each._asdict() | {"waits_for": found.why(each)} for each in found.held],
+    }
+
+
+def _body_repr(letter: "Failed") -> str:
+    """The decoded body, or the stored bytes if they cannot be decoded."""
+    from quorate.transactions.topics.client import UndecodableBody, decode_body
+
+    try:
+        return repr(decode_body(letter.message.body))
+    except (UndecodableBody, RecursionError):
+        return repr(letter.message.body)
+
+
+def _letter_row(letter: "Failed") -> list[str]:
+    from quorate.cli.transactions.listing import printable
+
+    body = printable(_body_repr(letter))
+    shown = body if len(body) <= SHOWN_LENGTH else f"{body[:SHOWN_LENGTH]}..."
+    return [str(letter.message.sequence), printable(letter.message.id), printable(letter.error), shown]
+
+
+def _letter_json(letter: "Failed") -> dict[str, output.Json]:
+    message = letter.message
+    return {
+        "number": message.sequence,
+        "id": message.id,
+        "key": message.key,
+        "published_ms": message.published_ms,
+        "body": _body_repr(letter),
+        "failures": letter.failure_count,
+        "died_ms": letter.due_ms,
+        "error": letter.error,
+    }

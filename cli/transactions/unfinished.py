@@ -1,0 +1,270 @@
+"""`quorate transactions`: what is unfinished and who is awaited, and what an operator can do about it."""
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith, UsageError
+from quorate.cli.invocation import pass_on, with_client
+from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.transactions.databases import doctor, explain, outbox, work
+from quorate.cli.transactions.messages import messages_app
+
+if TYPE_CHECKING:
+    from quorate.transactions.client.administration import Administration, Known
+    from quorate.transactions.coordinator.unfinished import Survey
+
+T = TypeVar("T")
+
+LIMIT = 100
+LIMIT_MAX = 1_000
+"""As many as one answer holds."""
+
+HELP = """Distributed transactions that have not ended: who is awaited, and what to do about it.
+
+Without a sub-command it lists them, the most urgent first. `quorate txn` is another command, for keys.
+
+Examples:
+
+- `quorate transactions`
+- `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
+"""
+transactions_app = typer.Typer(invoke_without_command=True, help=HELP, rich_markup_mode="markdown")
+
+GidArgument = Annotated[str, typer.Argument(metavar="GID", show_default=False, help="The transaction's id.")]
+
+
+@transactions_app.callback()
+def transactions(
+    context: typer.Context,
+    limit: Annotated[int, typer.Option("--limit", metavar="N", min=1, max=LIMIT_MAX, help="How many are listed.")] = LIMIT,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    if context.invoked_subcommand is not None:
+        pass_on(context, endpoints, data)
+        return
+    from quorate.cli.transactions.listing import show_all
+
+    found = _with_log(context, endpoints, data, timeout, lambda log: log.survey(limit=limit, timeout=timeout))
+    if json:
+        output.document(found.as_json())
+        return
+    if not found.shown:
+        output.line("no transaction is unfinished")
+        return
+    show_all(found)
+    if found.total > len(found.shown):
+        output.error_line(f"{found.total - len(found.shown):,} more, less urgent; --limit shows up to {LIMIT_MAX:,}")
+
+
+@transactions_app.command("show")
+def show(
+    context: typer.Context,
+    gid: GidArgument,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Show one transaction: its time line, who is awaited, the next attempt, the last error.
+
+    Exit code 1 if the coordinator does not know it.
+
+    Example:
+
+    - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
+    """
+    from quorate.cli.transactions.listing import show_one
+    from quorate.transactions.records import Answer
+
+    _check(gid)
+
+    async def ask(log: "Administration") -> "tuple[Known, Survey]":
+        return await log.known(gid, timeout=timeout), await log.survey(gid=gid, limit=1, timeout=timeout)
+
+    known, found = _with_log(context, endpoints, data, timeout, ask)
+    is_known = bool(found.shown) or known.answer in (Answer.OK, Answer.CLOSED)
+    if json:
+        told = found.shown[0].as_json() if found.shown else {"gid": gid, "state": known.outcome.value if is_known else None}
+        output.document(told | {"finished": not found.shown, "known": is_known})
+    elif found.shown:
+        show_one(found.shown[0], found.now_ms)
+    elif is_known:
+        output.line(f"{known.outcome.value}; every branch has carried that out")
+    elif known.answer == Answer.FORGOTTEN:
+        output.line("it ended longer ago than outcomes are remembered, or never was")
+    else:
+        output.line("no such transaction: it was never committed")
+    if not is_known:
+        raise ExitWith(Exit.NO)
+
+
+@transactions_app.command("locks")
+def locks(
+    context: typer.Context,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Show which transactions hold locks in databases: their branches there are prepared, or about to be. Those of the AT mode come with
+    the rows that they have changed.
+
+    Example:
+
+    - `quorate transactions locks`
+    """
+    from quorate.cli.transactions.listing import locks_of, show_locks
+
+    async def ask(log: "Administration") -> "tuple[Survey, dict[tuple[str, str], str]]":
+        return await log.survey(limit=LIMIT_MAX, timeout=timeout), await log.locks(timeout=timeout)
+
+    found, rows = _with_log(context, endpoints, data, timeout, ask)
+    held = locks_of(found, rows)
+    if json:
+        output.document([lock._asdict() for lock in held])
+    elif held:
+        show_locks(held, found.now_ms)
+    else:
+        output.line("no transaction holds locks")
+    if found.total > len(found.shown):
+        output.error_line(f"only the {len(found.shown):,} most urgent of {found.total:,} unfinished transactions were looked at")
+
+
+@transactions_app.command("retry")
+def retry(
+    context: typer.Context,
+    gid: Annotated[str | None, typer.Argument(metavar="GID", show_default=False, help="The transaction's id.")] = None,
+    database: Annotated[str | None, typer.Option("--database", metavar="NAME", help="All branches in that database.")] = None,
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Try now to finish a transaction, or all branches in a database, instead of at the next attempt.
+
+    Exit code 1 if nothing is waiting there.
+
+    Examples:
+
+    - `quorate transactions retry 019b4c2a7f003fa9c81d5e6b7a0912cd`
+    - `quorate transactions retry --database bank`
+    """
+    if (gid is None) == (database is None):
+        raise UsageError("name a transaction, or a database with --database")
+    if gid is not None:
+        _check(gid)
+    count = _with_log(context, endpoints, data, timeout, lambda log: log.retry(gid=gid or "", database=database or "", timeout=timeout))
+    if json:
+        output.document({"branches": count})
+    else:
+        tried = "1 branch is" if count == 1 else f"{count:,} branches are"
+        output.line(f"{tried} tried again now" if count else "nothing is waiting there")
+    if not count:
+        raise ExitWith(Exit.NO)
+
+
+@transactions_app.command("rollback")
+def rollback(
+    context: typer.Context,
+    gid: GidArgument,
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Kept with the transaction.")] = "an operator rolled it back",
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Roll a transaction back that nobody has decided yet.
+
+    Exit code 1 if the coordinator does not know it, 5 if it is committed.
+
+    Example:
+
+    - `quorate transactions rollback 019b4c2a7f003fa9c81d5e6b7a0912cd --reason "the import was stopped"`
+    """
+    from quorate.cli.transactions.listing import printable
+    from quorate.errors import Refused
+    from quorate.transactions.errors import Outcome
+    from quorate.transactions.records import Answer
+
+    _check(gid)
+
+    async def roll_back(log: "Administration") -> tuple[bool, Outcome, str]:
+        known = await log.known(gid, timeout=timeout)
+        if known.answer in (Answer.UNKNOWN, Answer.FORGOTTEN):
+            return False, known.outcome, known.reason
+        return True, *await log.decide(gid, commit=False, reason=reason, timeout=timeout)
+
+    is_known, outcome, why = _with_log(context, endpoints, data, timeout, roll_back)
+    if outcome is Outcome.COMMITTED:
+        raise Refused(f"transaction {gid} is committed: that cannot be taken back")
+    if json:
+        output.document({"gid": gid, "known": is_known, "outcome": outcome.value if is_known else None, "reason": why})
+    else:
+        output.line(f"rolled back{f': {printable(why)}' if why else ''}" if is_known else "no such transaction, or it ended long ago")
+    if not is_known:
+        raise ExitWith(Exit.NO)
+
+
+@transactions_app.command("resolve")
+def resolve(
+    context: typer.Context,
+    gid: GidArgument,
+    branch: Annotated[str, typer.Argument(metavar="BRANCH", show_default=False, help="As `show` names it.")],
+    outcome: Annotated[str, typer.Argument(metavar="committed|rolled-back", show_default=False, help="What became of it.")],
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", show_default=False, help="How you know. Kept in the log.")],
+    endpoints: EndpointsOption = None,
+    data: DataOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Say what became of a branch that nobody can finish, or that did otherwise than decided. Nobody works on it afterwards.
+
+    It changes nothing in the database or service itself: look there first, and make it right.
+
+    Example:
+
+    - `quorate transactions resolve 019b4c2a7f003fa9c81d5e6b7a0912cd bank rolled-back --reason "restored from yesterday's backup"`
+    """
+    from quorate.cli.transactions.listing import printable
+
+    if outcome not in ("committed", "rolled-back"):
+        raise UsageError(f"a branch is `committed` or `rolled-back`, not {outcome!r}")
+    _check(gid)
+    note = f"{outcome.replace('-', ' ')}: {reason}"
+    _with_log(context, endpoints, data, timeout, lambda log: log.resolve(gid, branch, note, timeout=timeout))
+    if json:
+        output.document({"gid": gid, "branch": branch, "note": note})
+    else:
+        output.line(f"branch {printable(branch)} is resolved")
+
+
+transactions_app.command("doctor")(doctor)
+transactions_app.command("work")(work)
+transactions_app.command("explain")(explain)
+transactions_app.command("outbox")(outbox)
+transactions_app.add_typer(messages_app, name="messages")
+
+
+def _with_log(
+    context: typer.Context, endpoints: str | None, data: str | None, timeout: float, work: "Callable[[Administration], Awaitable[T]]"
+) -> T:
+    from quorate.transactions.client.administration import Administration
+
+    return with_client(context, endpoints, data, timeout, lambda client: work(Administration(client)))
+
+
+def _check(gid: str) -> None:
+    from quorate.transactions.coordinator.outcomes import GID_LENGTH, is_gid
+
+    if not is_gid(gid):
+        raise UsageError(f"a transaction's id is {GID_LENGTH} hexadecimal digits, not {gid!r}; `quorate transactions` lists them")
+
+
+def add_to(app: typer.Typer) -> None:
+    app.add_typer(transactions_app, name="transactions", rich_help_panel="Transactions")

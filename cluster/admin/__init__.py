@@ -1,1 +1,0 @@
-"""HTTP for machines and people: health, readiness, metrics."""

@@ -1,0 +1,1 @@
+"""The settings of a node: their schema, their sources and their validation."""

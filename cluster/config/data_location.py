@@ -1,0 +1,113 @@
+"""Keeps a node whose `data` is a relative path, or begins with `~`, from starting empty while its data lies elsewhere.
+
+Such a path depends on the working directory. Before a node begins in a directory without data, it therefore looks where the same
+settings led before, as recorded in the user's state directory, and below the usual working directories. If it finds its data there, it
+refuses to start. Otherwise it starts, and warns that it creates a new directory.
+"""
+
+import json
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+
+from quorate.cluster.config.settings import ConfigError, NodeConfig
+from quorate.inputs.files import expand_path, read_text
+
+IDENTITY = "identity.json"
+"""The file that every data directory has from its first start or its restore on."""
+
+
+def data_path(written: str | os.PathLike[str]) -> Path:
+    """Expands `~`, unless the data lies below a directory literally named `~`. Raises ValueError if there is no such home directory."""
+    return expand_path(written, marker=IDENTITY)
+
+
+def has_data(directory: Path) -> bool:
+    return os.path.exists(directory / IDENTITY)
+
+
+def unexpanded_problem(directory: Path) -> str:
+    """Returns why a path that begins with a variable or a quote does not lead where it seems to. Empty for any other path."""
+    if not re.match(r"""[$"']|%\w""", str(directory)):
+        return ""
+    return f"data: {str(directory)!r:.100} begins with a variable or a quote, which would become a directory's name; give the full path"
+
+
+def location_warning(directory: Path) -> str:
+    """Returns what to log before a node opens this result of `data_path`. Empty if there is nothing to warn of."""
+    if directory.is_absolute():
+        return ""
+    if not has_data(directory):
+        return (
+            f"creating the new, empty data directory {directory.absolute()}, because the path {str(directory)!r} is relative to the "
+            "working directory; give an absolute path to use the same data from every directory"
+        )
+    if directory.parts[:1] and directory.parts[0].startswith("~"):
+        return f"the data is in {directory.absolute()}, not in the home directory; give this absolute path, or move the data there"
+    return ""
+
+
+class DataLocation:
+    """The setting `data` as it was `written`, and the `file` that it was written in, if that is known."""
+
+    def __init__(self, config: NodeConfig, written: str, file: Path | None) -> None:
+        self._config = config
+        self._written = Path(written)
+        self._file = file
+
+    @property
+    def is_absolute(self) -> bool:
+        """False if the directory depends on the working directory or on the user who runs the node."""
+        return self._written.is_absolute()
+
+    def warning(self) -> str:
+        """Returns what to log before the node opens its directory. Empty if there is nothing to warn of."""
+        data = self._config.data
+        if self.is_absolute or not data.is_absolute() or has_data(data):
+            return location_warning(data)
+        return f"creating the new, empty data directory {data}, because `~` is the home directory of the user who runs the node"
+
+    def data_elsewhere(self) -> Path | None:
+        """Returns the directory with this node's data, if that is not the one to which the setting leads."""
+        if self.is_absolute or has_data(self._config.data):
+            return None
+        return next(filter(self._is_own, self._candidates()), None)
+
+    def check(self) -> None:
+        """Raises ConfigError if the node would begin without data although it has some in another directory."""
+        if found := self.data_elsewhere():
+            raise ConfigError(
+                f"data: {str(self._written)!r} leads to {self._config.data.absolute()}, which has no data, but {self._config.node} has "
+                f"data in {found}; set data = {json.dumps(str(found))}, or give the other absolute path to begin without that data"
+            )
+
+    def record(self) -> None:
+        """Notes where the path has led. A user without a writable state directory does without the note."""
+        if not self.is_absolute:
+            with suppress(OSError, RuntimeError):
+                note = self._note()
+                note.parent.mkdir(parents=True, exist_ok=True)
+                note.write_bytes(os.fsencode(self._config.data.absolute()))
+
+    def _note(self) -> Path:
+        config = self._config
+        owner = self._file.resolve() if self._file else (config.peer.listen, config.client.listen)
+        key = ascii((config.cluster, config.node, str(self._written), str(owner)))
+        state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state")
+        return state / "quorate" / "data-locations" / sha256(key.encode()).hexdigest()[:32]
+
+    def _candidates(self) -> Iterator[Path]:
+        with suppress(OSError, RuntimeError):
+            yield Path(os.fsdecode(self._note().read_bytes()))
+        bases = [*(self._file.resolve().parents if self._file else ()), Path(os.path.expanduser("~")), Path("/")]
+        yield from (base / self._written for base in bases)
+
+    def _is_own(self, directory: Path) -> bool:
+        try:
+            identity = json.loads(read_text(directory / IDENTITY))
+        except (OSError, ValueError):
+            return False
+        return isinstance(identity, dict) and (identity.get("cluster"), identity.get("node")) == (self._config.cluster, self._config.node)

@@ -1,0 +1,137 @@
+"""Reads the settings of a node: a TOML file, then the environment (QUORATE_*), then flags; the later wins.
+
+Every mistake is an error before anything starts, naming the field and what it accepts.
+"""
+
+import json
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel, Field, ValidationError, create_model
+from pydantic_settings import EnvSettingsSource, SettingsError
+
+from quorate.cluster.config.address_checks import listener_problems, listeners_of
+from quorate.cluster.config.data_location import DataLocation, data_path, has_data, unexpanded_problem
+from quorate.cluster.config.setting_values import Converter, WrittenFloat, read_toml, trimmed_path
+from quorate.cluster.config.settings import ENVIRONMENT_PREFIX, ConfigError, ExplicitConfig, NodeConfig, ServicesConfig
+from quorate.cluster.security.tls.credentials import VARIABLES
+from quorate.inputs.values import folded
+
+FOR_COMMANDS = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
+"""Variables that tell the `quorate` command which cluster is meant, or that it sets for commands under a lock; no settings of a node."""
+SERVICE_LINK = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)=.*|\w+_PORT=\w+://.*")
+"""What Kubernetes sets in every container for a service whose name begins with "quorate"."""
+
+
+class Loaded(NamedTuple):
+    """The settings of a node, with what their values no longer show."""
+
+    config: NodeConfig
+    location: DataLocation
+    doubts: list[str]
+    """One sentence for each setting that is refused unless the node already has data, which proves that it has run with it."""
+
+
+class _EnvironmentSource(EnvSettingsSource):
+    """Accepts `a,b` for a list, as well as JSON."""
+
+    def decode_complex_value(self, field_name: str, field: object, value: str) -> object:
+        return json.loads(value, parse_float=WrittenFloat) if value.lstrip().startswith(("[", "{", '"')) or value == "null" else value
+
+
+def load(path: Path | None, flags: Mapping[str, object] | None = None, services: Mapping[str, type[BaseModel]] | None = None) -> NodeConfig:
+    """File, then environment, then `flags` (nested as in the file). ConfigError lists every wrong field. `services`: their settings."""
+    return load_with_origin(path, flags, services).config
+
+
+def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, services: Mapping[str, type[BaseModel]] | None) -> Loaded:
+    """Loads the settings like `load`, for a caller that goes on to open or create the data directory."""
+    where = str(path) if path else "the environment and flags"
+    model, converter = _model_with(services or {}), Converter(missing="needed, but neither in the file nor the environment nor the flags")
+    settings: dict[str, Any] = {}
+    written = ""
+    for source in (_read_file(path), _read_environment(model), flags or {}):
+        written = next((str(value) for name, value in source.items() if folded(name) == "data"), written)
+        settings = _merged(settings, converter.convert(model, source))
+    if isinstance(settings.get("data"), str):
+        with suppress(ValueError):  # The converter has reported it.
+            settings["data"] = data_path(written := trimmed_path(written))
+    try:
+        config = model(**settings)
+    except ValidationError as error:
+        raise ConfigError(f"{where}: {converter.explain(error, model)}") from None
+    doubts = [*converter.doubts, *listener_problems(listeners_of(config)), *filter(None, [unexpanded_problem(config.data)])]
+    if doubts and not has_data(config.data):
+        raise ConfigError(f"{where}: {'; '.join(doubts)}")
+    return Loaded(config, DataLocation(config, written, path), doubts)
+
+
+def _model_with(services: Mapping[str, type[BaseModel]]) -> type[NodeConfig]:
+    sections: dict[str, Any] = {name: (settings, ...) for name, settings in services.items()}
+    known: type[ServicesConfig] = create_model("KnownServices", __base__=ServicesConfig, **sections)
+
+    class WithServices(ExplicitConfig):
+        services: known = Field(default={}, validate_default=True)  # type: ignore[valid-type]  # made above
+
+    return WithServices
+
+
+def _read_file(path: Path | None) -> Mapping[str, object]:
+    try:
+        return read_toml(path) if path else {}
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}; give an existing file with --config") from None
+    except ValueError as error:
+        raise ConfigError(f"{path}: {error}") from None
+
+
+def _read_environment(model: type[NodeConfig]) -> Mapping[str, object]:
+    try:
+        given = _EnvironmentSource(model)()
+        return {name: value if name == "services" else _unquoted(value) for name, value in given.items()}  # A service may want quotes.
+    except RecursionError:
+        raise ConfigError(f"{ENVIRONMENT_PREFIX}*: a JSON value is nested too deeply") from None
+    except SettingsError as error:
+        raise ConfigError(f"{ENVIRONMENT_PREFIX}*: {error}: not valid JSON; or give its fields one by one, as SECTION__FIELD") from None
+
+
+def _unquoted(value: object) -> object:
+    """Removes the quotes that Docker's `--env-file` leaves around a value, unless a file really has that name."""
+    if isinstance(value, dict):
+        return {name: _unquoted(each) for name, each in value.items()}
+    quoted = isinstance(value, str) and not os.path.exists(value) and re.fullmatch(r"""(["'])(.+)\1""", value.strip())
+    return quoted[2] if quoted else value
+
+
+def _merged(earlier: Mapping[str, Any], later: Mapping[str, object]) -> dict[str, Any]:
+    result = dict(earlier)
+    for name, value in later.items():
+        result[name] = _merged(result[name], value) if isinstance(value, dict) and isinstance(result.get(name), dict) else value
+    return result
+
+
+def unknown_variables(environment: Mapping[str, str] = os.environ) -> Iterator[str]:
+    """A sentence for each QUORATE_* that is no setting, with the nearest one that is: a mistyped setting has no effect."""
+    known = [*_variables(NodeConfig, ENVIRONMENT_PREFIX), *FOR_COMMANDS, *VARIABLES.values()]
+    for given, value in environment.items():
+        name = given.upper()
+        if not name.startswith(ENVIRONMENT_PREFIX) or name in known or not value:
+            continue
+        if name.removeprefix(ENVIRONMENT_PREFIX).partition("__")[0].lower() in NodeConfig.model_fields:
+            continue  # in a section, where `load` names what does not exist
+        if SERVICE_LINK.fullmatch(f"{name}={value}"):
+            continue
+        nearest = get_close_matches(name, known, n=1, cutoff=0)[0]
+        yield f"{given} is no setting and has no effect; the nearest is {nearest}"
+
+
+def _variables(section: type[BaseModel], prefix: str) -> Iterator[str]:
+    for name, field in section.model_fields.items():
+        yield (variable := f"{prefix}{name.upper()}")
+        if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
+            yield from _variables(field.annotation, f"{variable}__")

@@ -1,0 +1,210 @@
+"""The HTTP port of a node: /health (it works), /ready (it has caught up with the leader of every group), /metrics (Prometheus).
+
+/health is for whoever restarts a node: it answers 503 only where nothing but a restart can help. /ready is for whoever sends it clients.
+
+Importing aiohttp takes about a third of the CPU time of a node's start. The port therefore answers plain GET requests for the two probes by
+itself until any other request arrives. That request waits while a thread imports application.py, which then serves every new connection.
+"""
+
+import asyncio
+import json
+import re
+from collections.abc import Callable, Iterable, Sequence
+from http import HTTPStatus
+from importlib import import_module
+from typing import TYPE_CHECKING, cast
+
+import structlog
+
+from quorate.cluster.http.guard import METRICS, PROBES, HttpGuard
+from quorate.cluster.http.samples import Sample
+from quorate.cluster.security.tls.listening import Port
+from quorate.cluster.security.tls.node import Listening, listen
+from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
+
+if TYPE_CHECKING:
+    from aiohttp.web import AppRunner, RouteDef
+
+PATHS = (*PROBES, METRICS)
+NOT_LOADED = "the HTTP routes cannot be loaded"
+IDLE_S_MAX = 75.0
+"""Of a connection, which anybody can open. Load balancers commonly keep theirs for 60 s, and should be the first to close them."""
+LINE_BYTES_MAX = 16_384
+"""The limit of a request line. The key browser's addresses hold a key of up to 4 KiB, with three characters for each byte."""
+PLAIN_PROBE = re.compile(rb"GET (?P<path>/health|/ready) HTTP/1\.[01]\r\n(?:[^\r\n]+\r\n)*(?P<end>\r\n)?")
+"""Matches a probe's request up to the end of any of its lines."""
+PLAIN_PROBE_BYTES_MAX = 4_096
+"""Several times what a load balancer sends. A longer request is left to aiohttp, which has limits of its own."""
+
+
+class AdminServer:
+    """The HTTP listener of one node."""
+
+    def __init__(
+        self,
+        health: Callable[[], tuple[bool, str]],
+        ready: Callable[[], tuple[bool, str]],
+        samples: Callable[[], Iterable[Sample]],
+        *,
+        routes: "Callable[[], Iterable[RouteDef]]" = tuple,
+        modules: Sequence[str] = (),
+        refusal: Callable[[int], str] = lambda descriptor: "",
+        guard: HttpGuard | None = None,
+    ) -> None:
+        """`health` and `ready` give the answer and its reason; an empty reason where there is nothing to say.
+        `routes` returns further routes, and is called after `modules` have been imported.
+        `refusal` says why the connection of this socket cannot be accepted; empty if it can."""
+        self._refusal = refusal
+        self._guard = guard or HttpGuard()
+        self._server: Listening | None = None
+        self._health = health
+        self._ready = ready
+        self._samples = samples
+        self._routes = routes
+        self._modules = ("quorate.cluster.http.application", *modules)
+        self._runner: AppRunner | None = None
+        self._loading: asyncio.Task[None] | None = None
+        self._accepted: set[_Accepted] = set()
+        """The open connections that have not been handed over to aiohttp."""
+        self.address = ""
+
+    async def listen(self, address: str, *, backlog: int = 100) -> None:
+        host, port = split_address(address)
+        served = Port(lambda: _Accepted(self), self._refusal)
+        self._server = await listen(served, await hosts_to_listen_on(host), port, tls=self._guard.tls, backlog=backlog)
+        self.address = join_address(*self._server.sockets[0].getsockname()[:2])
+
+    async def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        for connection in list(self._accepted):
+            connection.close()
+        if self._loading is not None:
+            self._loading.cancel()
+            await asyncio.wait([self._loading])
+        if self._runner is not None:
+            await self._runner.cleanup()
+
+    async def start_application(self) -> None:
+        """Builds the aiohttp application now. Imports that are still missing block the event loop."""
+        self._import_modules()
+        from aiohttp.web import AppRunner
+
+        from quorate.cluster.http.application import make_application
+
+        application = make_application(self._probe, self._samples, self._routes(), self._guard)
+        runner = AppRunner(application, access_log=None, handle_signals=False, keepalive_timeout=IDLE_S_MAX, max_line_size=LINE_BYTES_MAX)
+        await runner.setup()
+        self._runner = runner
+
+    def _import_modules(self) -> None:
+        for name in self._modules:
+            import_module(name)
+
+    def _serve_with_application(self, connection: "_Accepted") -> None:
+        if self._runner is not None:
+            assert self._runner.server is not None
+            connection.hand_over(self._runner.server())
+        elif self._loading is None:
+            self._loading = asyncio.create_task(self._load())
+
+    async def _load(self) -> None:
+        """Starts the application for the waiting connections. If that fails they get status 503, and the next request tries again."""
+        try:
+            await asyncio.to_thread(self._import_modules)
+            await self.start_application()
+        except Exception as error:
+            problem = f"{type(error).__name__}: {error}"
+            structlog.get_logger().error(NOT_LOADED, problem=problem)
+            # The guard has not checked these callers, so the rule for the probes' reasons applies.
+            shown = "see the node's log" if self._guard.requires_users else problem
+            for connection in self._waiting():
+                connection.refuse(f"{NOT_LOADED}: {shown}")
+        else:
+            for connection in self._waiting():
+                self._serve_with_application(connection)
+        finally:
+            self._loading = None
+
+    def _waiting(self) -> list["_Accepted"]:
+        return [connection for connection in self._accepted if connection.needs_application]
+
+    def _probe(self, path: str) -> tuple[int, str]:
+        """Returns the status code and the JSON body for one of the paths in PROBES."""
+        is_good, body = self._is_healthy() if path == "/health" else self._is_ready()
+        return 200 if is_good else 503, json.dumps(body)
+
+    def _is_healthy(self) -> tuple[bool, dict[str, object]]:
+        alive, detail = self._health()
+        return alive, {"alive": alive, "detail": detail} if detail and not self._guard.requires_users else {"alive": alive}
+
+    def _is_ready(self) -> tuple[bool, dict[str, object]]:
+        ready, detail = self._ready()
+        return ready, {"ready": ready, "detail": "" if self._guard.requires_users else detail}
+
+
+class _Accepted(asyncio.Protocol):
+    """A connection that has just been accepted. It is refused, gets the answer to a probe, or is handed over to aiohttp."""
+
+    def __init__(self, server: AdminServer) -> None:
+        self._server = server
+        self._received = b""
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self.needs_application = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # A cast, not a check: the TCP transports of uvloop are no subclasses of asyncio's.
+        self._transport = cast(asyncio.Transport, transport)
+        if reason := self._server._refusal(descriptor(transport)):
+            self.refuse(reason)
+        elif self._server._runner is not None:
+            self._server._serve_with_application(self)
+        else:
+            self._server._accepted.add(self)
+            self._idle_timer = asyncio.get_running_loop().call_later(IDLE_S_MAX, self.close)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        if self.needs_application or self._transport.is_closing():  # TLS may still deliver what it has already decrypted.
+            return
+        probe = PLAIN_PROBE.fullmatch(self._received) if len(self._received) <= PLAIN_PROBE_BYTES_MAX else None
+        if probe is None:
+            self.needs_application = True
+            self._transport.pause_reading()
+            self._server._serve_with_application(self)
+        elif probe["end"]:
+            status, body = self._server._probe(probe["path"].decode())
+            self._respond(status, "application/json", body)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._release()
+
+    def hand_over(self, protocol: asyncio.Protocol) -> None:
+        """Makes `protocol` the connection's protocol, and gives it the bytes that have been read."""
+        self._release()
+        self._transport.set_protocol(protocol)
+        protocol.connection_made(self._transport)
+        if self.needs_application:
+            self._transport.resume_reading()
+            protocol.data_received(self._received)
+
+    def refuse(self, reason: str) -> None:
+        self._respond(HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", reason)
+
+    def close(self) -> None:
+        self._release()
+        self._transport.close()
+
+    def _respond(self, status: int, content_type: str, text: str) -> None:
+        body = text.encode()
+        head = (
+            f"HTTP/1.1 {status:d} {HTTPStatus(status).phrase}\r\nContent-Type: {content_type}; charset=utf-8\r\n"
+            f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+        )
+        self._transport.write(head.encode() + body)
+        self.close()
+
+    def _release(self) -> None:
+        self._server._accepted.discard(self)
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()

@@ -1,0 +1,46 @@
+"""The HTML pages' templates, and a content security policy that allows only the page's own script and style."""
+
+from base64 import b64encode
+from functools import cache
+from hashlib import sha256
+
+from jinja2 import ChoiceLoader, Environment, PackageLoader, StrictUndefined
+
+from quorate.testkit.reports import formatting
+
+PACKAGE = "quorate.testkit.reports"
+
+
+@cache
+def environment(*packages: str) -> Environment:
+    """Finds templates in these packages first, then in this one. Everything inserted into a template is escaped."""
+    jinja = Environment(
+        loader=ChoiceLoader([PackageLoader(package, "templates") for package in (*packages, PACKAGE)]),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    jinja.filters |= {
+        "counted": formatting.counted,
+        "left_out": formatting.left_out,
+        "sentence": formatting.sentence,
+        "fact": formatting.fact,
+    }
+    return jinja
+
+
+def source(name: str, *packages: str) -> str:
+    """The text of a file in the template folders, not rendered."""
+    jinja = environment(*packages)
+    assert jinja.loader is not None
+    return jinja.loader.get_source(jinja, name)[0]
+
+
+def policy(style: str, script: str) -> str:
+    """The Content-Security-Policy of a page with this one style and script."""
+    return f"default-src 'none'; style-src {_hash(style)}; script-src {_hash(script)}"
+
+
+def _hash(text: str) -> str:
+    return f"'sha256-{b64encode(sha256(text.encode()).digest()).decode()}'"

@@ -1,0 +1,71 @@
+"""Results of the key-value service as bytes, made of the packed records that the store keeps."""
+
+from itertools import islice
+
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import OK
+from quorate.cluster.kv.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
+from quorate.cluster.kv.records import SHARD_MASK
+from quorate.cluster.kv.store import HAS_LEASE, Past, Store, fields, pack, packer
+
+Answer = tuple[int, bytes]
+"""A result without its revision, which a transaction knows only at its end: (array size, fields after the revision), packed."""
+
+NOTHING = b"\xc0"
+"""An absent pair: nil."""
+
+_PAIR = b"\x92"
+_HEADS = [bytes((0x90 + size, OK)) for size in range(16)]
+"""An array of so many fields, the first of them OK."""
+EMPTY_RANGE: Answer = 5, pack(0) + pack(False) + pack(())
+
+
+def result_of(answer: Answer, revision: int) -> bytes:
+    """The result bytes [0, revision, ...] of an answer."""
+    size, rest = answer
+    result: bytes = _HEADS[size] + pack(revision) + rest
+    return result
+
+
+def pack_pair(key: bytes, record: bytes | None) -> bytes:
+    """[key, record], or nil."""
+    return NOTHING if record is None else _PAIR + pack(key) + record
+
+
+def pack_pairs(parts: list[bytes]) -> bytes:
+    """The array of some packed pairs."""
+    header: bytes = packer.pack_array_header(len(parts))
+    return header + b"".join(parts)
+
+
+def get_answer(key: bytes, record: bytes | None) -> Answer:
+    return 3, pack_pair(key, record)
+
+
+def range_answer(store: Store, start: bytes, end: bytes, limit: int, flags: int, overlay: Past) -> Answer:
+    """The answer of a range with `overlay` laid over the store: the past, or what a transaction has written so far."""
+    total = store.count(start, end, overlay)
+    if not total:
+        return EMPTY_RANGE
+    if flags & commands.COUNT_ONLY:
+        return 5, pack(total) + pack(False) + pack_pairs([])
+    most = min(limit or RANGE_ITEMS_MAX, RANGE_ITEMS_MAX)
+    parts: list[bytes] = []
+    size = 0
+    shards = store.records.shards
+    keys_only = bool(flags & commands.KEYS_ONLY)
+    for key in islice(store.keys(start, end, overlay, descending=bool(flags & commands.DESCENDING)), most):
+        record = overlay[key] if overlay and key in overlay else shards[hash(key) & SHARD_MASK][key]
+        assert record is not None, key
+        part = _PAIR + pack(key) + (_without_value(record) if keys_only else record)
+        size += len(part)
+        if size > RANGE_BYTES_MAX and parts:
+            break
+        parts.append(part)
+    return 5, pack(total) + pack(len(parts) < total) + pack_pairs(parts)
+
+
+def _without_value(record: bytes) -> bytes:
+    _, *rest = fields(record)
+    stripped: bytes = pack((b"", *rest) if record[0] == HAS_LEASE else (b"", *rest[:3]))
+    return stripped

@@ -1,0 +1,244 @@
+"""Writes that consist of several steps, drafted before they are carried out: transactions, swaps, and puts and deletes with options.
+
+A Draft sees the store with its own changes laid over it, and nothing reaches the store before the last check has passed. A draft that is
+refused is dropped.
+"""
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.answers import Answer, get_answer, pack_pair, pack_pairs, range_answer, result_of
+from quorate.cluster.kv.commands import LEASE_NOT_FOUND, LIMIT_REACHED, TOO_LARGE, Relation, Target
+from quorate.cluster.kv.limits import (
+    DELETED_KEYS_MAX,
+    LEASE_KEYS_MAX,
+    RANGE_BYTES_MAX,
+    TXN_OPERATIONS_MAX,
+    Refusal,
+    bad,
+    checked_bound,
+    checked_key,
+    checked_number,
+    checked_value,
+)
+from quorate.cluster.kv.queues import Queues
+from quorate.cluster.kv.store import Past, Store, fields, make_record, pack
+
+_DELETED: list[Answer] = [(5, pack(count) + pack(False) + pack(())) for count in (0, 1)]
+"""The answer to a plain delete, by how many keys there were."""
+
+
+class Draft:
+    """The changes of one write, with the revision that they will have."""
+
+    def __init__(self, store: Store, queues: Queues | None = None) -> None:
+        self._queues = queues
+        self._store = store
+        self._revision = store.revision + 1
+        self.changes: Past = {}
+        self._attached: dict[int, set[bytes]] = {}
+        self._deleted = 0
+        self._answered = 0
+
+    def run(self, operation: Sequence[object]) -> Answer:
+        """Draft one put, delete, delete_range, get or range."""
+        step = _STEPS.get((operation[0], len(operation)))
+        if step is None:
+            raise _no_operation()
+        return step(self, *operation[1:])
+
+    def record(self, key: bytes) -> bytes | None:
+        """A key's record as this draft has it."""
+        return self.changes[key] if key in self.changes else self._store.records.get(key)
+
+    def put(self, key: bytes, value: bytes, lease: int) -> None:
+        self._store.locks.check_write(key)
+        if lease:
+            self._attach(key, lease)
+        self.changes[key] = make_record(value, self._revision, self.record(key), lease)
+
+    def delete(self, key: bytes) -> bool:
+        """True if it was there."""
+        if self.record(key) is None:
+            return False
+        self._store.locks.check_write(key)
+        self._deleted += 1
+        if self._deleted > DELETED_KEYS_MAX:
+            message = f"more than {DELETED_KEYS_MAX} keys to delete at once; delete them in pieces, with a limit"
+            raise Refusal(TOO_LARGE, message, DELETED_KEYS_MAX)
+        self.changes[key] = None
+        return True
+
+    def _put(self, key: object, value: object, lease: object = 0, flags: object = 0) -> Answer:
+        if not isinstance(flags, int):
+            raise _no_operation()
+        key, value, lease = checked_key(key), checked_value(value), checked_number(lease, "a lease id")
+        if not flags:
+            self.put(key, value, lease)
+            return 2, b""
+        old = self.record(key)
+        if flags & commands.KEEP_LEASE:
+            lease = fields(old)[4] if old is not None else 0
+        self.put(key, value, lease)
+        return self._answer((3, pack_pair(key, old))) if flags & commands.PREVIOUS else (2, b"")
+
+    def _get(self, key: object) -> Answer:
+        key = checked_key(key)
+        return self._answer(get_answer(key, self.record(key)))
+
+    def _range(self, start: object, end: object, limit: object, revision: object, flags: object) -> Answer:
+        if revision != 0 or not isinstance(flags, int):
+            raise _no_operation()
+        start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit")
+        if flags == commands.QUEUE_ENDS and self._queues is not None and not self.changes and (ends := self._queues.ends(start, end)):
+            return self._answer(ends)
+        return self._answer(range_answer(self._store, start, end, limit, flags, self._within(start, end)))
+
+    def _delete_key(self, key: object, flags: object = 0) -> Answer:
+        if not isinstance(flags, int):
+            raise _no_operation()
+        if not flags:
+            return self._answer(_DELETED[self.delete(checked_key(key))])
+        return self._delete([checked_key(key)], flags)
+
+    def _delete_range(self, start: object, end: object, limit: object, flags: object) -> Answer:
+        if not isinstance(flags, int):
+            raise _no_operation()
+        start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit")
+        # One more than may go, so that `delete` refuses where no limit was given.
+        most = min(limit, DELETED_KEYS_MAX) if limit else DELETED_KEYS_MAX + 1
+        overlay = self._within(start, end)
+        total = self._store.count(start, end, overlay)
+        keys = list(islice(self._store.keys(start, end, overlay), most))
+        return self._delete(keys, flags, more=len(keys) < total)
+
+    def _delete(self, keys: list[bytes], flags: int, *, more: bool = False) -> Answer:
+        found: list[bytes] = []
+        deleted = 0
+        for key in keys:
+            if flags & commands.PREVIOUS and (old := self.record(key)) is not None:
+                found.append(pack_pair(key, old))
+            deleted += self.delete(key)
+        return self._answer((5, pack(deleted) + pack(more) + pack_pairs(found)))
+
+    def _within(self, start: bytes, end: bytes) -> Past:
+        if not self.changes:
+            return self.changes
+        return {key: record for key, record in self.changes.items() if start <= key and (not end or key < end)}
+
+    def _attach(self, key: bytes, id: int) -> None:
+        lease = self._store.leases.get(id)
+        if lease is None:
+            raise Refusal(LEASE_NOT_FOUND, f"lease {id} has expired, was revoked, or was never granted", id)
+        if key in lease.keys:
+            return
+        attached = self._attached.setdefault(id, set())
+        attached.add(key)
+        if len(lease.keys) + len(attached) > LEASE_KEYS_MAX:
+            raise Refusal(LIMIT_REACHED, f"lease {id} has {LEASE_KEYS_MAX} keys, the most there may be", LEASE_KEYS_MAX)
+
+    def _answer(self, answer: Answer) -> Answer:
+        """Count what an answer carries: a transaction's must fit in one reply, and one item always does."""
+        size = len(answer[1])
+        if self._answered and self._answered + size > RANGE_BYTES_MAX:
+            raise Refusal(TOO_LARGE, f"the answers are over {RANGE_BYTES_MAX} bytes; ask for less at once", RANGE_BYTES_MAX)
+        self._answered += size
+        return answer
+
+
+_STEPS: dict[tuple[object, int], Callable[..., Answer]] = {
+    (commands.PUT, 3): Draft._put,
+    (commands.PUT, 5): Draft._put,
+    (commands.GET, 2): Draft._get,
+    (commands.DELETE, 2): Draft._delete_key,
+    (commands.DELETE, 3): Draft._delete_key,
+    (commands.DELETE_RANGE, 5): Draft._delete_range,
+    (commands.RANGE, 6): Draft._range,
+}
+"""By the operation's number and the length of its array."""
+
+
+def _no_operation() -> Refusal:
+    return bad("an operation is a put, delete, delete_range, or a get or range without a revision")
+
+
+def transact(store: Store, queues: Queues | None, comparisons: object, then: object, otherwise: object) -> bytes:
+    """Carry out a transaction; gives the bytes of its TxnResult. No `queues` while the older release may replay the log."""
+    if type(comparisons) is not list or type(then) is not list or type(otherwise) is not list:
+        raise bad("a transaction is three lists: comparisons, operations, and operations otherwise")
+    count = len(comparisons) + len(then) + len(otherwise)
+    if count > TXN_OPERATIONS_MAX:
+        raise Refusal(TOO_LARGE, f"a transaction of {count} operations; at most {TXN_OPERATIONS_MAX}", TXN_OPERATIONS_MAX)
+    # Every comparison is checked before any decides, so that a malformed one is an error whatever the others give.
+    outcomes = [_holds(store, comparison) for comparison in comparisons]
+    succeeded = all(outcomes)
+    draft = Draft(store, queues)
+    operations = then if succeeded else otherwise
+    answers = [(operation[0], draft.run(operation)) for operation in operations if _is_operation(operation)]
+    revision = store.write(draft.changes.items())
+    results = [b"\x92" + pack(kind) + result_of(answer, revision) for kind, answer in answers]
+    head: bytes = pack(succeeded) + pack(revision)
+    return b"\x94\x00" + head + pack_pairs(results)
+
+
+def swap(store: Store, key: bytes, expected: object, value: object, lease: int) -> bytes:
+    """Carry out a compare-and-swap; gives the bytes of its SwapResult."""
+    draft = Draft(store)
+    current = store.records.get(key)
+    match expected:
+        case None | 0:
+            succeeded = current is None
+        case int():
+            succeeded = current is not None and fields(current)[2] == expected
+        case bytes():
+            succeeded = current is not None and fields(current)[0] == expected
+        case _:
+            raise bad("what a swap expects is a value, a mod revision, or nil for absent")
+    if succeeded and value is None:
+        draft.delete(key)
+    elif succeeded:
+        draft.put(key, checked_value(value), lease)
+    elif value is not None:
+        checked_value(value)
+    revision = store.write(draft.changes.items())
+    head: bytes = pack(succeeded) + pack(revision)
+    return b"\x94\x00" + head + pack_pair(key, draft.record(key))
+
+
+def _is_operation(operation: object) -> bool:
+    if type(operation) is not list or not operation or type(operation[0]) is not int:
+        raise bad("an operation is an array that begins with its number")
+    return True
+
+
+def _holds(store: Store, comparison: object) -> bool:
+    match comparison:
+        case [int(target), key, int(relation), (bytes() | int()) as operand] if target in _TARGETS and relation in _RELATIONS:
+            record = store.records.get(checked_key(key))
+        case _:
+            raise bad("a comparison is (target, key, relation, operand)")
+    if (target == Target.VALUE) != isinstance(operand, bytes):
+        raise bad("a value is compared with bytes, everything else with an integer")
+    if target == Target.VALUE and record is None:
+        return relation == Relation.NOT_EQUAL
+    held = _target(record, target)
+    match relation:
+        case Relation.EQUAL:
+            return held == operand
+        case Relation.NOT_EQUAL:
+            return held != operand
+        case Relation.LESS:
+            return held < operand  # type: ignore[operator]
+        case _:
+            return held > operand  # type: ignore[operator]
+
+
+def _target(record: bytes | None, target: int) -> bytes | int:
+    """What a comparison looks at; zeros for an absent key."""
+    value, created, modified, version, lease = (b"", 0, 0, 0, 0) if record is None else fields(record)
+    return (value, version, created, modified, lease)[target]
+
+
+_TARGETS = frozenset(Target)
+_RELATIONS = frozenset(Relation)

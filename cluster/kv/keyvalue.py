@@ -1,0 +1,346 @@
+"""The state machine of the key-value service: carries out commands and queries on the store.
+
+The rules: the state depends on the log alone. A caller's mistake is a result and changes nothing; anything unexpected in
+`apply` is raised, and the replica stops rather than diverge from the others.
+
+`apply` and `query` handle the plain put and the plain get without further calls, because nearly every request is one of them. Every
+other write of keys, but for the plain delete, is drafted first, see drafts.py.
+"""
+
+from collections.abc import Callable, Generator, Iterable, Iterator
+
+from msgpack import unpackb
+
+from quorate.cluster.kv import commands, queues
+from quorate.cluster.kv.answers import get_answer, range_answer, result_of
+from quorate.cluster.kv.commands import (
+    COMPACTED,
+    FUTURE_REVISION,
+    LEASE_EXISTS,
+    LEASE_NOT_FOUND,
+    LIMIT_REACHED,
+    OK,
+)
+from quorate.cluster.kv.drafts import Draft, swap, transact
+from quorate.cluster.kv.history import History
+from quorate.cluster.kv.leases import Deadlines, Lease, Leases
+from quorate.cluster.kv.limits import (
+    CHOSEN_LEASE_ID_MAX,
+    CHOSEN_LEASE_ID_MIN,
+    KEY_BYTES_MAX,
+    LEASE_TTL_MS_MAX,
+    LEASE_TTL_MS_MIN,
+    LEASES_MAX,
+    MALFORMED,
+    RANGE_ITEMS_MAX,
+    VALUE_BYTES_MAX,
+    Refusal,
+    bad,
+    checked_bound,
+    checked_key,
+    checked_number,
+    decoded,
+)
+from quorate.cluster.kv.locks import Rules
+from quorate.cluster.kv.prepared import finish, prepare
+from quorate.cluster.kv.records import SHARD_MASK
+from quorate.cluster.kv.snapshot import encoder, renumbered, restored
+from quorate.cluster.kv.store import Store, pack
+from quorate.cluster.replica.group_machine import UnknownCommands
+from quorate.cluster.replicated_log import OLDER_COMMANDS_VERSION
+from quorate.protocols.core import Entry, MemoryUse
+
+_PUT, _DELETE, _GET = commands.PUT, commands.DELETE, commands.GET
+
+KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
+"""The memory that a key takes beyond its name and record, that a lease takes, and that a key takes more if it has a lease."""
+
+NO_COMMAND = "not a command: unknown operation, or the wrong number or types of arguments"
+
+
+class KeyValueMachine:
+    """The StateMachine of the operations in commands.py. `deadlines` is the serving leader's view of the leases."""
+
+    newest_version = max(commands.VERSIONS.values())
+    older_version = OLDER_COMMANDS_VERSION
+
+    def __init__(self, rules: Rules | None = None) -> None:
+        self._rules = rules
+        self.on_prepared: Callable[[], None] | None = None
+        """Told of each branch that is prepared, so that somebody sees to it that it is finished."""
+        self.version: int | None = None
+        self._adopt(Store(rules))
+
+    version_of = staticmethod(commands.version_of)
+
+    @property
+    def revision(self) -> int:
+        """Of the last write applied here."""
+        return self.store.revision
+
+    @property
+    def history(self) -> History:
+        """What watches read."""
+        return self.store.history
+
+    @property
+    def leases(self) -> Leases:
+        return self.store.leases
+
+    def apply(self, entry: Entry) -> bytes:
+        try:
+            try:
+                command = unpackb(entry.data)
+            except MALFORMED:
+                raise bad("not a msgpack value") from None
+            if type(command) is list and len(command) == 3 and command[0] == _PUT:
+                _, key, value = command
+                if type(key) is bytes and 0 < len(key) <= KEY_BYTES_MAX and type(value) is bytes and len(value) <= VALUE_BYTES_MAX:
+                    if self._prepared:
+                        self.store.locks.check_write(key)
+                    result: bytes = pack((OK, self._put(key, value)))
+                    return result
+            if type(command) is list and len(command) == 2 and command[0] == _DELETE:
+                return self._delete(checked_key(command[1]))
+            return self._write(entry, command)
+        except Refusal as refusal:
+            return refusal.result
+
+    def query(self, query: bytes) -> bytes:
+        try:
+            asked = decoded(query)
+            if asked[0] == _GET and len(asked) == 2:
+                key = checked_key(asked[1])
+                store = self.store
+                return result_of(get_answer(key, store.records.shards[hash(key) & SHARD_MASK].get(key)), store.revision)
+            return self._read(asked)
+        except Refusal as refusal:
+            return refusal.result
+
+    def adds_data(self, command: bytes) -> bool:
+        try:
+            operation = unpackb(command)
+        except MALFORMED:
+            return True
+        match operation:
+            case [commands.TXN, _, list(then), list(otherwise)]:
+                return any(map(_adds_data, then + otherwise))
+            case _:
+                return _adds_data(operation)
+
+    def memory_use(self) -> MemoryUse:
+        store = self.store
+        keys = store.byte_count + KEY_OVERHEAD_BYTES * len(store.index)
+        leases = LEASE_OVERHEAD_BYTES * len(store.leases) + LEASED_KEY_OVERHEAD_BYTES * store.leases.key_count
+        return MemoryUse(keys + leases + store.locks.byte_count, store.history.sealed_bytes)
+
+    def due(self, now_ms: int, term: int) -> Iterable[bytes]:
+        return self.deadlines.overdue(now_ms, term)
+
+    def freeze(self) -> Callable[[], Iterator[bytes]]:
+        return encoder(self.store)
+
+    def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
+        store = Store(self._rules)
+        yield from restored(store, chunks)
+        replaced = self.store
+        self._adopt(store)
+        return replaced.free()
+
+    def begin_anew(self, index: int) -> None:
+        """Revisions go on from `index`; earlier ones are compacted, so that a watch of the old cluster's does not go on here."""
+        assert index >= self.store.revision, (index, self.store.revision)
+        self.store.revision, self.store.history = index, History(index)
+
+    def renumbering(self, index: int) -> "KeyValueMachine":
+        """A machine that only turns a restored state into that of `begin_anew(index)`, which is much faster than building it."""
+        return _EncodedKeys(index)
+
+    def _adopt(self, store: Store) -> None:
+        self.store = store
+        self.deadlines = Deadlines(store.leases)
+        self._queues = queues.Queues(store)
+        self._put = store.put
+        self._prepared = store.locks.branches
+
+    def _delete(self, key: bytes) -> bytes:
+        store = self.store
+        if self._prepared and key in store.records:
+            store.locks.check_write(key)
+        count = store.delete(key)
+        return _packed(OK, store.revision, count, False, ())
+
+    def _write(self, entry: Entry, command: object) -> bytes:
+        brought, in_force = commands.version_of(entry.data), self.version
+        if brought is None or (in_force is not None and brought > in_force):
+            if in_force:
+                raise UnknownCommands(f"the log has an operation that version {in_force} of the commands does not: {entry.data[:2]!r}")
+            raise bad(NO_COMMAND)
+        match command:
+            case [commands.TXN, comparisons, then, otherwise]:
+                has_queues = in_force is None or in_force >= queues.VERSION
+                return transact(self.store, self._queues if has_queues else None, comparisons, then, otherwise)
+            case [commands.PREPARE, id, began, reads, ranges, writes]:
+                result = prepare(self.store, id, began, reads, ranges, writes)
+                if self.on_prepared is not None:
+                    self.on_prepared()
+                return result
+            case [commands.FINISH, id, began, commit]:
+                return finish(self.store, id, began, commit)
+            case [commands.PUT | commands.DELETE | commands.DELETE_RANGE, *_]:
+                draft = Draft(self.store)
+                answer = draft.run(command)
+                return result_of(answer, self.store.write(draft.changes.items()))
+            case [commands.SWAP, key, expected, value, lease]:
+                return swap(self.store, checked_key(key), expected, value, checked_number(lease, "a lease id"))
+            case [commands.LEASE_GRANT, ttl_ms, id]:
+                return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"))
+            # Else written in a longer form, whose version is not seen: the older release refuses that with a result.
+            case [commands.LEASE_GRANT_TO, ttl_ms, id, bytes(owner)] if brought:
+                return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"), owner)
+            case [commands.LEASE_REVOKE, id]:
+                return self._end(self._lease(id))
+            case [commands.LEASE_EXPIRE, id, granted, term]:
+                lease = self._lease(id)
+                # Valid only for this grant of the lease, and in the term of the leader that proposed it.
+                if lease.granted != granted or entry.term != term:
+                    raise Refusal(LEASE_NOT_FOUND, f"the expiry is of another lease {id}, or another term's", lease.id)
+                return self._end(lease)
+            case [commands.COMPACT, revision]:
+                return self._compact(checked_number(revision, "a revision"))
+            case _:
+                raise bad(NO_COMMAND)
+
+    def _read(self, query: list[object]) -> bytes:
+        store = self.store
+        match query:
+            case [commands.GET, key, revision]:
+                key, revision = checked_key(key), self._at(revision)
+                return result_of(get_answer(key, store.record_at(key, revision)), store.revision)
+            case [commands.RANGE, start, end, limit, revision, int(flags)]:
+                start, end = checked_bound(start), checked_bound(end)
+                past = store.past(start, end, self._at(revision))
+                return result_of(range_answer(store, start, end, checked_number(limit, "a limit"), flags, past), store.revision)
+            case [commands.LEASE, id, with_keys]:
+                lease = self._lease(id)
+                keys = sorted(lease.keys) if with_keys else []
+                return _packed(OK, lease.id, lease.ttl_ms, len(lease.keys), keys)
+            case [commands.LEASES, after]:
+                after = checked_number(after, "a lease id")
+                ids = sorted(lease.id for lease in store.leases if lease.id > after)
+                return _packed(OK, ids[:RANGE_ITEMS_MAX], len(ids) > RANGE_ITEMS_MAX)
+            case [commands.PREPARED, str(after)]:
+                found = sorted(id for id in store.locks.branches if id > after)
+                return _packed(OK, found[:RANGE_ITEMS_MAX], len(found) > RANGE_ITEMS_MAX)
+            case [commands.STATS]:
+                history = store.history
+                sizes = (len(store.records), store.byte_count, len(store.leases), history.event_count, history.byte_count)
+                return _packed(OK, store.revision, history.compacted, *sizes)
+            case _:
+                raise bad("not a query: unknown operation, or the wrong number or types of arguments")
+
+    def _grant(self, index: int, ttl_ms: int, id: int, owner: bytes = b"") -> bytes:
+        leases = self.store.leases
+        if not LEASE_TTL_MS_MIN <= ttl_ms <= LEASE_TTL_MS_MAX:
+            raise bad(f"a TTL is {LEASE_TTL_MS_MIN} to {LEASE_TTL_MS_MAX} ms")
+        if id and not CHOSEN_LEASE_ID_MIN <= id <= CHOSEN_LEASE_ID_MAX:
+            raise bad(f"a lease id of your own is at least {CHOSEN_LEASE_ID_MIN}; smaller ones are the log's")
+        if leases.get(id) is not None:
+            raise Refusal(LEASE_EXISTS, f"lease {id} is alive; choose another id, or 0", id)
+        if len(leases) >= LEASES_MAX:
+            raise Refusal(LIMIT_REACHED, f"there are {LEASES_MAX} leases, the most there may be", LEASES_MAX)
+        assert id or index < CHOSEN_LEASE_ID_MIN, index
+        lease = Lease(id or index, ttl_ms, index, owner)
+        leases.add(lease)
+        return _packed(OK, lease.id, ttl_ms)
+
+    def _end(self, lease: Lease) -> bytes:
+        # Sorted, because the order of a set differs from process to process and the events would too.
+        keys = sorted(lease.keys)
+        self.store.locks.check_lease(lease.id, keys)
+        revision = self.store.write((key, None) for key in keys)
+        self.store.leases.remove(lease.id)
+        return _packed(OK, revision, len(keys))
+
+    def _compact(self, revision: int) -> bytes:
+        store = self.store
+        self._at(revision)
+        store.history.compact(max(revision, store.history.compacted))
+        return _packed(OK, store.revision, store.history.compacted)
+
+    def _lease(self, id: object) -> Lease:
+        lease = self.store.leases.get(checked_number(id, "a lease id"))
+        if lease is None:
+            raise Refusal(LEASE_NOT_FOUND, f"lease {id} has expired, was revoked, or was never granted")
+        return lease
+
+    def _at(self, revision: object) -> int:
+        """A revision that can be read; 0 is now."""
+        revision = checked_number(revision, "a revision")
+        store = self.store
+        if revision > store.revision:
+            raise Refusal(FUTURE_REVISION, f"revision {revision} does not exist yet; the last is {store.revision}", store.revision)
+        if 0 < revision < store.history.compacted:
+            oldest = store.history.compacted
+            raise Refusal(COMPACTED, f"revision {revision} is no longer kept; the oldest is {oldest}", oldest)
+        return revision
+
+
+def _adds_data(operation: object) -> bool:
+    match operation:
+        case [commands.SWAP, _, _, value, _]:
+            return value is not None
+        case [commands.PREPARE, _, _, _, _, list(writes)]:
+            return any(type(write) is not list or write[1:2] != [None] for write in writes)
+        case [number, *_]:
+            return number in (commands.PUT, commands.LEASE_GRANT, commands.LEASE_GRANT_TO, commands.PREPARE)
+        case _:
+            return True
+
+
+def is_coordination(command: bytes) -> bool:
+    """Returns whether the command grants a lease, or is a transaction that deletes a single key or puts one on a lease.
+
+    Locks, elections, service registrations and queue workers write nothing else. Deleting a range does not count: the producers of a
+    queue do that with each job that has an ID, and would leave no reserve for its workers."""
+    try:
+        operation = unpackb(command)
+    except MALFORMED:
+        return False
+    match operation:
+        case [commands.LEASE_GRANT | commands.LEASE_GRANT_TO, *_]:
+            return True
+        case [commands.TXN, _, list(then), list(otherwise)]:
+            return any(map(_is_transient, then + otherwise))
+    return False
+
+
+def _is_transient(operation: object) -> bool:
+    match operation:
+        case [commands.PUT, _, _, lease, int(flags)]:
+            return bool(lease or flags & commands.KEEP_LEASE)
+        case [commands.DELETE, *_]:
+            return True
+    return False
+
+
+def _packed(*fields: object) -> bytes:
+    result: bytes = pack(fields)
+    return result
+
+
+class _EncodedKeys(KeyValueMachine):
+    """Keeps its state as bytes, renumbered to `index`, because building a million keys only to encode them again takes seconds."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__()
+        self._index = index
+        self._parts: list[bytes] = []
+
+    def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
+        self._parts = list(renumbered(chunks, self._index))
+        yield
+        return iter(())
+
+    def freeze(self) -> Callable[[], Iterator[bytes]]:
+        return lambda: iter(self._parts)

@@ -1,0 +1,387 @@
+"""The key-value service of a node: methods beside commands and queries, which keep leases alive and serve watches.
+
+A lease is renewed first and confirmed after a read barrier: if another leader has meanwhile expired it, the barrier fails and the
+client gets no confirmation. Once an expiry is proposed, the answer waits until the log has decided.
+
+Events of watches are sent as they come. A client that does not read them delays only its own watches.
+"""
+
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from pydantic import BaseModel
+
+from quorate.cluster.http.samples import Sample
+from quorate.cluster.kv.commands import FutureRevision, compact, encode, error_of
+from quorate.cluster.kv.keyvalue import KeyValueMachine, is_coordination
+from quorate.cluster.kv.leases import Renewal
+from quorate.cluster.kv.limits import WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
+from quorate.cluster.kv.needs import claim, needs, of_using_lease, redacted, restricted, written_key
+from quorate.cluster.kv.watches import Watcher, WatchHub
+from quorate.cluster.node.services import HostingNode, Service
+from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.needs import ANY_USER, Need, Verb
+from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, Method, ServerConnection
+from quorate.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
+from quorate.protocols.core import Clock, HearsPrimary
+
+if TYPE_CHECKING:  # see quorate.cluster.node.services
+    from quorate.cluster.replica.replica import Replica
+
+PENDING_MAX = 10_000
+"""Keep-alives that wait for the outcome of an expiry; each lease has a client or two."""
+BLOCKED_POLL_S = 0.02
+"""How often it is checked whether the clients of blocked watches have taken what was sent."""
+PROGRESS_S = 1.0
+"""How often idle watches are sent the revision of a store that changes slowly."""
+PROGRESS_WATCHES_MAX = 1_000
+"""A group with more watches reports less often, so that it sends about this many batches per PROGRESS_S."""
+WATCHES_OF_USER_MAX = WATCHERS_MAX // 2
+"""So that one user cannot take the places of all others."""
+ID_MAX = (1 << 63) - 1
+GAUGES = {
+    "quorate_keys": "keys in the store",
+    "quorate_leases": "leases that have not ended",
+    "quorate_watches": "watches that clients have open at this node",
+}
+"""The metrics of each group, with their help."""
+
+TRIM_S = 5.0
+"""The timeout of a compaction for the storage quota."""
+
+
+class KeyValueService(Service):
+    """Keep-alives and watches of all groups of a node; made for a group when it is first asked for."""
+
+    name = "keyvalue"
+
+    @classmethod
+    def machine(cls) -> KeyValueMachine:
+        return KeyValueMachine()
+
+    def __init__(self, node: HostingNode, settings: BaseModel) -> None:
+        super().__init__(node, settings)
+        self._keep_alives: dict[str, KeepAlives] = {}
+        self._watching: dict[str, Watching] = {}
+
+    def methods(self) -> Mapping[str, Method]:
+        return {
+            "keep_alive": Method(self._keep_alive, (str, int), lambda group, id: of_using_lease(self.node.replica(group), id)),
+            "watch": Method(self._watch, (str, int, bytes), lambda group, _, request: (Need(Verb.READ, group, *_checked(request)[:2]),)),
+            "unwatch": Method(self._unwatch, (str, int), ANY_USER),
+            "watch_progress": Method(self._watch_progress, (str, int), ANY_USER),
+        }
+
+    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Need]:
+        return needs(replica, command)
+
+    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
+        return needs(replica, query)
+
+    written_key = staticmethod(written_key)
+    restricted = staticmethod(restricted)
+    redacted = staticmethod(redacted)
+
+    def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
+        return claim(replica, command, owner)
+
+    may_use_quota_reserve = staticmethod(is_coordination)
+
+    async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
+        assert isinstance(replica.machine, KeyValueMachine), replica.machine
+        revision = replica.machine.history.revision_to_keep(keep_bytes)
+        await replica.propose(encode(compact(revision)), timeout=TRIM_S)
+
+    def samples(self) -> Iterator[Sample]:
+        for replica in self.node.replicas:
+            machine, labels = replica.machine, {"group": replica.group}
+            if isinstance(machine, KeyValueMachine):
+                watching = self._watching.get(replica.group)
+                sizes = len(machine.store.records), len(machine.leases), 0 if watching is None else len(watching.hub)
+                for (name, text), size in zip(GAUGES.items(), sizes, strict=True):
+                    yield Sample(name, "gauge", text, labels, size)
+
+    def status(self, replica: "Replica") -> Mapping[str, object]:
+        machine = replica.machine
+        return {"keys": len(machine.store.records), "revision": machine.revision} if isinstance(machine, KeyValueMachine) else {}
+
+    def _keep_alive(self, connection: ServerConnection, id: int, group: str, lease: int) -> None:
+        keep_alives = self._keep_alives.get(group)
+        if keep_alives is None:
+            keep_alives = self._keep_alives[group] = KeepAlives(self.node.replica(group), self.node.clock)
+        keep_alives.keep_alive(connection, id, lease)
+
+    def _watch(self, connection: ServerConnection, id: int, group: str, watch_id: int, request: bytes) -> None:
+        self._watches(group).watch(connection, id, watch_id, request)
+
+    def _unwatch(self, connection: ServerConnection, id: int, group: str, watch_id: int) -> None:
+        self._watches(group).unwatch(connection, id, watch_id)
+
+    def _watch_progress(self, connection: ServerConnection, id: int, group: str, watch_id: int) -> None:
+        self._watches(group).progress(connection, id, watch_id)
+
+    def _watches(self, group: str) -> "Watching":
+        watching = self._watching.get(group)
+        if watching is None:
+            watching = self._watching[group] = Watching(self.node.replica(group))
+            if len(self._watching) == 1:
+                self.node.start(self._tick_watches())
+        return watching
+
+    async def _tick_watches(self) -> None:
+        while True:
+            await asyncio.sleep(PROGRESS_S)
+            for watching in self._watching.values():
+                watching.tick()
+
+
+def _machine_of(replica: "Replica") -> KeyValueMachine:
+    """BadRequest where this group replicates something else."""
+    if not isinstance(replica.machine, KeyValueMachine):
+        raise BadRequest(f"group {replica.group!r} holds no keys: its machine is {type(replica.machine).__name__}")
+    return replica.machine
+
+
+class KeepAlives:
+    """The keep-alives of one group."""
+
+    def __init__(self, replica: "Replica", clock: Clock) -> None:
+        self._replica = replica
+        self._machine = _machine_of(replica)
+        self._clock = clock
+        self._pending: list[tuple[ServerConnection, int, int]] = []
+        replica.on_applied.append(self._retry)
+        # Else they would wait for entries that are never applied here.
+        replica.on_failed.append(lambda reason: self._retry())
+
+    def keep_alive(self, connection: ServerConnection, id: int, lease: int) -> None:
+        """Replies with the TTL in ms that runs from when the request was taken in."""
+        replica = self._replica
+        if replica.failure:
+            raise Unavailable(f"{replica.node} stopped: {replica.failure}; mend the cause and restart the node")
+        if not replica.serving:
+            raise replica.not_leader()
+        match self._machine.deadlines.renew(lease, self._clock.now_ms(), replica.applier.term):
+            case Renewal.PENDING:
+                if len(self._pending) >= PENDING_MAX:
+                    raise Overloaded(f"{PENDING_MAX} keep-alives wait for the outcome of an expiry")
+                self._pending.append((connection, id, lease))
+            case Renewal.NOT_LEADING:
+                raise replica.not_leader()
+            case Renewal.RENEWED | Renewal.NOT_FOUND:
+                replica.read_for(connection, id, lambda: self._ttl_ms(lease), Consistency.LINEARIZABLE)
+
+    def _ttl_ms(self, lease: int) -> int:
+        found = self._machine.leases.get(lease)
+        if found is None:
+            raise LeaseNotFound(f"lease {lease} has expired, was revoked, or was never granted")
+        return found.ttl_ms
+
+    def _retry(self) -> None:
+        """More of the log is applied: perhaps the expiries that keep-alives wait for."""
+        pending, self._pending = self._pending, []
+        for connection, id, lease in pending:
+            try:
+                self.keep_alive(connection, id, lease)
+            except QuorateError as error:
+                connection.fail(id, error)
+
+
+class Watching:
+    """The watches of one group on this node."""
+
+    def __init__(self, replica: "Replica") -> None:
+        self._replica = replica
+        self._machine = _machine_of(replica)
+        self.hub = WatchHub(self._machine)
+        self._clients: dict[ServerConnection, _Client] = {}
+        self._blocked: dict[_Sink, None] = {}
+        self._loop = asyncio.get_running_loop()
+        self._advance_due = False
+        self._tick_count = 0
+        """Calls of `tick` since progress was last reported."""
+        self._may_roll_back = isinstance(replica.core, HearsPrimary)
+        replica.on_applied.append(self._advance)
+
+    def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes) -> None:
+        """Replies with the first revision that the watch will see; then notifications follow."""
+        start, end, from_revision, previous = _checked(request)
+        if not 0 <= watch_id <= ID_MAX:
+            raise BadRequest(f"watch id {watch_id} is out of range")
+        self._check_share(connection)
+        client = self._clients.get(connection)
+        if client is None:
+            client = self._clients[connection] = _Client({}, {})
+            connection.at_end.append(lambda: self._gone(connection))
+        if watch_id in client.beginning or watch_id in client.sinks:
+            raise BadRequest(f"watch id {watch_id} is in use on this connection")
+
+        def begin() -> int:
+            if client.beginning.get(watch_id) is not beginning:
+                raise BadRequest("the watch was ended before it began")
+            del client.beginning[watch_id]
+            revision = self._machine.revision
+            if from_revision > revision + 1:
+                raise FutureRevision(f"revision {from_revision} does not exist yet, the last one is {revision}", revision=revision)
+            sink = _Sink(self, connection, watch_id)
+            sink.watcher = self.hub.watch(start, end, from_revision, sink, previous=previous)
+            client.sinks[watch_id] = sink
+            self._soon()
+            return sink.watcher.cursor + 1
+
+        beginning = client.beginning[watch_id] = _Beginning(connection, client, watch_id)
+        # "From now on" must mean what every other client would call now, also on a node that lags; and a revision that is
+        # unknown here may exist elsewhere.
+        is_known = 0 < from_revision <= self._machine.revision + 1
+        try:
+            self._replica.read_for(beginning, id, begin, Consistency.LOCAL if is_known else Consistency.LINEARIZABLE)
+        except QuorateError:
+            client.beginning.pop(watch_id, None)
+            raise
+
+    def _check_share(self, connection: ServerConnection) -> None:
+        caller = connection.caller
+        if caller is None or len(self.hub) < WATCHES_OF_USER_MAX:
+            return
+        own = [client for other, client in self._clients.items() if other.caller is not None and other.caller.owner == caller.owner]
+        if sum(len(client.sinks) for client in own) >= WATCHES_OF_USER_MAX:
+            raise Overloaded(f"this user is at its limit of {WATCHES_OF_USER_MAX} watches at one node")
+
+    def unwatch(self, connection: ServerConnection, id: int, watch_id: int) -> None:
+        """Also ends a watch that has not begun yet."""
+        client = self._clients.get(connection)
+        if client is not None:
+            client.beginning.pop(watch_id, None)
+            sink = client.sinks.pop(watch_id, None)
+            if sink is not None:
+                self._forget(sink)
+        connection.reply(id, None)
+
+    def progress(self, connection: ServerConnection, id: int, watch_id: int) -> None:
+        client = self._clients.get(connection)
+        sink = client.sinks.get(watch_id) if client is not None else None
+        if sink is None:
+            raise BadRequest(f"no watch {watch_id} on this connection")
+        sink.watcher.progress()
+        self._soon()
+        connection.reply(id, None)
+
+    def _gone(self, connection: ServerConnection) -> None:
+        client = self._clients.pop(connection)
+        client.beginning.clear()
+        for sink in client.sinks.values():
+            self._forget(sink)
+
+    def _forget(self, sink: "_Sink") -> None:
+        sink.watcher.cancel()
+        self._release(sink)
+
+    def _soon(self) -> None:
+        if not self._advance_due:
+            self._advance_due = True
+            self._loop.call_soon(self._advance)
+
+    def _advance(self) -> None:
+        self._advance_due = False
+        if self.hub.advance():
+            self._soon()
+        if len(self.hub) and self.hub.is_progress_urgent:
+            self._report_progress()
+
+    def tick(self) -> None:
+        """Called every PROGRESS_S."""
+        # A failover of log shipping reuses the revisions of lost writes, and a watch that had passed them would skip their new changes.
+        if self._may_roll_back:
+            return
+        self._tick_count += 1
+        if self.hub.has_progress and self._tick_count * PROGRESS_WATCHES_MAX >= len(self.hub):
+            self._report_progress()
+
+    def _report_progress(self) -> None:
+        self._tick_count = 0
+        self.hub.report_progress()
+        self._advance()
+
+    def block(self, sink: "_Sink") -> None:
+        if not self._blocked:
+            self._loop.call_later(BLOCKED_POLL_S, self._unblock)
+        self._blocked[sink] = None
+
+    def _unblock(self) -> None:
+        """Resume those whose client has read at least half of what was unsent."""
+        for sink in [sink for sink in self._blocked if sink.connection.unsent_size < WRITE_HIGH_WATER // 2]:
+            self._blocked.pop(sink, None)
+            sink.watcher.resume()
+            self._soon()
+        if self._blocked:
+            self._loop.call_later(BLOCKED_POLL_S, self._unblock)
+
+    def end(self, sink: "_Sink") -> None:
+        self._clients[sink.connection].sinks.pop(sink.id, None)
+        self._release(sink)
+
+    def _release(self, sink: "_Sink") -> None:
+        self._blocked.pop(sink, None)
+        # The two refer to each other, and a node hardly ever collects such garbage (see runtime/node_process.py).
+        del sink.watcher
+
+
+class _Client(NamedTuple):
+    """The watches of one connection, by their ids."""
+
+    beginning: "dict[int, _Beginning]"
+    """Those that wait for their read barrier."""
+    sinks: "dict[int, _Sink]"
+
+
+class _Beginning:
+    """Takes the answer to a watch's read barrier. Responder."""
+
+    def __init__(self, connection: ServerConnection, client: _Client, watch_id: int) -> None:
+        self._connection = connection
+        self._client = client
+        self._watch_id = watch_id
+        self.defer = connection.defer
+        self.reply = connection.reply
+
+    @property
+    def takes_more(self) -> bool:
+        return self._connection.takes_more
+
+    def fail(self, request_id: int, error: QuorateError) -> None:
+        if self._client.beginning.get(self._watch_id) is self:
+            del self._client.beginning[self._watch_id]
+        self._connection.fail(request_id, error)
+
+
+class _Sink:
+    """Sends the events of one watch to its client."""
+
+    def __init__(self, watching: Watching, connection: ServerConnection, id: int) -> None:
+        self._watching = watching
+        self.connection = connection
+        self.id = id
+        self.watcher: Watcher
+
+    def deliver(self, batch: bytes) -> bool:
+        self.connection.notify("watch_events", [self.id, batch])
+        if self.connection.unsent_size < WRITE_HIGH_WATER:
+            return True
+        self._watching.block(self)
+        return False
+
+    def end(self, error: QuorateError) -> None:
+        self._watching.end(self)
+        self.connection.notify("watch_end", [self.id, to_wire(error)])
+
+
+def _checked(request: bytes) -> tuple[bytes, bytes, int, bool]:
+    try:
+        match decoded(request):
+            case [start, end, from_revision, bool(previous)]:
+                return checked_bound(start), checked_bound(end), checked_number(from_revision, "a revision"), previous
+            case _:
+                raise BadRequest("a watch is [start, end, from_revision, previous]")
+    except Refusal as refusal:
+        raise error_of(refusal.result) or BadRequest("not a watch") from None

@@ -1,0 +1,211 @@
+"""The rights that each operation on keys needs.
+
+The rules: whatever tells something of a key reads it, as comparisons and `previous` do. Both branches of a transaction count, whichever
+will run. A range counts whole, whatever its limit. What is not recognised needs all rights to the group.
+"""
+
+from ast import literal_eval
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgpack import unpackb
+
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.leases import Lease
+from quorate.cluster.kv.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX, MALFORMED, TXN_OPERATIONS_MAX
+from quorate.cluster.kv.store import pack
+from quorate.cluster.wire.needs import Need, NeedOfLease, Verb, audited
+from quorate.cluster.wire.rpc import Caller
+from quorate.errors import LeaseNotFound, Overloaded, TooLarge
+
+if TYPE_CHECKING:  # see quorate.cluster.node.services
+    from quorate.cluster.replica.replica import Replica
+
+READ, WRITE = Verb.READ, Verb.WRITE
+TAKES_PART = Need(WRITE, "_transactions")
+"""In distributed transactions. Who may write the coordinator's log decides about every branch anyway."""
+LEASES_OF_USER_MAX = LEASES_MAX // 2
+"""So that one user cannot take the places of all others."""
+
+_PLAIN_PUT = commands.encode(commands.put("", ""))[:3]
+"""So begins a put without options whose key is shorter than 256 bytes. The key's length follows, then the key."""
+_READS_OF_KEYS = tuple(commands.encode(query)[:2] for query in (commands.get("key"), commands.range("a", "b")))
+"""The beginnings of the common queries, which need no second decoding."""
+_LOCKED = commands.refusal(commands.LOCKED, "")[:2]
+"""The beginning of a result that reports a conflict with a prepared transaction."""
+_THE_KEY, _IS_LOCKED = "the key ", " is locked by "
+
+
+def needs(replica: "Replica", encoded: bytes) -> Iterable[Need]:
+    """Of a command or a query."""
+    group = replica.group
+    try:
+        return list(_of_operation(replica, unpackb(encoded)))
+    except MALFORMED:
+        return Need(READ, group), Need(WRITE, group)
+
+
+def written_key(command: bytes) -> bytes | None:
+    """That of a plain put, without decoding its value."""
+    return command[4 : 4 + command[3]] if command[:3] == _PLAIN_PUT and len(command) > 3 else None
+
+
+def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
+    """In place of the grant of a lease, one to this owner; until an upgrade is finished, leases have none."""
+    if not isinstance(machine := replica.machine, KeyValueMachine):
+        return None
+    with suppress(*MALFORMED):
+        match unpackb(encoded):
+            case [commands.LEASE_GRANT, ttl_ms, id] if (machine.version or 0) >= commands.VERSIONS[commands.LEASE_GRANT_TO]:
+                if machine.leases.counts[owner] >= LEASES_OF_USER_MAX:
+                    raise Overloaded(f"this user is at its limit of {LEASES_OF_USER_MAX} leases in one group")
+                return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
+    return None
+
+
+def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
+    """Makes the listing of a lease leave out the keys that the caller may not read.
+
+    Its rights were checked when the request arrived, but keys may be attached before it is answered, and an administrator may attach any
+    key to the caller's own lease."""
+    if query[:2] in _READS_OF_KEYS:
+        return query
+
+    def answer() -> bytes:
+        result = replica.machine.query(query)
+        match unpackb(result):
+            case [commands.OK, id, ttl_ms, count, keys]:
+                result = pack((commands.OK, id, ttl_ms, count, [key for key in keys if caller.may_read(replica.group, key)]))
+        return result
+
+    with suppress(*MALFORMED):
+        match unpackb(query):
+            case [commands.LEASE, *_]:
+                return answer
+    return query
+
+
+def redacted(group: str, result: bytes, caller: Caller) -> bytes:
+    """Removes the name of a locked key that the caller may not read, which deleting a range or revoking a lease can meet.
+
+    The state machine cannot leave it out: sessions store its results, so they must be the same on replicas of every release."""
+    if not result.startswith(_LOCKED):
+        return result
+    status, message, began = unpackb(result)
+    subject, _, rest = message.rpartition(_IS_LOCKED)
+    if not subject.startswith(_THE_KEY):
+        return result
+    try:
+        bounds = commands.single(literal_eval(subject.removeprefix(_THE_KEY)))
+    except (SyntaxError, ValueError, TypeError):  # The message has only the beginning of a long name.
+        bounds = b"", b""
+    return result if caller.may_read(group, *bounds) else commands.refusal(status, f"a key{_IS_LOCKED}{rest}", began)
+
+
+def of_using_lease(replica: "Replica", id: int) -> Iterator[Need]:
+    """To keep it alive, or tie a key to it. One from before there were users is for whoever may write all its keys."""
+    lease = _lease(replica, id)
+    if lease is not None and lease.owner:
+        yield Need(Verb.ADMINISTER, owner=lease.owner)
+    elif lease is not None:
+        yield from _of_keys_on(lease, WRITE, replica.group)
+
+
+def _of_operation(replica: "Replica", operation: object) -> Iterator[Need]:
+    """ValueError or TypeError if one of its rows is malformed."""
+    group = replica.group
+    match operation:
+        case [commands.TXN, list(comparisons), list(then), list(otherwise)]:
+            _check_count(comparisons, then, otherwise)
+            if not (comparisons or then or otherwise):
+                yield Need(READ, group, None)
+            for _, key, _, _ in comparisons:
+                yield Need.of_key(READ, group, key)
+            for step in then + otherwise:
+                yield from _of_step(replica, step)
+        case [commands.SWAP, bytes(key), _, _, int(lease)]:
+            yield from _of_writing(group, commands.single(key), commands.PREVIOUS)
+            yield from of_using_lease(replica, lease)
+        case [commands.LEASE_GRANT, *_]:
+            yield Need(WRITE, group, None)
+        case [commands.LEASE_GRANT_TO, *_]:
+            yield Need(Verb.ADMINISTER)
+        case [commands.LEASE_REVOKE | commands.LEASE_EXPIRE | commands.LEASE as number, int(id), *_]:
+            yield from _of_keys_on(_lease(replica, id), READ if number == commands.LEASE else WRITE, group)
+        case [commands.PREPARE, _, _, list(reads), list(ranges), list(writes)]:
+            _check_count(reads, ranges, writes)
+            yield TAKES_PART
+            for key, _ in reads:
+                yield Need.of_key(READ, group, key)
+            for start, end, _, _ in ranges:
+                yield from _of_step(replica, [commands.RANGE, start, end])
+            for key, value, lease in writes:
+                yield from _of_step(replica, [commands.PUT, key, value, lease, 0])
+        case [commands.FINISH | commands.PREPARED, *_]:
+            yield TAKES_PART
+        case [commands.COMPACT, revision]:
+            yield from audited(f"compact group {group} up to revision {revision!r:.20}")
+        case [commands.LEASES, _]:
+            yield Need(READ, group)
+        case [commands.STATS]:
+            yield Need(READ, group, None)
+        case _:
+            yield from _of_step(replica, operation)
+
+
+def _of_step(replica: "Replica", step: object) -> Iterator[Need]:
+    """Of what may stand alone or in a transaction."""
+    group = replica.group
+    match step:
+        case [commands.GET, bytes(key), *_]:
+            yield Need.of_key(READ, group, key)
+        case [commands.RANGE, bytes(start), bytes(end), *_]:
+            yield Need(READ, group, start, end)
+        case [commands.PUT, bytes(key), _] | [commands.DELETE, bytes(key)]:
+            yield Need.of_key(WRITE, group, key)
+        case [commands.PUT, bytes(key), _, int(lease), int(flags)]:
+            yield from _of_writing(group, commands.single(key), flags)
+            yield from of_using_lease(replica, lease)
+        case [commands.DELETE, bytes(key), int(flags)]:
+            yield from _of_writing(group, commands.single(key), flags)
+        case [commands.DELETE_RANGE, bytes(start), bytes(end), _, int(flags)]:
+            yield from _of_writing(group, (start, end), flags)
+        case _:
+            # Not raised: the other branch of a transaction may run, and its needs must count.
+            yield from (Need(READ, group), Need(WRITE, group))
+
+
+def _of_writing(group: str, bounds: tuple[bytes, bytes], flags: int) -> Iterator[Need]:
+    yield Need(WRITE, group, *bounds)
+    if flags & commands.PREVIOUS:
+        yield Need(READ, group, *bounds)
+
+
+def _of_keys_on(lease: Lease | None, verb: Verb, group: str) -> Iterable[Need]:
+    """Not of its owner. A lease of another user that has no key yet may get any."""
+    if lease is None or not (lease.keys or lease.owner):
+        return (Need(verb, group, None),)
+    bounds = [commands.single(key) for key in lease.keys] or [(b"", b"")]
+    return [NeedOfLease(verb, group, start, end, lease.owner) for start, end in bounds]
+
+
+def _lease(replica: "Replica", id: int) -> Lease | None:
+    """None for one that has ended: the log refuses that, or gives the result of the request's first attempt. One that may be granted
+    between now and the request's entry cannot be judged, so that is refused here."""
+    if not isinstance(replica.machine, KeyValueMachine):
+        return None
+    lease = replica.machine.leases.get(id)
+    if lease is None and id > replica.applier.index:
+        if not replica.serving:
+            raise replica.not_leader()
+        if id < CHOSEN_LEASE_ID_MIN:
+            raise LeaseNotFound(f"lease {id} was never granted")
+    return lease
+
+
+def _check_count(*lists: list[object]) -> None:
+    """Before the work of looking at each."""
+    if (count := sum(map(len, lists))) > TXN_OPERATIONS_MAX:
+        raise TooLarge(f"a transaction of {count} operations; at most {TXN_OPERATIONS_MAX}")

@@ -1,0 +1,188 @@
+"""Branches of distributed transactions in one store: validated and locked by one command, carried out or dropped by another.
+
+The rule: what is prepared can be committed whatever happens next, so all checks are made before. Both commands may be repeated, and come in
+any order; see locks.py for what is held meanwhile.
+"""
+
+from quorate.cluster.kv.commands import (
+    CHANGED,
+    LEASE_NOT_FOUND,
+    LIMIT_REACHED,
+    OK,
+    ROLLED_BACK,
+    TOO_LARGE,
+    BranchOutcome,
+    FinishResult,
+)
+from quorate.cluster.kv.limits import (
+    BRANCH_ID_LENGTH_MAX,
+    LEASE_KEYS_MAX,
+    PREPARED_BYTES_MAX,
+    PREPARED_ITEMS_MAX,
+    PREPARED_KEYS_MAX,
+    Refusal,
+    bad,
+    checked_bound,
+    checked_key,
+    checked_number,
+    checked_value,
+)
+from quorate.cluster.kv.locks import Branch, Outcomes
+from quorate.cluster.kv.store import Store, fields, make_record, pack
+
+_DONE: bytes = pack((OK,))
+
+
+def prepare(store: Store, id: object, began: object, reads: object, ranges: object, writes: object) -> bytes:
+    """Carry out PREPARE; gives the bytes of its result."""
+    id, began = _checked_id(id), checked_number(began, "the time at which a transaction began")
+    locks = store.locks
+    outcome = locks.outcomes.revision(id)
+    if id in locks.branches or (outcome is not None and outcome != Outcomes.ROLLED_BACK):
+        return _DONE
+    if outcome is not None:
+        raise Refusal(ROLLED_BACK, f"{id} was rolled back; begin the transaction again")
+    if began <= locks.outcomes.forgotten_rolled_back:
+        raise Refusal(ROLLED_BACK, f"the transaction of {id} began so long ago that it may have been rolled back; begin it again")
+    branch = _checked(began, reads, ranges, writes)
+    if locks.byte_count + branch.size > PREPARED_BYTES_MAX:
+        message = f"{len(locks.branches)} branches of transactions are prepared and not decided, the most that may be; finish them first"
+        raise Refusal(LIMIT_REACHED, message, PREPARED_BYTES_MAX)
+    if locks.rules.validates_reads():
+        _validate(store, branch)
+    for key, _ in branch.reads:
+        locks.check_read(key)
+    for start, end, *_ in branch.ranges:
+        locks.check_range(start, end)
+    for key, _, lease in branch.writes:
+        locks.check_write(key)
+        _check_lease(store, lease)
+    locks.add(id, branch)
+    return _DONE
+
+
+def finish(store: Store, id: object, began: object, commit: object) -> bytes:
+    """Carry out FINISH; gives the bytes of its FinishResult."""
+    id, began = _checked_id(id), checked_number(began, "the time at which a transaction began")
+    if type(commit) is not bool:
+        raise bad("a branch is committed or not: true or false")
+    locks = store.locks
+    branch = locks.remove(id)
+    if branch is not None:
+        revision = _write(store, branch) if commit else Outcomes.ROLLED_BACK
+        if commit or locks.rules.remembers_rollbacks():
+            locks.outcomes.add(id, began, revision)
+        return _packed(_result(revision))
+    if not commit and locks.outcomes.revision(id) is None and locks.rules.remembers_rollbacks():
+        locks.outcomes.add_rollback(id, began)
+    return _packed(outcome(store, id, began, commit=commit))
+
+
+def outcome(store: Store, id: str, began: int, *, commit: bool) -> FinishResult:
+    """What has become of a branch that is not prepared, and was to be committed or not."""
+    outcomes = store.locks.outcomes
+    revision = outcomes.revision(id)
+    if revision is not None:
+        return _result(revision)
+    if not commit:
+        return _result(Outcomes.ROLLED_BACK)
+    # Only what is prepared is ever decided to be committed: one that may have been forgotten was committed before.
+    return FinishResult(BranchOutcome.COMMITTED if began <= outcomes.forgotten_ended else BranchOutcome.UNKNOWN, 0)
+
+
+def _result(revision: int) -> FinishResult:
+    if revision == Outcomes.ROLLED_BACK:
+        return FinishResult(BranchOutcome.ROLLED_BACK, 0)
+    return FinishResult(BranchOutcome.COMMITTED, revision)
+
+
+def _packed(result: FinishResult) -> bytes:
+    packed: bytes = pack((OK, int(result.outcome), result.revision))
+    return packed
+
+
+def _write(store: Store, branch: Branch) -> int:
+    """All writes in one revision."""
+    match branch.writes:
+        case [(key, value, 0)] if value is not None:
+            return store.put(key, value)
+    revision = store.revision + 1
+    records = store.records
+    return store.write(
+        (key, None if value is None else make_record(value, revision, records.get(key), lease)) for key, value, lease in branch.writes
+    )
+
+
+def _validate(store: Store, branch: Branch) -> None:
+    """Refuse a branch that has read what is no longer so."""
+    for key, revision in branch.reads:
+        record = store.records.get(key)
+        if (0 if record is None else fields(record)[2]) != revision:
+            raise _changed(key)
+    looked_at = 0
+    for start, end, revision, count in branch.ranges:
+        looked_at += count
+        if looked_at > PREPARED_KEYS_MAX:
+            message = f"a transaction has read ranges of more than {PREPARED_KEYS_MAX} keys; read less, or with a limit"
+            raise Refusal(TOO_LARGE, message, PREPARED_KEYS_MAX)
+        # As many keys as then, and none changed since: so they are the same ones.
+        if store.index.count(start, end) != count:
+            raise _changed(start)
+        for key in store.index.ascending(start, end):
+            if fields(store.records[key])[2] > revision:
+                raise _changed(key)
+
+
+def _changed(key: bytes) -> Refusal:
+    return Refusal(CHANGED, f"others have changed {key!r:.80}, or keys from there on, since this transaction read it; begin it again")
+
+
+def _check_lease(store: Store, id: int) -> None:
+    """Refuse to prepare a key for a lease that has ended, or that is full."""
+    if not id:
+        return
+    lease = store.leases.get(id)
+    if lease is None:
+        raise Refusal(LEASE_NOT_FOUND, f"lease {id} has expired, was revoked, or was never granted", id)
+    if len(lease.keys) >= LEASE_KEYS_MAX:
+        raise Refusal(LIMIT_REACHED, f"lease {id} has {LEASE_KEYS_MAX} keys, the most there may be", LEASE_KEYS_MAX)
+
+
+def _checked_id(id: object) -> str:
+    if type(id) is not str or not 0 < len(id) <= BRANCH_ID_LENGTH_MAX:
+        raise bad(f"the id of a branch is text of 1 to {BRANCH_ID_LENGTH_MAX} characters")
+    return id
+
+
+def _checked(began: int, reads: object, ranges: object, writes: object) -> Branch:
+    if type(reads) is not list or type(ranges) is not list or type(writes) is not list:
+        raise bad("a branch is three lists: keys read, ranges read, and writes")
+    count = len(reads) + len(ranges) + len(writes)
+    if count > PREPARED_ITEMS_MAX:
+        message = f"a transaction with {count} keys and ranges in one group; at most {PREPARED_ITEMS_MAX}"
+        raise Refusal(TOO_LARGE, message, PREPARED_ITEMS_MAX)
+    branch = Branch(began, tuple(map(_read, reads)), tuple(map(_range, ranges)), tuple(map(_checked_write, writes)))
+    if len(writes) > 1 and len({key for key, _, _ in branch.writes}) < len(branch.writes):
+        raise bad("a branch writes each key once")
+    return branch
+
+
+def _read(read: object) -> tuple[bytes, int]:
+    match read:
+        case [key, revision]:
+            return checked_key(key), checked_number(revision, "a revision")
+    raise bad("a key that was read is [key, mod revision]")
+
+
+def _range(seen: object) -> tuple[bytes, bytes, int, int]:
+    match seen:
+        case [start, end, revision, count]:
+            return checked_bound(start), checked_bound(end), checked_number(revision, "a revision"), checked_number(count, "a count")
+    raise bad("a range that was read is [start, end, revision, count]")
+
+
+def _checked_write(write: object) -> tuple[bytes, bytes | None, int]:
+    match write:
+        case [key, value, lease]:
+            return checked_key(key), None if value is None else checked_value(value), checked_number(lease, "a lease id")
+    raise bad("a write is [key, value or nil, lease]")

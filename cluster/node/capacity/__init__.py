@@ -1,0 +1,1 @@
+"""Keeps a node within its memory, disk space and open files."""

@@ -1,0 +1,112 @@
+"""What a node does while its disk has less free space than `disk.reserve_mib`: it is low.
+
+The rules:
+- A low node goes on as a follower, and hands what it leads to a voter that is not low.
+- Where a majority of a group's voters is low, commands that add data are refused. All others go on, and snapshots free what they deleted.
+- Nothing of this is stored or replicated. A low node tells its peers at every check, and they forget it when it no longer does.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from quorate.cluster.config.settings import UNSAFE, NodeConfig
+from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.replica import Replica
+from quorate.errors import Overloaded, QuorateError
+from quorate.logs import logger
+from quorate.protocols.core import NodeId
+
+CHECK_S = 0.25
+"""A log that grows by 100 MiB a second takes a tenth of the default reserve in this time."""
+NOTICE_MS = 2_000
+"""How long a peer counts as low after it said so."""
+RECOVERED = 1.125
+"""Of the reserve: so much has to be free again, or the state would change with every small file."""
+HAND_OVER_S = 2.0
+HAND_OVER_PAUSE_S = 5.0
+"""Between two attempts. A group takes no writes during one, and a successor may refuse every time."""
+SNAPSHOT_PAUSE_S = 10.0
+"""Deletes free their space after two such pauses. A group that has not changed takes no snapshot."""
+
+
+class DiskReserve:
+    """`free_bytes`: None where it is not known."""
+
+    def __init__(self, node: HostingNode, config: NodeConfig, free_bytes: Callable[[], int | None]) -> None:
+        self.is_low = False
+        self._node = node
+        self._config = config
+        self._free_bytes = free_bytes
+        self._peers_low_until_ms: dict[NodeId, int] = {}
+        self._low: set[NodeId] = set()
+        """As of the last check; this node too."""
+        self._refusing: list[Replica] = []
+        self._remedies: list[asyncio.Task[None]] = []
+
+    def on_peer_low(self, peer: NodeId) -> None:
+        self._peers_low_until_ms[peer] = self._node.clock.now_ms() + NOTICE_MS
+
+    async def watch(self, tell_peers: Callable[[], None]) -> None:
+        """Until it is cancelled. `tell_peers`: that this node is low."""
+        while True:
+            self._check_disk()
+            if self.is_low:
+                tell_peers()
+            self._check_groups()
+            await asyncio.sleep(CHECK_S)
+
+    def _check_disk(self) -> None:
+        free, reserve = self._free_bytes(), self._config.disk.reserve_mib << 20
+        if free is None or self.is_low == (free < (reserve * RECOVERED if self.is_low else reserve)):
+            return
+        self.is_low = not self.is_low
+        log = logger().bind(data=str(self._config.data), free_mib=free >> 20, reserve_mib=reserve >> 20)
+        if self.is_low:
+            log.warning("low on disk", remedy="free space on its file system, or enlarge it")
+            self._remedies = [self._node.start(self._keep_handing_over()), self._node.start(self._keep_compacting())]
+        else:
+            log.info("no longer low on disk")
+            for task in self._remedies:
+                task.cancel()
+
+    def _check_groups(self) -> None:
+        now_ms = self._node.clock.now_ms()
+        self._low = {peer for peer, until_ms in self._peers_low_until_ms.items() if until_ms > now_ms}
+        if self.is_low:
+            self._low.add(self._node.name)
+        while self._refusing:
+            self._refusing.pop().restrict(None)
+        for replica in self._node.replicas if self._low else ():
+            voters = replica.core.configuration.voters
+            if len(low := voters & self._low) > len(voters) // 2:
+                replica.restrict(partial(_refuse_new_data, replica, ", ".join(sorted(low))))
+                self._refusing.append(replica)
+
+    async def _keep_handing_over(self) -> None:
+        await asyncio.sleep(3 * CHECK_S)  # equal disks fill together: hear first who else is low
+        while self._config.engine not in UNSAFE:  # there an operator chooses the primary
+            await asyncio.gather(*(self._hand_over(replica) for replica in self._node.replicas if replica.is_leader))
+            await asyncio.sleep(HAND_OVER_PAUSE_S)
+
+    async def _hand_over(self, replica: Replica) -> None:
+        status = replica.core.status
+        for name, progress in status.progress.items():
+            if name in status.configuration.voters - self._low and progress.recently_active and progress.caught_up:
+                with suppress(QuorateError):
+                    await replica.transfer(name, timeout=HAND_OVER_S)
+                    return
+
+    async def _keep_compacting(self) -> None:
+        """Snapshots are otherwise taken when the log has grown, and it hardly does while writes are refused."""
+        while True:
+            await asyncio.sleep(SNAPSHOT_PAUSE_S)
+            for replica in list(self._refusing):
+                with suppress(QuorateError, OSError):
+                    await replica.snapshots.free_space(self._free_bytes() or 0)
+
+
+def _refuse_new_data(replica: Replica, low: str, envelope: bytes) -> None:
+    if replica.command_that_adds_data(envelope) is not None:
+        raise Overloaded(f"low on disk: {low}. New data is refused until there is room; deletes go on. See `quorate status`")

@@ -1,0 +1,291 @@
+"""The storage quota, which keeps the state of all groups within a node's memory.
+
+Every node hosts every group, so a leader measures the whole store locally and enforces the smallest quota of the voters. Nothing of this is
+stored or replicated. The rules:
+- Once the data has reached the quota, commands that add data are refused. Coordination (locks, leases, queue workers) may use a small
+  reserve above it, because those commands are how applications remove data.
+- History yields to data. The leaders trim it to a fraction of what the data leaves free, so a delete always frees memory.
+- Proposals in flight and the log since the last snapshot are in memory too, and are bounded in proportion to the quota. When they or
+  untrimmed history are in the way, a write is refused only for a moment, and the client retries it.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from quorate.cluster.config.settings import NodeConfig, is_loopback
+from quorate.cluster.node.capacity.memory_limits import MemoryLimit
+from quorate.cluster.node.monitoring.metrics import Reading
+from quorate.cluster.node.services import HostingNode, Service
+from quorate.cluster.replica.applying import ENTRY_BYTES
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replica.request_handling import AdmissionControl
+from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.wire.tcp import split_address
+from quorate.errors import Overloaded, QuorateError
+from quorate.logs import logger
+from quorate.protocols.core import MeasuredMachine, MemoryUse, NodeId
+
+MIB = 1 << 20
+PROCESS_BYTES = 128 * MIB
+"""The memory that the default quota leaves to the interpreter, its libraries, thread stacks and connection buffers."""
+MEMORY_PER_QUOTA = 4
+"""A node that installs a snapshot holds the store twice. The log and the allocator's fragmentation take up to as much again."""
+DEFAULT_BYTES_MIN = 16 * MIB
+
+RESERVE_SHARE = 1 / 16
+"""The fraction of the quota that coordination commands may add to a full store."""
+HISTORY_SHARE = 1 / 4
+"""The fraction of the unused quota that history may take."""
+TRIMMED_SHARE = 3 / 4
+"""History is trimmed to this fraction of its budget, so that the next trim is not due at once."""
+
+IN_FLIGHT_SHARE, SNAPSHOT_SHARE, KEPT_LOG_SHARE, SEGMENT_SHARE = 1 / 16, 1 / 2, 1 / 4, 1 / 8
+"""Fractions of the working memory: for proposals in flight, the log that starts a snapshot, the log kept below snapshots, a segment."""
+WORKING_BYTES_MIN = 32 * MIB
+"""The working memory equals the quota, but a tiny quota must not throttle the cluster."""
+
+CHECK_S = 1.0
+"""The interval of checks while little is written."""
+UNMEASURED_SNAPSHOT_S = 10.0
+"""While the quota is exceeded, a state machine that cannot report its size is measured by a snapshot this often."""
+
+
+class Limit(NamedTuple):
+    """A node's quota and where it comes from. A size of 0 means that there is no quota."""
+
+    size_bytes: int
+    source: str
+
+
+def own_limit(config: NodeConfig, memory: Iterable[MemoryLimit]) -> Limit:
+    """Returns the configured quota, or else the default for the tightest of the memory limits."""
+    if config.store.quota_mib is not None:
+        return Limit(config.store.quota_mib * MIB, "store.quota_mib")
+    host = _machine(config.peer_address)
+    node_count = 1 + sum(_machine(member.peer) == host for name, member in config.members.items() if name != config.node)
+    limits = []
+    for limit in memory:
+        sharing = node_count if limit.is_shared else 1
+        size = max(DEFAULT_BYTES_MIN, (limit.size_bytes // sharing - PROCESS_BYTES) // MEMORY_PER_QUOTA // MIB * MIB)
+        limits.append(Limit(size, f"{limit.source} of {limit.size_bytes // MIB} MiB{f' for {sharing} nodes' if sharing > 1 else ''}"))
+    return min(limits, default=Limit(0, "unknown memory"))
+
+
+def _machine(address: str) -> str:
+    """Returns a name that is equal for addresses that are known to be on one machine."""
+    return "localhost" if is_loopback(address) else split_address(address)[0]
+
+
+def with_bounded_log(config: NodeConfig, limit: Limit) -> NodeConfig:
+    """Lowers the log's settings to what a small quota leaves room for. Recovery and the rewriting of idle groups read whole segments."""
+    if not limit.size_bytes:
+        return config
+    working_mib = max(limit.size_bytes, WORKING_BYTES_MIN) // MIB
+    bounded = {
+        "keep_mib": min(config.log.keep_mib, int(working_mib * KEPT_LOG_SHARE / (1 + len(config.groups)))),
+        "segment_mib": min(config.log.segment_mib, int(working_mib * SEGMENT_SHARE)),
+    }
+    return config.model_copy(update={"log": config.log.model_copy(update=bounded)})
+
+
+@dataclass(slots=True)
+class _Group:
+    """The last measurement of one group."""
+
+    replica: Replica
+    service: Service
+    machine: MeasuredMachine | None
+    measured_at: tuple[int, ...] = ()
+    data_bytes: int = 0
+    history_bytes: int = 0
+    log_bytes: int = 0
+    trimming: asyncio.Task[None] | None = None
+
+    def measure(self) -> bool:
+        """Returns whether anything has changed since the last call."""
+        applied, snapshots = self.replica.applier.index, self.replica.snapshots
+        if self.measured_at == (now := (applied, snapshots.index, snapshots.uncovered_bytes)):
+            return False
+        self.measured_at = now
+        self.data_bytes, self.history_bytes = self.machine.memory_use() if self.machine is not None else MemoryUse(snapshots.size)
+        self.log_bytes = snapshots.uncovered_bytes + ENTRY_BYTES * max(0, applied - snapshots.index)
+        return True
+
+
+class Quota(AdmissionControl):
+    """Measures the store of one node, and admits or refuses the proposals of the groups that it leads."""
+
+    def __init__(self, node: HostingNode, own: Limit, peer_limits: Callable[[], Mapping[NodeId, int]]) -> None:
+        """`peer_limits` returns the quotas in bytes that the peers have announced."""
+        self.own = own
+        self.limit_bytes = own.size_bytes
+        """The smallest quota of this node and the voters; 0 if none of them has one."""
+        self.limiting_node = node.name
+        self._node = node
+        self._log = logger()
+        self._peer_limits = peer_limits
+        self._groups: dict[str, _Group] = {}
+        self._data_bytes = self._history_bytes = self._log_bytes = 0
+        self._unchecked_bytes = 0
+        self._was_exceeded = False
+        self._reserve_start_bytes: int | None = None
+        """The least data that a coordination command has found since the quota was exceeded."""
+        self._next_unmeasured_snapshot_ms = 0
+
+    def add(self, replica: Replica, service: Service) -> None:
+        """Puts a hosted group under the quota. `service` owns the group's state machine."""
+        self._groups[replica.group] = _Group(replica, service, replica.machine if isinstance(replica.machine, MeasuredMachine) else None)
+        replica.admission = self
+
+    @property
+    def used_bytes(self) -> int:
+        """The memory that the data and the history of all groups take."""
+        self._measure()
+        return self._data_bytes + self._history_bytes
+
+    @property
+    def is_exceeded(self) -> bool:
+        self._measure()
+        return 0 < self.limit_bytes <= self._data_bytes
+
+    def status(self) -> dict[str, object]:
+        limit = {"quota_bytes": self.limit_bytes, "quota_node": self.limiting_node}
+        return limit | {"store_bytes": self.used_bytes, "is_over_quota": self.is_exceeded}
+
+    def readings(self) -> Iterable[Reading]:
+        yield "store_bytes", {}, self.used_bytes
+        yield "store_quota_bytes", {}, self.limit_bytes
+        yield "store_quota_exceeded", {}, self.is_exceeded
+        for name, group in self._groups.items():
+            yield "group_data_bytes", {"group": name}, group.data_bytes
+            yield "group_history_bytes", {"group": name}, group.history_bytes
+            yield "group_log_bytes", {"group": name}, group.log_bytes
+
+    # Admission.
+
+    def admit(self, group: str, command: bytes, size: int) -> None:
+        if self._measure():
+            self._make_room()
+            self._note_change()
+        limit, service = self.limit_bytes, self._groups[group].service
+        if self._data_bytes + self._history_bytes + self.in_flight_bytes + size > limit and service.may_use_quota_reserve(command):
+            limit = self._limit_with_reserve(self._groups[group].replica)
+        if self._data_bytes >= limit:
+            raise Overloaded(
+                f"the storage quota is exceeded: the data takes {self._data_bytes / MIB:,.1f} MiB, and the quota of {self.limiting_node} "
+                f"is {self.limit_bytes // MIB:,} MiB; delete data, or raise store.quota_mib",
+                quota_bytes=self.limit_bytes,
+            )
+        room = self._room(limit)
+        # A single write may overshoot, or one that is larger than the room could never be admitted.
+        if room <= 0 or (self.in_flight_bytes and self.in_flight_bytes + size > room):
+            raise Overloaded(f"{self._node.name} is freeing memory to stay within its storage quota; retry after a pause")
+
+    def _limit_with_reserve(self, replica: Replica) -> int:
+        """The reserve lies on top of the data, which is far above the quota after an upgrade or a move to a smaller machine."""
+        start = max(self.limit_bytes, min(self._data_bytes, self._reserve_start_bytes or self._data_bytes))
+        if self._was_exceeded and replica.serving:  # A new leader may have yet to apply its log.
+            self._reserve_start_bytes = start
+        return start + int(self.limit_bytes * RESERVE_SHARE)
+
+    def on_applied(self, size: int) -> None:
+        # Growth through other leaders must use up the room too, so that the next proposal leads to a measurement.
+        self.in_flight_bytes += size
+        self._unchecked_bytes += size
+        if self._unchecked_bytes > self._working_bytes * IN_FLIGHT_SHARE:
+            self._check()
+
+    @property
+    def _working_bytes(self) -> int:
+        return max(self.limit_bytes, WORKING_BYTES_MIN)
+
+    def _room(self, limit: int) -> int:
+        """Returns the memory that proposals in flight may take."""
+        working = self._working_bytes
+        return min(limit - self._data_bytes - self._history_bytes, working - self._log_bytes, int(working * IN_FLIGHT_SHARE))
+
+    # Measuring, and freeing memory.
+
+    async def watch(self) -> None:
+        """Runs until it is cancelled."""
+        self._log.info("storage quota", quota_mib=self.own.size_bytes // MIB, source=self.own.source)
+        while True:
+            self._check()
+            await asyncio.sleep(CHECK_S)
+
+    def _check(self) -> None:
+        self._unchecked_bytes = 0
+        self._find_limit()
+        if not self._measure():
+            self._count_in_flight()  # The limit may have changed, and proposals may have timed out.
+        self._make_room()
+        self._note_change()
+
+    def _find_limit(self) -> None:
+        voters = self._node.replica(DEFAULT_GROUP).core.configuration.voters
+        limits = [(self.own.size_bytes, self._node.name), *((size, peer) for peer, size in self._peer_limits().items() if peer in voters)]
+        self.limit_bytes, self.limiting_node = min((each for each in limits if each[0]), key=lambda each: each[0], default=limits[0])
+
+    def _measure(self) -> bool:
+        """Brings the totals up to date, and returns whether they have changed."""
+        groups = self._groups.values()
+        if not [group for group in groups if group.measure()]:
+            return False
+        self._data_bytes = sum(group.data_bytes for group in groups)
+        self._history_bytes = sum(group.history_bytes for group in groups)
+        self._log_bytes = sum(group.log_bytes for group in groups)
+        self._count_in_flight()
+        return True
+
+    def _count_in_flight(self) -> None:
+        self.in_flight_bytes = sum(group.replica.applier.waiting_bytes for group in self._groups.values())
+        self.in_flight_bytes_max = self._room(self.limit_bytes) if self.limit_bytes else float("inf")
+
+    def _make_room(self) -> None:
+        """Starts the snapshots and the trimming of history that are due."""
+        if not self.limit_bytes:
+            return
+        groups = self._groups.values()
+        if self._log_bytes > self._working_bytes * SNAPSHOT_SHARE:
+            for group in groups:
+                if group.log_bytes * len(groups) >= self._log_bytes:
+                    group.replica.snapshots.take_soon()
+        budget = max(0, self.limit_bytes - self._data_bytes) * HISTORY_SHARE
+        if self._history_bytes > budget:
+            keep_bytes = fair_share([group.history_bytes for group in groups], int(budget * TRIMMED_SHARE))
+            for group in groups:
+                if group.history_bytes > keep_bytes and group.replica.serving and (group.trimming is None or group.trimming.done()):
+                    group.trimming = self._node.start(_trim(group, keep_bytes))
+        if self._data_bytes >= self.limit_bytes and self._node.clock.now_ms() >= self._next_unmeasured_snapshot_ms:
+            self._next_unmeasured_snapshot_ms = self._node.clock.now_ms() + int(UNMEASURED_SNAPSHOT_S * 1000)
+            for group in groups:
+                if group.machine is None and not group.replica.group.startswith(OWN_GROUP):
+                    group.replica.snapshots.take_soon()
+
+    def _note_change(self) -> None:
+        if self._was_exceeded == self.is_exceeded:
+            return
+        self._was_exceeded, self._reserve_start_bytes = self.is_exceeded, None
+        log = self._log.bind(data_mib=self._data_bytes // MIB, quota_mib=self.limit_bytes // MIB, quota_of=self.limiting_node)
+        if self._was_exceeded:
+            log.warning("storage quota exceeded", remedy="writes that add data are refused: delete data, or raise store.quota_mib")
+        else:
+            log.info("storage quota no longer exceeded")
+
+
+async def _trim(group: _Group, keep_bytes: int) -> None:
+    with suppress(QuorateError):  # The next check tries again, here or at the next leader.
+        await group.service.trim_history(group.replica, keep_bytes)
+
+
+def fair_share(sizes: Iterable[int], budget: int) -> int:
+    """Returns the largest cap under which the sizes fit into the budget, so that a busy group does not cost quiet ones their history."""
+    ordered = sorted(sizes)
+    for index, size in enumerate(ordered):
+        if size * (len(ordered) - index) > budget:
+            return budget // (len(ordered) - index)
+        budget -= size
+    return ordered[-1]

@@ -1,0 +1,236 @@
+"""The groups that a node hosts, with one log, one scheduler and one connection to each peer.
+
+Every group begins with the members of the bootstrap, or those that it was founded with (own_groups.py), and has members, terms and a state
+machine of its own from then on. The default group says who belongs to the cluster, and so who may connect (handshake.py). All of them
+guard themselves against disks that they do not know.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import replace
+from random import Random
+
+from quorate.cluster.config.settings import GROUPS_MAX, NodeConfig
+from quorate.cluster.node.environment import Environment
+from quorate.cluster.node.own_groups import OwnGroups
+from quorate.cluster.node.services import make_machine
+from quorate.cluster.peers.peers import GroupTransport, PeerNetwork
+from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replica.snapshotting import ReplicaSnapshots
+from quorate.cluster.replica.turns import TurnScheduler
+from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.errors import LogFailed
+from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.snapshots import SnapshotStore
+from quorate.errors import ProtocolError
+from quorate.logs import logger
+from quorate.protocols.core import COUNTER_MAX, Clock, Configuration, InvalidMessage, Message, NodeId, Recovered
+
+HAND_OVER_S = 2.0
+"""How long a stopping leader waits for its successors."""
+
+
+class Hosting:
+    """Makes the groups, starts them together, and takes to each what is for it."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        environment: Environment,
+        directory: DataDirectory,
+        journal: Journal,
+        clock: Clock,
+        scheduler: TurnScheduler,
+        start: Callable[[Coroutine[object, object, None]], None],
+        groups: dict[str, Replica],
+        on_members: Callable[[Configuration], None],
+    ) -> None:
+        """`start` runs a coroutine in the node's task group; `on_members` is told whom the default group names."""
+        self._config = config
+        self._environment = environment
+        self._directory = directory
+        self._journal = journal
+        self._held_back: dict[str, int] = {}
+        """Bytes of log that a group kept when it took a snapshot for that reason, for as long as they grow."""
+        journal.on_held_back = self._on_held_back
+        self._clock = clock
+        self._scheduler = scheduler
+        self._start = start
+        self._groups = groups
+        self._on_members = on_members
+        self._own = OwnGroups(config, directory, start, self._make_recovered, self._begin)
+        self.on_hosted: Callable[[Replica], None] = lambda replica: None
+        """Told of each replica once it runs."""
+        self.on_upgraded: Callable[[], None] = lambda: None
+        """Told when the log of a group has the version of this release."""
+        self._network: PeerNetwork
+        self._log = logger()
+        self.unknown: dict[str, None] = {}
+        """Groups that peers speak of and that this node does not host."""
+        journal.on_failed = self._on_log_failed
+
+    def connect(self, network: PeerNetwork) -> None:
+        self._network = network
+
+    async def host(self, initial: Configuration, recovered: Recovered) -> None:
+        """The default group from its beginnings, and all others from theirs."""
+        made = [await self._make(DEFAULT_GROUP, initial, recovered)]
+        for group in self._config.groups:
+            if group not in self._own.names:
+                made.append(await self._make_recovered(group, self._directory.bootstrap or Configuration()))
+                await asyncio.sleep(0)
+        made += await self._own.recorded()
+        if left := [name for name in self._journal.names if name != DEFAULT_GROUP and name not in self._config.groups]:
+            self._log.warning("groups in the log that the configuration does not name: kept, but not hosted", groups=left)
+        self._begin(made)
+        self._own.serve()
+
+    async def _make_recovered(self, group: str, initial: Configuration) -> Replica:
+        return await self._make(group, initial, self._journal.group(group).load())
+
+    async def _make(self, group: str, initial: Configuration, recovered: Recovered) -> Replica:
+        config, environment, directory = self._config.of_group(group), self._environment, self._directory
+        log = self._journal.group(group)
+        snapshots = SnapshotStore(
+            directory.snapshots_path(group),
+            files=directory.files,
+            marked=lambda: log.marked,
+            beside=environment.in_background,
+            rng=environment.rng,
+        )
+        transport = GroupTransport(self._network, group)
+        core = environment.make_core(
+            config, initial, Random(environment.rng.getrandbits(64)), directory.incarnation, replace(recovered, storage=directory.storage)
+        )
+        inner = make_machine(config.machine)
+        machine = self._own.default_machine(inner, self._present_members) if group == DEFAULT_GROUP else GroupMachine(inner)
+        machine.is_upgraded, machine.on_upgraded = lambda: directory.is_upgraded, self.on_upgraded
+        work = ReplicaSnapshots(snapshots, transport, self._start, config.log.snapshot_mib << 20)
+        replica = Replica(
+            group,
+            config.node,
+            directory,
+            initial,
+            core,
+            log,
+            transport,
+            self._clock,
+            machine,
+            work,
+            self._scheduler,
+            environment.work_s,
+            # By chance, not from 1: where this directory was put back to an older copy, its last life had the same incarnation.
+            environment.rng.randint(1, COUNTER_MAX // 2),
+        )
+        entries = recovered.entries
+        await work.attach(replica, recovered.snapshot, sum(len(entry.data) for entry in entries), entries[-1].index if entries else 0)
+        replica.on_configuration.append(lambda: self._on_configuration(replica))
+        replica.on_failed.append(self._on_failed)
+        return replica
+
+    def _on_held_back(self, sizes: dict[str, int]) -> None:
+        """All groups share the log, so one that writes little keeps on the disk all that the others write. It takes a snapshot once that
+        is more than the snapshots would write; and where its engine has made no use of that one, again once that has doubled."""
+        replicas = [self._groups[group] for group in sizes if group in self._groups]
+        least = max(self._config.log.snapshot_mib << 20, sum(replica.snapshots.size for replica in replicas))
+        self._held_back = {group: size for group, size in self._held_back.items() if sizes.get(group, 0) > size}
+        for replica in replicas:
+            if sizes[replica.group] >= max(least, 2 * self._held_back.get(replica.group, 0)):
+                self._held_back[replica.group] = sizes[replica.group]
+                replica.snapshots.take_soon()
+
+    def _begin(self, made: list[Replica]) -> None:
+        """All at once: a hello speaks for every group."""
+        self._groups.update((replica.group, replica) for replica in made)
+        if len(made) > 1:
+            self._network.groups_known()
+        self._on_configuration(made[0])
+        for replica in made:
+            replica.start()
+            if self._journal.failed is not None:
+                # Before there was anybody to tell.
+                replica.fail(self._journal.failed)
+            self.on_hosted(replica)
+
+    @property
+    def absent(self) -> list[str]:
+        """Groups of services that this node is going to host, and does not host yet."""
+        return [group for group in self._own.expected if group not in self._groups]
+
+    def _present_members(self) -> Configuration:
+        """Of the default group, as far as they are decided."""
+        return self._groups[DEFAULT_GROUP].applier.configuration
+
+    def configuration(self) -> Configuration:
+        """Of the default group; empty before it is there."""
+        replica = self._groups.get(DEFAULT_GROUP)
+        return replica.core.configuration if replica is not None else Configuration()
+
+    def further_configurations(self) -> Mapping[str, Configuration]:
+        return {name: replica.core.configuration for name, replica in self._groups.items() if name != DEFAULT_GROUP}
+
+    def _on_configuration(self, replica: Replica) -> None:
+        is_default = replica.group == DEFAULT_GROUP
+        if is_default:
+            self._on_members(replica.core.configuration)
+        else:
+            self._network.group_changed(replica.group, replica.core.configuration)
+        peers: dict[NodeId, str] = {}
+        for configuration in (*self.further_configurations().values(), self.configuration()):
+            peers.update((member.name, member.peer_address) for member in configuration.members)
+        self._network.connect(peers)
+        if is_default:
+            self._network.configuration_changed()
+
+    def on_message(self, group: str, sender: NodeId, message: Message) -> None:
+        replica = self._groups.get(group)
+        if replica is not None:
+            try:
+                replica.receive(sender, message)
+            except InvalidMessage as problem:
+                self._log.warning(
+                    "closes the connection of a peer that breaks the engine's rules",
+                    group=group,
+                    peer=sender,
+                    message=type(message).__name__,
+                    problem=str(problem),
+                    remedy="see whether its data was lost or restored from a copy, and whether it runs this version",
+                )
+                raise ProtocolError(f"{type(message).__name__}: {problem}") from None
+        elif group in self._own.names:
+            pass  # founded, and soon hosted here too
+        elif self._groups and group not in self.unknown and len(self.unknown) < GROUPS_MAX:
+            self.unknown[group] = None
+            self._log.warning(
+                "a peer speaks of a group that is not hosted here",
+                group=group,
+                peer=sender,
+                remedy="install the service that brings it here too, and restart the node"
+                if group.startswith(OWN_GROUP)
+                else "name it under `groups` in this node's configuration and restart the node, or take it out of the peer's",
+            )
+
+    def on_lost(self, peer: NodeId) -> None:
+        for replica in self._groups.values():
+            replica.driver.unreachable(peer)
+
+    def _on_log_failed(self, problem: LogFailed) -> None:
+        """The groups share the log: none of them can promise anything any more."""
+        for replica in self._groups.values():
+            replica.fail(problem)
+
+    def _on_failed(self, reason: str) -> None:
+        """A replica stopped for good. With the last one: break with the peers, so that they need no timeout to see it."""
+        if all(replica.failure for replica in self._groups.values()):
+            self._log.error("this node no longer takes part", reason=reason, remedy="mend the cause and restart the node")
+            self._start(self._network.close())
+
+    async def stop(self) -> None:
+        """Hand over what this node leads, then stop."""
+        self._own.stop()
+        replicas = list(self._groups.values())
+        await asyncio.gather(*(replica.hand_over(HAND_OVER_S, self._network.is_up) for replica in replicas))
+        for replica in replicas:
+            replica.stop()

@@ -1,0 +1,1 @@
+"""What a node reports about itself: status, readiness, metrics and recent activity."""

@@ -1,0 +1,161 @@
+"""The last ten minutes of one node, in memory, for the dashboard's charts and alarms.
+
+Time is divided into slots of the wall clock, so that the points of different nodes line up. A node that is down or paused records no
+point, which the charts show as a gap.
+"""
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from operator import sub
+from typing import NamedTuple
+
+from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.wire.meters import RequestMeters
+from quorate.cluster.wire.needs import OPERATOR
+from quorate.cluster.wire.rpc import Method
+from quorate.protocols.core import Status
+
+METHOD = "dashboard_activity"
+SLOT_MS = 2_000
+SLOT_COUNT = 300
+"""Ten minutes."""
+LEADER_CHANGES_COUNT, LEADER_CHANGES_MS = 3, 3_600_000
+"""A group is unstable if its leader changes this often within this time, as in deploy/alerts.yaml."""
+
+
+class Totals(NamedTuple):
+    """Counters since the node's start, or their increase within one slot."""
+
+    write_count: int = 0
+    read_count: int = 0
+    other_count: int = 0
+    failed_count: int = 0
+    corrupt_frame_count: int = 0
+    failed_handshake_count: int = 0
+    refusal_count: int = 0
+
+
+class Readings(NamedTuple):
+    """What the recorder reads from other parts of the node."""
+
+    corrupt_frame_count: int = 0
+    failed_handshake_count: int = 0
+    refusal_count: int = 0
+    store_bytes: int = 0
+
+
+class Point(NamedTuple):
+    """What happened at one node in the `duration_ms` before `slot` began. Later releases only append fields."""
+
+    slot: int
+    duration_ms: int = SLOT_MS
+    increase: Totals = Totals()
+    write_latencies: Sequence[Sequence[int]] = ()
+    """The index and the count of each bucket of LATENCY_NS_BOUNDS that is not empty."""
+    read_latencies: Sequence[Sequence[int]] = ()
+    store_bytes: int = 0
+    lags: Mapping[str, int] = {}
+    """Committed entries by node: those that this node has not applied, and those that its followers lack. Silent followers are absent."""
+    entry_count: int = 0
+    """Entries appended to the logs of all groups. Every replica sees them, so this measure of the load outlives a leader."""
+
+
+class Activity(NamedTuple):
+    """The reply to METHOD. Later releases only append fields."""
+
+    unix_ms: int
+    points: Sequence[Point] = ()
+    unstable_groups: Sequence[str] = ()
+
+    @staticmethod
+    def decode(reply: object) -> "Activity":
+        """Raises TypeError or ValueError if the reply has another form."""
+        if not isinstance(reply, list):
+            raise TypeError(f"the reply to {METHOD} must be a list, got {reply!r:.100}")
+        unix_ms, rows, *rest = reply[: len(Activity._fields)]
+        points = [Point(*row[: len(Point._fields)]) for row in rows]
+        return Activity(unix_ms, [point._replace(increase=Totals(*point.increase[: len(Totals._fields)])) for point in points], *rest)
+
+
+class ActivityRecorder:
+    """Records one point for each slot."""
+
+    def __init__(self, node: HostingNode, meters: RequestMeters, read: Callable[[], Readings]) -> None:
+        self._node = node
+        self._meters = meters
+        self._read = read
+        self._points: deque[Point] = deque(maxlen=SLOT_COUNT)
+        self._recorded_ms = node.clock.now_ms()
+        self._totals = Totals()
+        self._bucket_counts = {meter: meter.bucket_counts.copy() for meter in (meters.writes, meters.reads)}
+        self._last_indexes: dict[str, int] = {}
+        self._leaders: dict[str, str] = {}
+        self._leader_changes_ms: dict[str, list[int]] = {}
+
+    def methods(self) -> dict[str, Method]:
+        return {METHOD: Method(lambda connection, id: connection.reply(id, self.activity()), (), OPERATOR)}
+
+    def activity(self) -> Activity:
+        since_ms = self._node.clock.now_ms() - LEADER_CHANGES_MS
+        unstable = [group for group, times in self._leader_changes_ms.items() if len(times) == LEADER_CHANGES_COUNT and times[0] > since_ms]
+        return Activity(self._node.unix_ms(), list(self._points), unstable)
+
+    async def keep_recording(self) -> None:
+        while True:
+            # A timer may fire a moment early, so the next slot is counted from the nearest boundary.
+            unix_ms = self._node.unix_ms()
+            await asyncio.sleep(((round(unix_ms / SLOT_MS) + 1) * SLOT_MS - unix_ms) / 1000)
+            self.record()
+
+    def record(self) -> None:
+        meters, readings, now_ms = self._meters, self._read(), self._node.clock.now_ms()
+        totals = Totals(
+            meters.writes.count,
+            meters.reads.count,
+            meters.others.count,
+            meters.failed_count,
+            readings.corrupt_frame_count,
+            readings.failed_handshake_count,
+            readings.refusal_count,
+        )
+        latencies = {}
+        for meter, before in self._bucket_counts.items():
+            latencies[meter] = tuple((index, count) for index, count in enumerate(map(sub, meter.bucket_counts, before)) if count)
+            before[:] = meter.bucket_counts
+            meter.adapt()
+        lags: Counter[str] = Counter()
+        entry_count = 0
+        for replica in self._node.replicas:
+            group, status = replica.group, replica.core.status
+            entry_count += max(0, status.last - self._last_indexes.get(group, status.last))
+            self._last_indexes[group] = status.last
+            self._note_leader(group, status.leader, now_ms)
+            _add_lags(replica, status, lags)
+        point = Point(
+            slot=round(self._node.unix_ms() / SLOT_MS),
+            duration_ms=max(1, now_ms - self._recorded_ms),
+            increase=Totals(*map(sub, totals, self._totals)),
+            write_latencies=latencies[meters.writes],
+            read_latencies=latencies[meters.reads],
+            store_bytes=readings.store_bytes,
+            lags=lags,
+            entry_count=entry_count,
+        )
+        self._points.append(point)
+        self._totals, self._recorded_ms = totals, now_ms
+
+    def _note_leader(self, group: str, leader: str | None, now_ms: int) -> None:
+        if leader is not None and self._leaders.setdefault(group, leader) != leader:
+            self._leaders[group] = leader
+            self._leader_changes_ms[group] = [*self._leader_changes_ms.get(group, ()), now_ms][-LEADER_CHANGES_COUNT:]
+
+
+def _add_lags(replica: Replica, status: Status, lags: Counter[str]) -> None:
+    """Only a leader knows what a follower lacks: the follower's own commit index is just as far behind."""
+    lags[replica.node] += replica.applier.backlog
+    if replica.is_leader:
+        for name, progress in status.progress.items():
+            if name != replica.node and progress.recently_active:
+                lags[name] += max(0, status.commit - progress.match)

@@ -1,0 +1,228 @@
+"""The metrics of a node for Prometheus. docs/metrics.md lists them, which a test compares with METRICS.
+
+The rule: names follow the conventions of Prometheus, that is base units and the suffixes reserved for them; counters get `_total` when they
+are written out. A name of the release before stands beside the one that replaced it (OLD_NAMES).
+"""
+
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Mapping, Sized
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+from quorate.cluster.http.samples import Distribution, Sample
+from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.storage.commit import SYNC_NS_BOUNDS, Counters
+from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS, RequestMeters
+from quorate.protocols.core import Status
+
+PREFIX = "quorate_"
+NS_PER_S = 1_000_000_000
+RECENT_MS = 60_000
+
+METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
+    "up": ("gauge", "1 while the process runs; labels say what runs"),
+    "client_connections": ("gauge", "open client connections"),
+    "connections_refused": ("counter", "connections refused for want of open files"),
+    "requests": ("counter", "client requests by kind (write, read, other), without pings, logins and status requests"),
+    "requests_failed": ("counter", "client requests that were answered with an error, redirections to the leader included"),
+    "request_duration_seconds": ("histogram", "time from the arrival of a write or read to its reply, estimated from a sample under load"),
+    "certificate_expiry_timestamp_seconds": ("gauge", "when each part of the node's certificate chain expires"),
+    "tls_files_unusable": ("gauge", "1 while the newest certificate files cannot be used"),
+    "tls_handshakes_failed": ("counter", "connections that ended at the TLS handshake"),
+    "access_refusals": ("counter", "requests that were forbidden, or would have been"),
+    "store_bytes": ("gauge", "memory that the data and history of all groups take"),
+    "store_quota_bytes": ("gauge", "the storage quota in force, which is the smallest of this node and the voters; 0 if there is none"),
+    "store_quota_exceeded": ("gauge", "1 while the data has reached the quota and writes that add data are refused"),
+    "group_data_bytes": ("gauge", "memory that the group's data takes"),
+    "group_history_bytes": ("gauge", "memory that the group's history takes; it is trimmed when the data needs the room"),
+    "group_log_bytes": ("gauge", "memory that the group's log since its last snapshot takes"),
+    "disk_free_bytes": ("gauge", "space left for the data directory"),
+    "disk_size_bytes": ("gauge", "size of the file system that has the data directory"),
+    "disk_low": ("gauge", "1 while less than disk.reserve_mib is free"),
+    "disk_refusing_writes": ("gauge", "1 while a majority of the group's voters is low on disk"),
+    "last_backup_timestamp_seconds": ("gauge", "when a backup of the cluster was last completed; 0 if this node knows of none"),
+    "peer_up": ("gauge", "1 where this node's link to the peer is open"),
+    "peer_messages_sent": ("counter", "messages given to peer links"),
+    "peer_messages_dropped": ("counter", "messages dropped, because the link was closed or full"),
+    "peer_messages_strange": ("counter", "messages of disks that their group does not know"),
+    "peer_frames_sent": ("counter", "frames given to open links; heartbeats share them"),
+    "peer_frames_corrupt": ("counter", "peer messages with a wrong checksum"),
+    "peer_sent_bytes": ("counter", "bytes of the frames given to open links"),
+    "log_syncs": ("counter", "writes to the log's disk, each with one sync"),
+    "log_sync_seconds": ("counter", "time that all writes and their syncs took"),
+    "log_sync_duration_seconds": ("histogram", "time that one write and its sync took"),
+    "log_last_sync_seconds": ("gauge", "time that the last write and its sync took"),
+    "log_records": ("counter", "records written, one for each batch of a group"),
+    "log_merged_records": ("counter", "records that shared another's write"),
+    "log_rewritten_records": ("counter", "records of idle groups written again, so that old segments could go"),
+    "log_written_bytes": ("counter", "bytes written"),
+    "log_segments_begun": ("counter", "segments begun"),
+    "log_segment_stalls": ("counter", "segments that had to be made on the spot, because no spare was ready"),
+    "log_released_segments": ("counter", "segments that nothing needed any more"),
+    "log_background_failures": ("counter", "work beside the log that failed and is tried again later"),
+    "log_refused_writes": ("counter", "writes after the log had failed: neither written nor answered"),
+    "log_queued_bytes": ("counter", "bytes given to the log's thread"),
+    "log_taken_bytes": ("counter", "bytes that the log's thread has dealt with"),
+    "log_queue_bytes": ("gauge", "bytes that wait for the disk, or are being written"),
+    "has_leader": ("gauge", "1 where this node knows a leader of the group"),
+    "is_leader": ("gauge", "1 where this node leads the group"),
+    "spare_voters": ("gauge", "told by the leader alone: how many more voters may fail; negative if it cannot commit"),
+    "leader_changes": ("counter", "times this node saw the leader or the term change"),
+    "term": ("gauge", "the engine's term, epoch or ballot"),
+    "commit_index": ("gauge", "last index known to be committed"),
+    "applied_index": ("gauge", "last index applied to the state machine"),
+    "durable_index": ("gauge", "last index that is durable on this node's disk"),
+    "first_index": ("gauge", "first index still in this node's log"),
+    "last_index": ("gauge", "last index in this node's log"),
+    "snapshot_index": ("gauge", "index of the newest snapshot"),
+    "match_index": ("gauge", "what the leader knows to be durable on a peer"),
+    "proposals_waiting": ("gauge", "proposals of this node without an outcome yet"),
+    "apply_backlog": ("gauge", "entries committed and not yet applied"),
+    "turns": ("counter", "turns of the driver"),
+    "sessions": ("gauge", "open sessions of clients"),
+}
+"""By name without prefix: kind and help."""
+
+OLD_NAMES = {
+    "log_syncs": ("log_sync_count", 1),
+    "log_sync_seconds": ("log_sync_ns_sum", NS_PER_S),
+    "log_last_sync_seconds": ("log_sync_ns_last", NS_PER_S),
+    "log_records": ("log_record_count", 1),
+    "log_merged_records": ("log_merged_count", 1),
+    "log_rewritten_records": ("log_rewritten_count", 1),
+    "log_written_bytes": ("log_byte_count", 1),
+    "log_segments_begun": ("log_roll_count", 1),
+    "log_segment_stalls": ("log_roll_stall_count", 1),
+    "log_released_segments": ("log_released_count", 1),
+    "log_background_failures": ("log_background_failed_count", 1),
+    "log_refused_writes": ("log_refused_count", 1),
+    "peer_sent_bytes": ("peer_bytes_sent", 1),
+}
+"""The name before, and how many of its units are one of the new."""
+
+Reading = tuple[str, Mapping[str, str], float | Distribution]
+"""(name without prefix, labels, value)"""
+
+
+def samples(readings: Iterable[Reading]) -> Iterator[Sample]:
+    """With kind and help, under the new name and the old one."""
+    for name, labels, value in readings:
+        kind, text = METRICS[name]
+        yield Sample(PREFIX + name, kind, text, labels, value)
+        if name in OLD_NAMES and not isinstance(value, Distribution):
+            old, factor = OLD_NAMES[name]
+            yield Sample(PREFIX + old, kind, f"the old name of {PREFIX}{name}", labels, round(value * factor))
+
+
+def of_disk(data: Path) -> Iterator[Reading]:
+    with suppress(OSError):  # it is gone
+        found = os.statvfs(data)
+        yield "disk_free_bytes", {}, found.f_bavail * found.f_frsize
+        yield "disk_size_bytes", {}, found.f_blocks * found.f_frsize
+
+
+def disk_size_bytes(data: Path) -> int:
+    """Returns 0 if the directory is gone."""
+    try:
+        return shutil.disk_usage(data).total
+    except OSError:
+        return 0
+
+
+def of_requests(meters: RequestMeters) -> Iterator[Reading]:
+    bounds = [bound / NS_PER_S for bound in LATENCY_NS_BOUNDS]
+    for kind, meter in (("write", meters.writes), ("read", meters.reads)):
+        yield "requests", {"kind": kind}, meter.count
+        yield "request_duration_seconds", {"kind": kind}, Distribution(bounds, list(meter.bucket_counts), meter.sum_ns / NS_PER_S)
+    yield "requests", {"kind": "other"}, meters.others.count
+    yield "requests_failed", {}, meters.failed_count
+
+
+class RecentSyncs:
+    """How long the writes of the last minute or two took, from counters that only grow."""
+
+    def __init__(self, counters: Counters) -> None:
+        self._counters = counters
+        self._read_ms = 0
+        self._before = self._last = [0] * len(counters.sync_counts)
+
+    def p99_us(self, now_ms: int) -> int:
+        """The bound that 99 of 100 kept; 0 if there was no write."""
+        counts = list(self._counters.sync_counts)
+        if now_ms - self._read_ms >= RECENT_MS:
+            self._read_ms, self._before, self._last = now_ms, self._last, counts
+        recent = [count - before for count, before in zip(counts, self._before)]
+        bounds = [*SYNC_NS_BOUNDS, max(SYNC_NS_BOUNDS[-1], self._counters.sync_ns_last)]
+        reached = 0
+        for bound, count in zip(bounds, recent):
+            reached += count
+            if reached >= sum(recent) * 0.99:
+                return bound // 1_000 if reached else 0
+        raise AssertionError("unreachable")
+
+
+def of_peers(network: PeerNetwork) -> Iterator[Reading]:
+    yield "peer_messages_sent", {}, network.sent_count
+    yield "peer_frames_sent", {}, network.frame_count
+    yield "peer_sent_bytes", {}, network.byte_count
+    yield "peer_messages_strange", {}, network.strange_count
+    yield "peer_frames_corrupt", {}, network.corrupt_count
+    for peer, link in network.links.items():
+        yield "peer_up", {"peer": peer}, link.is_up
+        yield "peer_messages_dropped", {"peer": peer}, link.dropped_count
+
+
+def of_log(counters: Counters) -> Iterator[Reading]:
+    yield "log_syncs", {}, counters.sync_count
+    yield "log_sync_seconds", {}, counters.sync_ns_sum / NS_PER_S
+    bounds = [bound / NS_PER_S for bound in SYNC_NS_BOUNDS]
+    yield "log_sync_duration_seconds", {}, Distribution(bounds, list(counters.sync_counts), counters.sync_ns_sum / NS_PER_S)
+    yield "log_last_sync_seconds", {}, counters.sync_ns_last / NS_PER_S
+    yield "log_records", {}, counters.record_count
+    yield "log_merged_records", {}, counters.merged_count
+    yield "log_rewritten_records", {}, counters.rewritten_count
+    yield "log_written_bytes", {}, counters.byte_count
+    yield "log_segments_begun", {}, counters.roll_count
+    yield "log_segment_stalls", {}, counters.roll_stall_count
+    yield "log_released_segments", {}, counters.released_count
+    yield "log_background_failures", {}, counters.background_failed_count
+    yield "log_refused_writes", {}, counters.refused_count
+    yield "log_queued_bytes", {}, counters.queued_bytes
+    yield "log_taken_bytes", {}, counters.taken_bytes
+    yield "log_queue_bytes", {}, counters.queue_bytes
+
+
+def spare_voters(status: Status) -> int:
+    """By what the leader knows of the others."""
+    voters = [member.name for member in status.configuration.members if member.voter]
+    counting = [
+        name for name in voters if (progress := status.progress.get(name)) is None or (progress.recently_active and progress.caught_up)
+    ]
+    return len(counting) - (len(voters) // 2 + 1)
+
+
+def of_group(replica: Replica) -> Iterator[Reading]:
+    status, labels = replica.core.status, {"group": replica.group}
+    yield "has_leader", labels, status.leader is not None
+    yield "is_leader", labels, status.leader == replica.node
+    if status.leader == replica.node:
+        yield "spare_voters", labels, spare_voters(status)
+    yield "leader_changes", labels, replica.leadership_change_count
+    yield "disk_refusing_writes", labels, replica.is_restricted
+    yield "term", labels, status.term
+    yield "commit_index", labels, status.commit
+    yield "applied_index", labels, replica.applier.index
+    yield "durable_index", labels, status.durable
+    yield "first_index", labels, status.first
+    yield "last_index", labels, status.last
+    yield "snapshot_index", labels, replica.snapshots.index
+    yield "proposals_waiting", labels, len(replica.applier.waiting)
+    yield "apply_backlog", labels, replica.applier.backlog
+    yield "turns", labels, replica.driver.turn_count
+    if isinstance(sessions := replica.applier.machine, Sized):
+        yield "sessions", labels, len(sessions)
+    for name, progress in status.progress.items():
+        yield "match_index", labels | {"peer": name}, progress.match

@@ -1,0 +1,119 @@
+"""The groups that services bring: the log of the default group founds them, and names the members that each begins with.
+
+The rule: a node notes durably how a group began before it takes part in it. After a restart it hosts the group at once, without waiting for
+the default group. What goes wrong in such a group never ends the node, nor any other group.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextvars import copy_context
+
+from quorate.cluster.config.settings import NodeConfig
+from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replicated_log import ACCESS_GROUP, BUILT_IN_GROUPS, OLDER_OWN_GROUPS, OWN_GROUP
+from quorate.cluster.storage.directory import DataDirectory
+from quorate.logs import logger
+from quorate.protocols.core import Configuration, StateMachine
+
+
+class OwnGroups:
+    """Hosts each group of the installed services as soon as it is founded."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        directory: DataDirectory,
+        start: Callable[[Coroutine[object, object, None]], None],
+        make: Callable[[str, Configuration], Awaitable[Replica]],
+        begin: Callable[[list[Replica]], None],
+    ) -> None:
+        """`make` gives the replica of a group that begins with these members, or continues; `begin` sets replicas going."""
+        self.names = tuple(group for group in config.groups if group.startswith(OWN_GROUP))
+        self._wanted = tuple(group for group in self.names if group != ACCESS_GROUP or config.access.mode != "open")
+        """Those that this node founds if it leads."""
+        self._node = config.node
+        self._directory = directory
+        self._start = start
+        self._make = make
+        self._begin = begin
+        self._tried: set[str] = set()
+        self._left_out: set[str] = set()
+        """Groups of other packages that could not be hosted. The node serves without them."""
+        self._alone = asyncio.Lock()
+        self._machine: GroupMachine | None = None
+        self._is_serving = False
+        self._log = logger()
+        self._context = copy_context()
+        """The node's: replicas find out in it where their log lines go."""
+
+    def default_machine(self, inner: StateMachine, members: Callable[[], Configuration]) -> GroupMachine:
+        """That of the default group, which founds the others. `members`: those it has now."""
+        self._machine = GroupMachine(inner, self._wanted, members, self._on_founded)
+        return self._machine
+
+    async def recorded(self) -> list[Replica]:
+        """Of the groups that were hosted before."""
+        return [replica for group in self.names if group in self._directory.founded for replica in await self._made(group)]
+
+    @property
+    def expected(self) -> list[str]:
+        """The groups that this node is going to host: those that are founded, and those that every leader founds.
+
+        Whether others are founded depends on the leader's settings and services, so waiting for them could block a rolling restart."""
+        founded = self._machine.founded if self._machine is not None else {}
+        return [group for group in self.names if (group in founded or group in OLDER_OWN_GROUPS) and group not in self._left_out]
+
+    def serve(self) -> None:
+        """The default group is hosted: from now on its log and its snapshots are followed."""
+        self._is_serving = True
+        self._on_founded()
+
+    def stop(self) -> None:
+        """Host no more groups."""
+        self._is_serving = False
+
+    def _on_founded(self) -> None:
+        if self._is_serving and self._machine is not None and self._machine.founded.keys() - self._tried:
+            # Applying may go on in a callback of the log's thread, which has no context of its own.
+            self._context.run(self._start, self._host(self._machine.founded))
+
+    async def _host(self, founded: Mapping[str, Configuration]) -> None:
+        async with self._alone:
+            for group, members in founded.items():
+                if group in self._tried:
+                    continue
+                self._tried.add(group)
+                if group not in self._directory.founded:
+                    try:
+                        await asyncio.to_thread(self._directory.record_founded, group, members)
+                    except OSError as error:
+                        self._failed(group, error)
+                        continue
+                replicas = await self._made(group) if group in self.names else []
+                if replicas and self._is_serving:
+                    self._begin(replicas)
+
+    async def _made(self, group: str) -> list[Replica]:
+        """Its replica; none if that cannot be made."""
+        self._tried.add(group)
+        members = self._directory.founded[group]
+        mine = members.get(self._node)
+        # Who joined later, or has another disk since, begins with nobody and waits to be added.
+        is_first = mine is not None and mine.storage == self._directory.storage
+        try:
+            return [await self._make(group, members if is_first else Configuration())]
+        except Exception as error:
+            self._failed(group, error)
+            return []
+
+    def _failed(self, group: str, error: Exception) -> None:
+        if group not in BUILT_IN_GROUPS:
+            self._left_out.add(group)
+        self._log.error(
+            "a group of a service is not hosted",
+            group=group,
+            reason=f"{type(error).__name__}: {error}",
+            remedy="mend the cause and restart the node",
+            exc_info=error,
+        )

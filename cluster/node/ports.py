@@ -1,0 +1,161 @@
+"""The three ports of a node (HTTP, peers, clients), and the connections of its clients."""
+
+import asyncio
+import socket
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+from quorate import logs
+from quorate.clock import boot_ns
+from quorate.cluster.http.guard import HttpGuard
+from quorate.cluster.http.server import PATHS, AdminServer
+from quorate.cluster.node.capacity.open_files import ConnectionLimit
+from quorate.cluster.node.environment import Environment
+from quorate.cluster.node.security import NodeSecurity, exposure
+from quorate.cluster.node.services import Service
+from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.security.tls.listening import Port, TlsListener
+from quorate.cluster.security.tls.node import Listening, listen
+from quorate.cluster.wire.meters import RequestMeters
+from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
+from quorate.cluster.wire.tcp import hosts_to_listen_on, split_address
+from quorate.errors import BadRequest, Forbidden, Unavailable
+
+if TYPE_CHECKING:
+    from aiohttp.web import RouteDef
+
+    from quorate.cluster.node.node import Node
+
+CONNECTIONS_MAX = 10_000
+"""Client connections at once, however many files may be open: each takes memory."""
+
+
+class Ports:
+    """An embedded node listens at none, and serves the clients that are attached."""
+
+    def __init__(self, node: "Node", environment: Environment, security: NodeSecurity, services: Sequence[Service], outbox: Outbox) -> None:
+        self.methods: Mapping[str, Method] = {}
+        """What clients may call; set before the first of them comes."""
+        self.connections: dict[ServerConnection, None] = {}
+        self.limit = ConnectionLimit(group_count=1 + len(node.config.groups))
+        self.meters = RequestMeters(boot_ns)
+        self.http_address = ""
+        self._node = node
+        self._config = node.config
+        self._resolve = environment.resolve
+        self._security = security
+        self._services = services
+        self._outbox = outbox
+        self._clients: Listening | None = None
+        self._admin: AdminServer | None = None
+
+    async def listen(self, network: PeerNetwork) -> None:
+        config = self._config
+        admin = self._admin = self._admin_server()
+        # Routes that do not declare their imports are built now: later, these imports would block a serving node.
+        if any(type(service).routes is not Service.routes and not service.http_modules for service in self._services):
+            await admin.start_application()
+        if why := exposure(config):
+            logs.logger().warning("not protected", what=why)
+        if self._security.tls is not None:
+            self._node.start(self._security.tls.keep_checking())
+        if config.http.enabled:
+            with _naming("http", config.http.listen):
+                await admin.listen(config.http.listen, backlog=self.limit.backlog)
+            self.http_address = admin.address
+        with _naming("peer", config.peer.listen):
+            await network.listen(config.peer.listen, backlog=self.limit.backlog)
+        with _naming("client", config.client.listen):
+            self._clients = await self._listen_to_clients()
+        logs.logger().info(
+            "listening", peers=config.peer.listen, clients=config.client.listen, http=self.http_address, data=str(config.data)
+        )
+
+    async def close(self, network: PeerNetwork) -> None:
+        """HTTP last: /health answers for as long as it can."""
+        if self._clients is not None:
+            self._clients.close()
+        for connection in list(self.connections):
+            connection.close("this node stops")
+        await network.close()
+        if self._admin is not None:
+            await self._admin.close()
+
+    def _admin_server(self) -> AdminServer:
+        owners: dict[str, Service] = {}
+
+        def routes() -> "Iterator[RouteDef]":
+            for service in self._services:
+                for route in service.routes():
+                    owner = "the node" if route.path in PATHS else owners.setdefault(route.path, service).name
+                    if owner != service.name:
+                        why = f"the route {route.path} is that of {owner} already; choose another path"
+                        raise BadRequest(f"service {service.name!r}: {why}")
+                    yield route
+
+        guard = HttpGuard(
+            {*self._config.http.hosts, *(host for service in self._services for host in service.hosts())},
+            self._security.http_hosts,
+            self._security.tls,
+            self._security.access,
+            lambda method, path: owners[path].needs_of_route(method, path),
+            self._config.http.show_keys,
+            lambda: [each.getsockname()[0] for each in self._clients.sockets] if self._clients is not None else [],
+        )
+        node = self._node
+        modules = [module for service in self._services for module in service.http_modules]
+        refusal = partial(self.limit.refusal, "http")
+        return AdminServer(node.health, node.ready, node.samples, routes=routes, modules=modules, refusal=refusal, guard=guard)
+
+    async def _listen_to_clients(self) -> Listening:
+        host, port = split_address(self._config.client.listen)
+        hosts = await hosts_to_listen_on(host, self._resolve)
+        served = Port(
+            lambda: ServerConnection(
+                self.methods, outbox=self._outbox, on_open=self._on_open, on_closed=self._on_closed, meters=self.meters
+            ),
+            self._refusal_of_client,
+            closing_frame(Forbidden(f"{self._config.node} speaks TLS on this port: give --authority FILE, or set QUORATE_AUTHORITY")),
+        )
+        return await listen(served, hosts, port, tls=self._security.tls, backlog=self.limit.backlog)
+
+    async def attach(self, connected: socket.socket) -> None:
+        """Serve the client at the other end of this socket."""
+        await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: ServerConnection(self.methods, outbox=self._outbox, on_open=self._on_attached, on_closed=self._on_closed),
+            connected,
+        )
+
+    def _on_attached(self, connection: ServerConnection) -> None:
+        self.connections[connection] = None
+
+    def _refusal_of_client(self, descriptor: int) -> str:
+        pending_count = self._clients.pending_count if isinstance(self._clients, TlsListener) else 0
+        if len(self.connections) + pending_count >= CONNECTIONS_MAX:
+            return self.limit.refuse(f"there are {CONNECTIONS_MAX} client connections already")
+        return self.limit.refusal("client", descriptor)
+
+    def _on_open(self, connection: ServerConnection) -> None:
+        refusal = self._refusal_of_client(connection.descriptor)
+        self.connections[connection] = None
+        if self._security.access is not None:
+            self._security.access.guard(connection)
+        if refusal:
+            connection.close(f"{self._config.node} takes no more clients: {refusal}")
+
+    def _on_closed(self, connection: ServerConnection) -> None:
+        self.connections.pop(connection, None)
+        if connection.closed_because == UNEXPECTED_TLS:
+            self._security.failed_handshakes.note("a client", UNEXPECTED_TLS)
+
+
+@contextmanager
+def _naming(section: str, address: str) -> Iterator[None]:
+    """An error about an address names the setting that it comes from."""
+    try:
+        yield
+    except OSError as error:
+        why = f"{section}.listen = {address}: {error.strerror or error}"
+        raise Unavailable(f"{why}; stop what uses that address, or choose another") from None

@@ -1,0 +1,121 @@
+"""The process of one node: its memory, its threads and its signals, around the event loop that runs the node."""
+
+import asyncio
+import gc
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from threading import Thread
+
+import uvloop
+
+from quorate import logs
+from quorate.cluster.config.loading import unknown_variables
+from quorate.cluster.config.settings import ConfigError, NodeConfig
+from quorate.cluster.node.capacity.memory_limits import conserve_address_space
+from quorate.cluster.node.capacity.open_files import raise_limit
+from quorate.cluster.node.environment import Environment
+from quorate.cluster.node.node import Node
+from quorate.cluster.node.process import hangup, systemd
+from quorate.cluster.node.process.startup import resume_garbage_collection
+from quorate.errors import QuorateError
+
+YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS = 10_000, 2, 50_000
+"""Thresholds of the garbage collector. It looks through 30,000 objects at once, in about 3 ms, while requests wait. State is acyclic and
+large: looking through all of it, which takes seconds, is put off for a billion objects."""
+SWITCH_INTERVAL_S = 0.0005
+"""How long the loop may keep the interpreter from the log's thread, which wants it for microseconds after each sync."""
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+STOP_WITHIN_S = 8.0
+"""From the signal to the end of the process, whatever the disk does. Docker kills after 10 s."""
+
+
+def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
+    """Call `stop` on the first of STOP_SIGNALS, and end the process if it still runs `within_s` later.
+
+    A thread waits for the signal, because the event loop may itself be waiting for a disk that no longer answers."""
+
+    def wait() -> None:
+        signal.sigwait(STOP_SIGNALS)
+        with suppress(RuntimeError):  # the loop is closed: the node ends already
+            stop()
+        time.sleep(within_s)
+        why = f"still running {within_s:g} s after the signal to stop; the disk may not answer"
+        # The log's own file may be on that disk.
+        logging = Thread(target=logs.logger().error, args=("ended without a clean shutdown",), kwargs={"reason": why}, daemon=True)
+        logging.start()
+        logging.join(1)
+        os._exit(1)
+
+    Thread(target=wait, name="signals", daemon=True).start()
+
+
+def _reload_on_signal(node: Node, loop: asyncio.AbstractEventLoop) -> None:
+    """On each SIGHUP, reopen the log and reload the certificates. The signal has its own thread, because opening a file can block."""
+    log = logs.logger().bind(node=node.name)
+
+    def reload(log_file: str) -> None:
+        log.info("reloaded", signal="SIGHUP", certificates=node.reload_certificates(), log=log_file)
+
+    def wait() -> None:
+        while True:
+            signal.sigwait([signal.SIGHUP])
+            with suppress(RuntimeError):  # the loop is closed, and the process is about to end
+                loop.call_soon_threadsafe(reload, hangup.reopen_log())
+
+    Thread(target=wait, name="hangups", daemon=True).start()
+
+
+def check_log_file(config: NodeConfig) -> None:
+    """Raises ConfigError if `logging.file` cannot be written. Creates nothing."""
+    if (file := config.logging.file) is None:
+        return
+    if file.is_dir() or not (os.access(file, os.W_OK) if file.exists() else file.parent.is_dir() and os.access(file.parent, os.W_OK)):
+        raise ConfigError(f"logging.file = {file} cannot be written; name a file in an existing directory that this user may write to")
+
+
+def run(
+    config: NodeConfig, environment: Environment | None = None, *, stop_within_s: float = STOP_WITHIN_S, warnings: Sequence[str] = ()
+) -> int:
+    """Runs one node until SIGTERM or SIGINT, and returns the exit code. `warnings` about its settings are logged first."""
+    # Blocked, they wait for the thread that takes them; new threads inherit this.
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    hangup.hold_back()
+    if config.logging.file is not None:
+        check_log_file(config)
+        hangup.log_to(config.logging.file)
+    logs.set_up(config.node, form=config.logging.format, level=config.logging.level)
+    raise_limit()
+    conserve_address_space()
+    for what in unknown_variables():
+        logs.logger().warning("unknown variable", what=what)
+    # One of them may report a new, empty data directory, which no log level may hide.
+    report = logs.logger().error if config.logging.level == "error" else logs.logger().warning
+    for what in warnings:
+        report("check the settings", what=what)
+    resume_garbage_collection()
+    gc.set_threshold(YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS)
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    try:
+        return uvloop.run(_run(config, environment, stop_within_s))
+    except (QuorateError, OSError) as error:
+        logs.logger().error("cannot run", reason=str(error))
+        return 1
+
+
+async def _run(config: NodeConfig, environment: Environment | None, stop_within_s: float) -> int:
+    try:
+        node, loop = Node(config, environment), asyncio.get_running_loop()
+        _stop_on_signal(lambda: loop.call_soon_threadsafe(node.stop), stop_within_s)
+        _reload_on_signal(node, loop)
+        telling = asyncio.create_task(systemd.tell_when_ready(lambda: node.is_serving))
+        try:
+            return await node.run()
+        finally:
+            telling.cancel()
+    except ExceptionGroup as group:
+        # The task group wraps what ended it; the first cause is the one to tell.
+        raise group.exceptions[0] from None

@@ -1,0 +1,121 @@
+"""The first start of a node that was restored from a backup: each log begins after a snapshot of the group's state in the backup.
+
+Revisions, lease ids and fencing tokens derive from the log index, and must exceed those of every earlier cluster, including clusters that
+were restored after the backup was taken. The backup knows nothing of those, so the logs begin at the Unix time in microseconds. Each member
+records the time of its first start in its storage id, and the initial configuration contains all storage ids. All members therefore
+compute the same index, however their clocks differ.
+
+The initial configuration is durable before anything is installed, and the node takes part in nothing until all groups are installed. After
+a crash, the installation is repeated with the same result.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from statistics import median_high
+from typing import Protocol, runtime_checkable
+
+from quorate.cluster.node.services import make_machine
+from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.storage.backups import BackupReader, GroupHeader
+from quorate.cluster.storage.directory import DataDirectory, first_start_unix_ms
+from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.snapshots import SnapshotStore
+from quorate.logs import logger
+from quorate.protocols.core import Configuration, Snapshot, StateMachine
+
+ENTRIES_PER_MS_MAX = 1_000
+"""No group sustains a million log entries per second, so its index never overtakes the clock."""
+
+STEP = 1 << 40
+"""The distance from the backup's index when the clocks are unusable: a year of writes at 35,000 per second."""
+
+START_INDEX_MAX = (1 << 53) - STEP
+"""Indexes must stay below 2^53, where caller-chosen lease ids begin and float64 loses precision. The clock gets there in the year 2255."""
+
+
+@runtime_checkable
+class _RenumbersBytes(Protocol):
+    """A state machine that can renumber its encoded state without building it."""
+
+    def renumbering(self, index: int) -> StateMachine: ...
+
+
+async def install_restored(directory: DataDirectory, journal: Journal, members: Configuration) -> bool:
+    """Install the backup that `quorate restore` left in the data directory. Returns False if there is none."""
+    if not directory.files.exists(directory.restored_path):
+        return False
+    for group, snapshot in (await asyncio.to_thread(_write_snapshots, directory, members)).items():
+        durable = asyncio.get_running_loop().create_future()
+        journal.group(group).begin_after(snapshot, durable.set_result)
+        await durable
+        logger().info("restored from a backup", group=group, index=snapshot.index, bytes=snapshot.size)
+    directory.forget_restored()
+    return True
+
+
+def formed_unix_ms(members: Configuration) -> int | None:
+    """The median time of the members' first starts, which a minority of wrong clocks cannot move. None if they recorded no times."""
+    times = [unix_ms for member in members.members if (unix_ms := first_start_unix_ms(member.storage)) is not None]
+    return median_high(times) if times else None
+
+
+def start_index(backup_index: int, *, taken_unix_ms: int, formed_unix_ms: int) -> int:
+    """The index after which the log of a restored group begins."""
+    by_clock = formed_unix_ms * ENTRIES_PER_MS_MAX
+    # This exceeds the clock only if the cluster that was backed up had itself been restored with clocks that were ahead.
+    reachable = backup_index + (formed_unix_ms - taken_unix_ms) * ENTRIES_PER_MS_MAX
+    if formed_unix_ms > taken_unix_ms and max(by_clock, reachable) <= START_INDEX_MAX:
+        return max(by_clock, reachable)
+    logger().warning(
+        "the clocks contradict the time of the backup: revisions and fencing tokens of an earlier restore may be reused",
+        taken_unix_ms=taken_unix_ms,
+        formed_unix_ms=formed_unix_ms,
+    )
+    return max(by_clock if by_clock <= START_INDEX_MAX else 0, backup_index + STEP)
+
+
+def renumbered_state(
+    backup: BackupReader, group: GroupHeader, index: int, on_loaded: Callable[[str, GroupMachine], None] = lambda group, machine: None
+) -> Iterator[bytes]:
+    """The encoded state of the backup's current group for a new cluster whose log begins after `index`. Raises DamagedBackup.
+
+    `on_loaded` sees the state before it forgets the old cluster."""
+    inner = make_machine(group.machine)
+    machine = GroupMachine(inner.renumbering(index) if isinstance(inner, _RenumbersBytes) else inner)
+    rebuild(backup, group, machine)
+    on_loaded(group.group, machine)
+    machine.begin_anew(index)
+    return machine.freeze()()
+
+
+def rebuild(backup: BackupReader, group: GroupHeader, machine: GroupMachine) -> None:
+    """Load the state of the backup's current group into `machine`. Raises DamagedBackup if the bytes are not those that were saved."""
+    state = backup.state()
+    try:
+        # Not `state` itself: a state machine that does not read to the end closes the generator that it was given.
+        for _ in machine.restore(piece for piece in state):
+            pass
+    except ValueError as problem:
+        raise backup.damaged(f"the state of group {group.group} cannot be read: {problem}") from None
+    for _ in state:
+        pass
+
+
+def _write_snapshots(directory: DataDirectory, members: Configuration) -> dict[str, Snapshot]:
+    written: dict[str, Snapshot] = {}
+    formed = formed_unix_ms(members)
+    with open(directory.restored_path, "rb") as file:
+        backup = BackupReader(file.read, directory.restored_path)
+        for group in backup.groups():
+            if formed is None:
+                # An older release prepared these directories. Its files hold the final index, and members may still run it.
+                index, state = group.index, backup.state()
+            else:
+                index = start_index(group.index, taken_unix_ms=backup.header.taken_unix_ms, formed_unix_ms=formed)
+                state = renumbered_state(backup, group, index)
+            store = SnapshotStore(directory.snapshots_path(group.group), files=directory.files)
+            with store.create(index, group.term, members) as writing:
+                for part in state:
+                    writing.write(part)
+                written[group.group] = writing.finish()
+    return written

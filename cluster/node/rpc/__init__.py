@@ -1,0 +1,1 @@
+"""The RPC methods of a node's client port, and the permissions that they require."""

@@ -1,0 +1,137 @@
+"""What clients may ask of a node: the methods of its client port. Parameter types are checked before a handler runs."""
+
+from abc import abstractmethod
+from collections.abc import Coroutine, Mapping
+
+from quorate.cluster.config.address_checks import destination_problems
+from quorate.cluster.config.settings import checked_name
+from quorate.cluster.node.engines import ENVELOPED_BYTES_MAX
+from quorate.cluster.node.rpc.log_needs import LogNeeds
+from quorate.cluster.node.services import HostingNode, NoSettings, Service
+from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR, audited
+from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.errors import BadRequest, QuorateError, TooLarge, Unavailable
+from quorate.protocols.core import NUMBER_MAX, AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
+
+CONSISTENCIES = tuple(Consistency)
+STORAGE_LENGTH_MAX = 128
+"""Storage ids are 32 letters; more is no id."""
+
+
+class ServingNode(HostingNode):
+    """A node that also tells clients about itself."""
+
+    def service_of(self, group: str) -> Service:
+        """The one whose state machine this group has; the base class for a machine that comes without one."""
+        return Service(self, NoSettings())
+
+    @abstractmethod
+    def identity(self) -> Mapping[str, object]: ...
+
+    @abstractmethod
+    def status(self) -> Mapping[str, object]: ...
+
+    @abstractmethod
+    def status_of(self, group: str) -> Mapping[str, object]: ...
+
+
+class ClientService:
+    """Replicated commands, reads, membership and status over msgpack-RPC."""
+
+    def __init__(self, node: ServingNode) -> None:
+        self._node = node
+        self._log_needs = LogNeeds(node, node.service_of)
+
+    def methods(self) -> dict[str, Method]:
+        log = self._log_needs
+        return {
+            "ping": Method(lambda connection, id: connection.reply(id, "pong"), (), ANYBODY),
+            "identity": Method(lambda connection, id: connection.reply(id, self._node.identity()), (), ANY_USER),
+            "status": Method(lambda connection, id: connection.reply(id, self._node.status()), (), OPERATOR),
+            "status_of": Method(lambda connection, id, group: connection.reply(id, self._node.status_of(group)), (str,), ANY_USER),
+            "propose": Method(self._propose, (str, bytes), log.to_propose, log.claim, log.written_key),
+            "query": Method(self._query, (str, int, bytes), log.to_query),
+            "reconfigure": Method(self._reconfigure, (str, list), lambda group, change: audited(f"members of group {group}: {change}")),
+            "transfer": Method(self._transfer, (str, str), lambda group, to: audited(f"hand group {group} over to {to or 'another'}")),
+            "snapshot": Method(self._snapshot, (str,), OPERATOR),
+        }
+
+    def _propose(self, connection: ServerConnection, id: int, group: str, command: bytes) -> None:
+        if len(command) > ENVELOPED_BYTES_MAX:
+            raise TooLarge(f"a command of {len(command)} bytes; at most {ENVELOPED_BYTES_MAX}")
+        responder = connection if connection.caller is None else self._log_needs.redacting(group, connection, connection.caller)
+        self._node.replica(group).propose_for(responder, id, command)
+
+    def _query(self, connection: ServerConnection, id: int, group: str, consistency: int, query: bytes) -> None:
+        if not 0 <= consistency < len(CONSISTENCIES):
+            known = ", ".join(f"{level.value} {level.name.lower()}" for level in CONSISTENCIES)
+            raise BadRequest(f"unknown consistency {consistency}; known: {known}")
+        asked = query if connection.caller is None else self._log_needs.restricted(group, query, connection.caller)
+        self._node.replica(group).read_for(connection, id, asked, CONSISTENCIES[consistency])
+
+    def _reconfigure(self, connection: ServerConnection, id: int, group: str, change: list[object]) -> None:
+        self._node.replica(group).reconfigure_for(connection, id, decode_change(change))
+
+    def _transfer(self, connection: ServerConnection, id: int, group: str, to: str) -> None:
+        replica = self._node.replica(group)
+        replica.transfer_for(connection, id, to or replica.successor())
+
+    def _snapshot(self, connection: ServerConnection, id: int, group: str) -> None:
+        replica = self._node.replica(group)
+
+        async def take() -> dict[str, object]:
+            snapshot = await replica.snapshots.take()
+            return {"id": snapshot.id, "index": snapshot.index, "term": snapshot.term, "size": snapshot.size}
+
+        self._node.answer(connection, id, take())
+
+
+async def answering(connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
+    """Reply with what `work` returns; what it raises becomes the reply."""
+    try:
+        connection.reply(id, await work)
+    except QuorateError as error:
+        connection.fail(id, error)
+    except OSError as error:
+        # A full disk fails this request alone; an exception that left this task would end the node.
+        connection.fail(id, Unavailable(f"the disk refused: {error}"))
+
+
+def decode_change(row: list[object]) -> Change:
+    """["add", name, number, storage, promote, peer_address, client_address], ["promote", name], ["remove", name] ..."""
+    match row:
+        case ["add", str(name), int(number), str(storage), bool(promote), str(peer), str(client)]:
+            member = Member(name, number, storage, voter=False, promote=promote, peer_address=peer, client_address=client)
+            _check_member(member)
+            return AddLearner(member)
+        case ["promote", str(name)]:
+            return Promote(name)
+        case ["remove", str(name)]:
+            return Remove(name)
+        case ["move", str(name), str(peer), str(client)]:
+            _check_addresses(name, {port: at for port, at in (("peer address", peer), ("client address", client)) if at})
+            return Move(name, peer, client)
+        case ["promote_by_hand", str(name)]:
+            return PromoteByHand(name)
+        case _:
+            raise BadRequest(f"not a membership change: {row!r:.200}; known: add, promote, remove, move, promote_by_hand")
+
+
+def _check_addresses(name: str, addresses: dict[str, str]) -> None:
+    if problems := "; ".join(destination_problems(addresses)):
+        raise BadRequest(f"member {name:.64}: {problems}")
+
+
+def _check_member(member: Member) -> None:
+    """Refused here, because every node would apply it once it is in the log."""
+    try:
+        checked_name(member.name)
+    except ValueError as error:
+        raise BadRequest(f"member {member.name:.64}: {error}") from None
+    client = {"client address": member.client_address} if member.client_address else {}
+    _check_addresses(member.name, {"peer address": member.peer_address, **client})
+    if not 1 <= member.number <= NUMBER_MAX:
+        raise BadRequest(f"member {member.name}: a number is 1 to {NUMBER_MAX}, not {member.number}")
+    if not 1 <= len(member.storage) <= STORAGE_LENGTH_MAX:
+        raise BadRequest(f"member {member.name}: a storage id is needed; `quorate status` of the node shows it")

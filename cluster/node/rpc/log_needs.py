@@ -1,0 +1,121 @@
+"""What `propose` and `query` need of their callers: the session is the caller's own, and the group's service says the rest."""
+
+from collections.abc import Callable, Iterable
+from functools import cache, lru_cache
+from struct import Struct
+
+from quorate.cluster.node.services import HostingNode, Service
+from quorate.cluster.replica.applying import Responder
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.cluster.security.access.owners import MARK, TAG_BYTES, owned_nonce
+from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.rpc import Caller, ServerConnection
+from quorate.errors import Overloaded, QuorateError
+from quorate.protocols.shared.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions, Status
+
+SESSIONS_OF_USER_MAX = SESSIONS_MAX // 2
+"""So that one user cannot take the places of all others."""
+NO_SESSION = 0
+"""No entry has this index."""
+
+_NAMING = Struct("<BQ")
+"""So begins every envelope that names a session."""
+_DONE = bytes((Status.DONE,))
+
+
+class LogNeeds:
+    """`service_of` a group: the one whose state machine it has."""
+
+    def __init__(self, node: HostingNode, service_of: Callable[[str], Service]) -> None:
+        self._node = node
+        self._service_of = service_of
+        self._hosted = cache(self._look_up)
+
+    def to_query(self, group: str, consistency: int, query: bytes) -> Iterable[Need]:
+        replica, _, service = self._hosted(group)
+        return service.needs_to_query(replica, query)
+
+    def restricted(self, group: str, query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
+        replica, _, service = self._hosted(group)
+        return service.restricted(replica, query, caller)
+
+    def redacting(self, group: str, connection: ServerConnection, caller: Caller) -> Responder:
+        return _Redacting(connection, caller, group, self._hosted(group)[2])
+
+    def to_propose(self, group: str, envelope: bytes) -> Iterable[Need]:
+        replica, sessions, service = self._hosted(group)
+        kind = envelope[0] if envelope else PLAIN
+        if kind == PLAIN:
+            return service.needs_to_propose(replica, envelope[1:])
+        if kind == OPEN or len(envelope) < _NAMING.size:
+            return (Need(Verb.ADMINISTER if group == ACCESS_GROUP else None),)
+        needs = service.needs_to_propose(replica, envelope[COMMAND_OFFSET:]) if kind == IN_SESSION else ()
+        session = sessions.get(_NAMING.unpack_from(envelope)[1])
+        if session is None or not session.nonce.startswith(MARK):
+            return needs
+        return (*needs, _being(session.nonce[:TAG_BYTES]))
+
+    def claim(self, owner: bytes, group: str, envelope: bytes) -> list[object]:
+        replica, sessions, service = self._hosted(group)
+        kind = envelope[0] if envelope else PLAIN
+        if kind == OPEN and len(envelope) > NONCE_BYTES:
+            if len(sessions) >= SESSIONS_OF_USER_MAX and sum(each.nonce.startswith(owner) for each in sessions) >= SESSIONS_OF_USER_MAX:
+                raise Overloaded(f"this user is at its limit of {SESSIONS_OF_USER_MAX} sessions: close clients that are not needed")
+            return [group, envelope[:1] + owned_nonce(owner, envelope[1 : 1 + NONCE_BYTES]) + envelope[1 + NONCE_BYTES :]]
+        if kind != PLAIN and len(envelope) >= _NAMING.size and sessions.get(_NAMING.unpack_from(envelope)[1]) is None:
+            # It has ended, or is another's that is being opened just now. A node that serves knows every session that a client knows.
+            if not replica.serving:
+                raise replica.not_leader()
+            return [group, _NAMING.pack(kind, NO_SESSION) + envelope[_NAMING.size :]]
+        if kind > IN_SESSION:
+            return [group, envelope]
+        begins = COMMAND_OFFSET if kind == IN_SESSION else 1
+        claimed = service.claim(replica, envelope[begins:], owner)
+        return [group, envelope if claimed is None else envelope[:begins] + claimed]
+
+    def written_key(self, owner: bytes, group: str, envelope: bytes) -> tuple[str, bytes] | None:
+        """Of a plain write in the caller's own session, as nearly all are."""
+        if len(envelope) <= COMMAND_OFFSET:
+            return None
+        _, sessions, service = self._hosted(group)
+        kind, id = _NAMING.unpack_from(envelope)
+        session = sessions.get(id)
+        if kind != IN_SESSION or session is None or session.nonce[:TAG_BYTES] != owner:
+            return None
+        key = service.written_key(envelope[COMMAND_OFFSET:])
+        return None if key is None else (group, key)
+
+    def _look_up(self, group: str) -> tuple[Replica, Sessions, Service]:
+        replica = self._node.replica(group)
+        assert isinstance(replica.applier.machine, Sessions), replica.applier.machine
+        return replica, replica.applier.machine, self._service_of(group)
+
+
+class _Redacting:
+    """Passes the result of a command through its service's `redacted`, also when a session repeats a stored result."""
+
+    __slots__ = ("_caller", "_connection", "_group", "_service")
+
+    def __init__(self, connection: ServerConnection, caller: Caller, group: str, service: Service) -> None:
+        self._connection, self._caller, self._group, self._service = connection, caller, group, service
+
+    @property
+    def takes_more(self) -> bool:
+        return self._connection.takes_more
+
+    def defer(self, work: Callable[[], None]) -> None:
+        self._connection.defer(work)
+
+    def reply(self, request_id: int, result: object) -> None:
+        if isinstance(result, bytes) and result.startswith(_DONE):
+            result = _DONE + self._service.redacted(self._group, result[1:], self._caller)
+        self._connection.reply(request_id, result)
+
+    def fail(self, request_id: int, error: QuorateError) -> None:
+        self._connection.fail(request_id, error)
+
+
+@lru_cache(SESSIONS_MAX)
+def _being(owner: bytes) -> Need:
+    return Need(Verb.ADMINISTER, owner=owner)

@@ -1,0 +1,191 @@
+"""The security of one node, made of its settings: TLS, access control, the methods that go with them, and what they tell operators."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from quorate.cluster.config.settings import ConfigError, NodeConfig, is_loopback
+from quorate.cluster.node.monitoring.metrics import Reading
+from quorate.cluster.node.services import Fact, HostingNode
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
+from quorate.cluster.security.access.accounts import Accounts
+from quorate.cluster.security.access.audit import Audit
+from quorate.cluster.security.access.control import AccessControl, ConnectedCaller
+from quorate.cluster.security.tls.contexts import TlsFiles
+from quorate.cluster.security.tls.credentials import Credentials
+from quorate.cluster.security.tls.node import FailedHandshakes, NodeTls
+from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR
+from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.tcp import split_address
+from quorate.errors import BadRequest, QuorateError
+from quorate.protocols.core import Member
+
+BARRIER_S, BARRIER_PAUSE_S = 5.0, 0.1
+"""For the users and roles of this node to catch up, and between two attempts."""
+ALARM_S = 14 * 86_400
+"""A certificate that ends so soon is an alarm on the page, as it is in deploy/alerts.yaml."""
+CURES = (
+    'set tls.mode and access.mode to "required" (docs/security.md), listen on 127.0.0.1, '
+    "or set insecure = true if only machines that you trust reach it"
+)
+
+
+def exposure(config: NodeConfig) -> str:
+    """Why strangers could use this node, with the cures; empty if they cannot, or if its settings accept that."""
+    for section, listener in (("client", config.client), ("peer", config.peer)):
+        if not (is_loopback(listener.listen) or config.access.mode == "required" or config.insecure):
+            return f"whoever reaches {section}.listen = {listener.listen} can read and change everything: {CURES}"
+    return ""
+
+
+def check_start(config: NodeConfig) -> None:
+    """ConfigError if the files of TLS cannot be used, or if a node without data would begin unprotected."""
+    if (why := exposure(config)) and not DataDirectory.was_started(config.data):
+        raise ConfigError(why)
+    _tls_of(config, lambda node: _peer_hosts(config, (), node), FailedHandshakes())
+
+
+class NodeSecurity:
+    """`tls` is None where it is off, `access` where it is open. `connections_max`: of all clients together."""
+
+    def __init__(self, node: HostingNode, config: NodeConfig, connections_max: int) -> None:
+        self._node = node
+        self._config = config
+        self.failed_handshakes = FailedHandshakes()
+        self.tls = _tls_of(config, self._peer_hosts, self.failed_handshakes)
+        self._audit = Audit(config.node, node.unix_ms)
+        self.access: AccessControl | None = None
+        if self.tls is not None and config.access.mode != "open":
+            self.access = AccessControl(
+                is_required=config.access.mode == "required",
+                administrators=config.access.administrators,
+                audit=self._audit,
+                audits_writes=config.access.audit == "writes",
+                is_node=self.tls.is_node,
+                now_ms=node.clock.now_ms,
+                connections_max=connections_max // 2,
+            )
+
+    @property
+    def credentials(self) -> Credentials:
+        """With which this node is a client of the others."""
+        tls = self._config.tls
+        if tls.mode == "off":
+            return Credentials()
+        return Credentials(authority=tls.authority, certificate=tls.certificate, key=tls.key, accepts_plain=tls.mode == "both")
+
+    def reload_certificates(self) -> str:
+        if self.tls is None:
+            return 'none, tls.mode is "off"'
+        if problem := self.tls.reload():
+            return f"the earlier ones stay in use: {problem}"
+        return f"valid until {time.strftime('%F', time.gmtime(min(self._ends_unix_s().values())))}"
+
+    def http_hosts(self) -> set[str]:
+        """The names under which this node is known without `http.hosts`."""
+        config = self._config
+        addresses = [config.http.listen, config.client_address, *(member.client_address for member in self._members())]
+        in_certificate = self.tls.contexts().own.hosts if self.tls is not None else ()
+        return {*(split_address(address)[0].lower() for address in addresses if address), *self._peer_hosts(None), *in_certificate}
+
+    def _peer_hosts(self, node: str | None) -> list[str]:
+        return _peer_hosts(self._config, self._members(), node)
+
+    def _members(self) -> Sequence[Member]:
+        return next((replica.core.configuration.members for replica in self._node.replicas if replica.group == DEFAULT_GROUP), ())
+
+    def on_hosted(self, replica: Replica) -> None:
+        if replica.group == ACCESS_GROUP and self.access is not None:
+            self._node.start(self._learn_users())
+
+    async def _learn_users(self) -> None:
+        while True:
+            try:
+                return await self._catch_up()
+            except QuorateError:
+                await asyncio.sleep(BARRIER_PAUSE_S)
+
+    async def _catch_up(self) -> None:
+        """Returns once every change of users and roles that was made before holds here."""
+        replica = self._node.replica(ACCESS_GROUP)
+        await replica.barrier(timeout=BARRIER_S)
+        assert isinstance(replica.machine, Accounts), replica.machine
+        if self.access is not None and not self.access.knows_users:
+            self.access.follow(replica.machine)
+
+    # What clients call
+
+    def methods(self) -> dict[str, Method]:
+        return {
+            "login": Method(self._login, (str, str), ANYBODY),
+            "access_catch_up": Method(lambda connection, id: self._node.answer(connection, id, self._catch_up()), (), ANY_USER),
+            "access_refused": Method(self._refused, (), OPERATOR),
+            "security": Method(lambda connection, id: connection.reply(id, self._status()), (), OPERATOR),
+        }
+
+    def _login(self, connection: ServerConnection, id: int, user: str, secret: str) -> None:
+        if isinstance(connection.caller, ConnectedCaller):
+            self._node.answer(connection, id, connection.caller.log_in(user, secret))
+        else:
+            connection.reply(id, "")
+
+    def _refused(self, connection: ServerConnection, id: int) -> None:
+        caller = connection.caller
+        connection.reply(id, self._audit.listed(lambda group: caller is None or caller.may_read(group, b"", b"")))
+
+    # What operators see
+
+    def _status(self) -> Mapping[str, object]:
+        return {
+            "tls": self._config.tls.mode,
+            "access": self._config.access.mode,
+            "administrators": self._config.access.administrators,
+            "ends_unix_s": self._ends_unix_s(),
+            "problem": self.tls.problem if self.tls is not None else "",
+        }
+
+    def _ends_unix_s(self) -> dict[str, int]:
+        return self.tls.ends_unix_s() if self.tls is not None else {}
+
+    def readings(self) -> Iterator[Reading]:
+        for file, ends in self._ends_unix_s().items():
+            yield "certificate_expiry_timestamp_seconds", {"file": file}, ends
+        yield "tls_files_unusable", {}, int(self.tls is not None and bool(self.tls.problem))
+        yield "tls_handshakes_failed", {}, self.failed_handshakes.count
+        yield "access_refusals", {}, self._audit.refusal_count
+
+    def facts(self) -> Iterator[Fact]:
+        config = self._config
+        yield Fact("security", f"TLS {config.tls.mode}, access {config.access.mode}", is_alarming=bool(exposure(config)))
+        if self.tls is not None:
+            file, ends = min(self._ends_unix_s().items(), key=lambda item: item[1])
+            when = f"the {file} of {config.node} ends on {time.strftime('%F', time.gmtime(ends))}"
+            yield Fact("certificates", when, is_alarming=ends - self._node.unix_ms() / 1000 < ALARM_S)
+            if self.tls.problem:
+                yield Fact("new certificates", f"not in use: {self.tls.problem}", is_alarming=True)
+        if self.access is not None:
+            yield Fact("refusals", f"{self._audit.refusal_count:,} at {config.node} since it started")
+
+
+def _peer_hosts(config: NodeConfig, members: Sequence[Member], node: str | None) -> list[str]:
+    """Returns the hosts of a node, or of all, as the cluster and the settings have them. What a caller says of itself proves nothing."""
+    known = [
+        *((member.name, member.peer_address) for member in members),
+        *((name, member.peer) for name, member in config.members.items()),
+        (config.node, config.peer_address),
+    ]
+    return [split_address(address)[0].lower() for name, address in known if address and node in (None, name)]
+
+
+def _tls_of(config: NodeConfig, hosts_of: Callable[[str | None], list[str]], failed: FailedHandshakes) -> NodeTls | None:
+    tls = config.tls
+    if tls.mode == "off":
+        return None
+    assert tls.authority is not None, tls
+    try:
+        files = TlsFiles(tls.authority, tls.certificate, tls.key)
+        return NodeTls(config.node, files, is_required=tls.mode == "required", hosts_of=hosts_of, failed=failed)
+    except BadRequest as error:
+        raise ConfigError(f"tls: {error.message}") from None

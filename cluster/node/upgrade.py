@@ -1,0 +1,86 @@
+"""Rolling upgrades: this release and the one before it work in one cluster, until an operator finishes the upgrade.
+
+The rule: before that, nothing is sent, logged or stored that the older release cannot read, so each node may go back. To finish is to mark
+the log of the default group with this release's version of the commands. A node that applies the mark raises the format of its data
+directory, no longer speaks the older protocol, and marks the logs of the groups that it leads; groups that the older release lacks are
+founded after it (group_machine.py). A cluster whose first members all run this release begins finished.
+"""
+
+import asyncio
+from collections.abc import Iterator
+
+from quorate.cluster.node.services import Fact, HostingNode
+from quorate.cluster.peers.hello import PROTOCOL_VERSION
+from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP
+from quorate.cluster.storage.directory import DataDirectory, cluster_id_of
+from quorate.cluster.wire.needs import audited
+from quorate.cluster.wire.rpc import Method
+from quorate.errors import ChangeRefused, Uncertain
+from quorate.logs import logger
+
+FINISH_S = 10.0
+"""For the mark to be committed and applied."""
+
+
+class Upgrade:
+    """The method `finish_upgrade`, for the leader of the default group, and what each node does then."""
+
+    def __init__(self, node: HostingNode, directory: DataDirectory, network: PeerNetwork) -> None:
+        self._node = node
+        self._directory = directory
+        self._network = network
+        self._log = logger()
+
+    def methods(self) -> dict[str, Method]:
+        needs = audited("finish the upgrade")
+        return {"finish_upgrade": Method(lambda connection, id: self._node.answer(connection, id, self._finish()), (), needs)}
+
+    def facts(self) -> Iterator[Fact]:
+        if self._network.identity.member and not self._directory.is_upgraded:
+            yield Fact("upgrade", "not finished: see `quorate upgrade status`")
+
+    def on_finished(self) -> None:
+        """The log has the mark. OSError if that cannot be noted."""
+        if not self._directory.is_upgraded:
+            self._directory.record_upgraded()
+            self._network.identity.is_upgraded = True
+            self._network.configuration_changed()
+            self._log.info("upgrade finished")
+
+    async def _finish(self) -> None:
+        replica = self._node.replica(DEFAULT_GROUP)
+        machine = replica.applier.machine
+        assert isinstance(machine, GroupMachine), machine
+        await replica.barrier(timeout=FINISH_S)
+        if self._directory.is_upgraded:
+            return
+        if not replica.is_leader:
+            raise replica.not_leader()
+        self._check_members(replica)
+        if not self._directory.cluster_id:
+            # No member knows it: all first ones were replaced under a release without ids.
+            self._network.identity.adopt_cluster_id(cluster_id_of(replica.core.configuration))
+            self._network.say_hello_again()
+        replica.propose_own(machine.mark(COMMANDS_VERSION))
+        try:
+            async with asyncio.timeout(FINISH_S):
+                async for _ in replica.changes():
+                    if machine.version == COMMANDS_VERSION:
+                        return
+        except TimeoutError:
+            raise Uncertain(f"the upgrade was not finished within {FINISH_S:g} s; it still may be: see `quorate upgrade status`") from None
+
+    def _check_members(self, replica: Replica) -> None:
+        """Learners too: whoever gets the log must be able to read it."""
+        # The connection from a member that lost its power stays open for some seconds, also when the link to it is known to be down.
+        hellos = {name: hello for name, hello in self._network.hellos().items() if self._network.is_up(name)}
+        obstacles = [
+            f"{name} runs the older release" if name in hellos else f"{name} is not connected to the leader"
+            for name in replica.core.configuration.names
+            if name != self._node.name and (name not in hellos or hellos[name].protocol < PROTOCOL_VERSION)
+        ]
+        if obstacles:
+            raise ChangeRefused(f"{', '.join(obstacles)}: start every member with this release, or take it out by `quorate member remove`")

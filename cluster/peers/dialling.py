@@ -1,0 +1,90 @@
+"""The connection that a node opens to a peer: hello, the peer's welcome, and from then on only what the node sends."""
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+from quorate.cluster.peers.handshake import PeerIdentity
+from quorate.cluster.peers.hello import OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Welcome, demands_older, from_row, to_row
+from quorate.cluster.wire.rpc import PEER_FRAME_MAX, REQUEST, Outbox, Stream, pack
+from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, Resolve, connect, end_if_silent, resolve, split_address
+from quorate.errors import BadRequest, ProtocolError, from_wire
+from quorate.protocols.core import NodeId
+
+HELLO_S_MAX = 2.0
+"""For the connection and the answer to hello."""
+PEER_SILENT_S = 5
+"""Heartbeats are acknowledged several times a second; the connection to a peer that acknowledges nothing for so long is replaced."""
+
+
+class PeerOutbound(Stream):
+    """Sends hello, waits for the welcome, then only sends."""
+
+    def __init__(self, identity: PeerIdentity, destination: NodeId, protocol: int, outbox: Outbox | None) -> None:
+        super().__init__(frame_size_max=PEER_FRAME_MAX, outbox=outbox)
+        self._identity = identity
+        self._destination = destination
+        self._protocol = protocol
+        loop = asyncio.get_running_loop()
+        self.welcomed: asyncio.Future[Welcome] = loop.create_future()
+        self.ended: asyncio.Future[None] = loop.create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        end_if_silent(transport, PEER_SILENT_S)
+        hello = self._identity.hello_to(self._destination, self._protocol)
+        self.send(pack((REQUEST, 0, "hello", to_row(hello))))
+
+    def _on_frame(self, frame: object) -> None:
+        if self.welcomed.done():
+            raise ProtocolError(f"unexpected on an outgoing link: {frame!r:.100}")
+        match frame:
+            case [1, 0, None, list(row)]:
+                self.welcomed.set_result(from_row(Welcome, row))
+            case [1, 0, error, None]:
+                self._fail(from_wire(error))
+            case _:
+                raise ProtocolError(f"not an answer to hello: {frame!r:.100}")
+
+    def _on_closed(self, error: Exception | None) -> None:
+        if not self.welcomed.done():
+            self._fail(ConnectionResetError(self.closed_because or "closed before the answer to hello"))
+        if not self.ended.done():
+            self.ended.set_result(None)
+
+    def _fail(self, error: Exception) -> None:
+        self.welcomed.set_exception(error)
+        # Nobody awaits it if the dial is cancelled or times out just after the connection was made, and asyncio would log that.
+        self.welcomed.exception()
+
+
+async def say_hello(
+    identity: PeerIdentity, destination: NodeId, address: str, outbox: Outbox | None = None, resolve: Resolve = resolve
+) -> tuple[PeerOutbound, Welcome]:
+    """Connect, say hello, and give the open connection. OSError, TimeoutError, or the peer's refusal.
+
+    The time limit begins once the name is resolved, which the caller may limit.
+    """
+    addresses = await resolve(*split_address(address))
+    try:
+        return await _say_hello(identity, destination, addresses, PROTOCOL_VERSION, outbox)
+    except BadRequest as refusal:
+        if not demands_older(refusal):
+            raise
+    older = identity.common_protocol(destination or address, range(OLDER_PROTOCOL_VERSION, OLDER_PROTOCOL_VERSION + 1))
+    return await _say_hello(identity, destination, addresses, older, outbox)
+
+
+async def _say_hello(
+    identity: PeerIdentity, destination: NodeId, addresses: Sequence[Address], protocol: int, outbox: Outbox | None
+) -> tuple[PeerOutbound, Welcome]:
+    dial: Connect[PeerOutbound] = connect if identity.tls is None else partial(identity.tls.connect, destination)
+    async with asyncio.timeout(HELLO_S_MAX + NEXT_ADDRESS_S * (len(addresses) - 1)):
+        _, stream = await dial(lambda: PeerOutbound(identity, destination, protocol, outbox), addresses)
+        try:
+            return stream, await stream.welcomed
+        except BaseException:
+            stream.abort("no welcome")
+            # The stream holds the error, and the error this frame: a node hardly ever collects such cycles (see node_process.py).
+            del stream
+            raise

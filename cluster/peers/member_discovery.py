@@ -1,0 +1,133 @@
+"""Finds the members by the setting `discover`: in SRV records (RFC 2782), or in a file that something else writes.
+
+The rule: what is found is complete only with exactly the expected number of nodes, this one among them. Nodes are counted, not records:
+each address is asked who is there. Numbers follow from the order of the names, so all that find the same members give them the same.
+"""
+
+import asyncio
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from quorate.cluster.config.address_checks import addresses_of, destination_problems
+from quorate.cluster.config.setting_values import load_values, read_toml
+from quorate.cluster.config.settings import DiscoverConfig, MemberConfig, Members, Section, checked_dialable
+from quorate.cluster.peers.dialling import say_hello
+from quorate.cluster.peers.handshake import PeerIdentity
+from quorate.cluster.peers.hello import ANY_NODE, Welcome
+from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.wire.tcp import LOOKUP_S_MAX, Address, Resolve, join_address, split_address
+from quorate.errors import QuorateError
+from quorate.protocols.core import NUMBER_MAX, NodeId
+
+if TYPE_CHECKING:
+    from dns.asyncresolver import Resolver
+
+AGAIN_S = 2.0
+"""Between two searches of a member that does not reach all the others."""
+
+
+class Found(NamedTuple):
+    """The members so far."""
+
+    members: dict[NodeId, MemberConfig]
+    problem: str = ""
+    """Why no cluster may be formed of them; empty if one may."""
+
+
+class MembersFile(Section):
+    members: Members
+
+
+class MemberDiscovery:
+    """Each search asks anew; none raises."""
+
+    def __init__(self, config: DiscoverConfig, identity: PeerIdentity, resolve: Resolve) -> None:
+        self._config = config
+        self._identity = identity
+        self._resolve = resolve
+
+    async def find(self) -> Found:
+        config = self._config
+        members, problem = await (self._from_dns(str(config.dns)) if config.file is None else asyncio.to_thread(_from_file, config.file))
+        if not problem and config.expect not in (None, len(members)):
+            problem = f"names {', '.join(members) or 'nobody'}, but discover.expect is {config.expect}"
+        if not problem and self._identity.node not in members:
+            problem = f"names {', '.join(members) or 'nobody'}, but not {self._identity.node}"
+        return Found(members, problem and f"{config.file or config.dns} ({problem})")
+
+    async def keep_finding(self, network: PeerNetwork) -> None:
+        """For a node that is part of the cluster: where all members moved at once, nothing else tells where they are."""
+        while True:
+            await asyncio.sleep(AGAIN_S)
+            if not all(link.is_up for link in network.links.values()):
+                network.set_listed({name: member.peer for name, member in (await self.find()).members.items()})
+
+    async def _from_dns(self, service: str) -> Found:
+        from dns.exception import DNSException  # a node without `discover` starts faster without it
+
+        try:
+            resolver = self._resolver()
+            records = await resolver.resolve(service, "SRV", search=True)
+        except (DNSException, OSError) as error:
+            return Found({}, str(error))
+        targets = sorted({(record.target.to_text(omit_final_dot=True), record.port) for record in records})
+        if len(targets) > NUMBER_MAX:
+            return Found({}, f"has {len(targets)} records, more than a cluster has members")
+        nodes: dict[NodeId, Welcome] = {}
+        problems: list[str] = []
+        for target, answer in zip(targets, await asyncio.gather(*(self._ask(resolver, *target) for target in targets))):
+            if isinstance(answer, str):
+                problems.append(f"{join_address(*target)}: {answer}")
+            elif nodes.setdefault(answer.node, answer).storage != answer.storage:
+                problems.append(f"two nodes call themselves {answer.node}")
+        members = {
+            name: MemberConfig(number=number, peer=nodes[name].address, client=nodes[name].client_address)
+            for number, name in enumerate(sorted(nodes), 1)
+        }
+        return Found(members, "; ".join(problems))
+
+    def _resolver(self) -> "Resolver":
+        from dns.asyncresolver import Resolver
+
+        resolver = Resolver(configure=self._config.server is None)
+        resolver.lifetime = LOOKUP_S_MAX
+        if self._config.server is not None:
+            host, resolver.port = split_address(self._config.server)
+            resolver.nameservers = [host]
+        return resolver
+
+    async def _ask(self, resolver: "Resolver", host: str, port: int) -> Welcome | str:
+        """Who is there, or why that is not known."""
+        from dns.exception import DNSException
+
+        async def by_server(host: str, port: int) -> list[Address]:
+            return [address for found in (await resolver.resolve_name(host)).addresses() for address in await self._resolve(found, port)]
+
+        resolve = self._resolve if self._config.server is None else by_server
+        try:
+            stream, welcome = await say_hello(self._identity, ANY_NODE, join_address(host, port), resolve=resolve)
+            stream.close("only asked")
+            checked_dialable(welcome.address)
+            checked_dialable(welcome.client_address)
+        except (OSError, ValueError, DNSException, QuorateError) as error:
+            return str(error) or "no answer"
+        return welcome
+
+
+def member_file_problems(config: DiscoverConfig) -> list[str]:
+    """Returns one sentence for each mistake in `discover.file`. A file that does not exist is none, because it may appear later."""
+    if config.file is None or not os.path.exists(config.file):
+        return []
+    found = _from_file(config.file)
+    problems = [found.problem] if found.problem else destination_problems(addresses_of(found.members))
+    return [f"discover.file: {config.file}: {problem}" for problem in problems]
+
+
+def _from_file(path: Path) -> Found:
+    try:
+        return Found(load_values(MembersFile, read_toml(path)).members)
+    except OSError as error:
+        return Found({}, error.strerror or str(error))
+    except ValueError as error:
+        return Found({}, str(error))

@@ -1,0 +1,458 @@
+"""Connections between nodes: one outgoing link to each peer, and one incoming connection from each.
+
+A node sends to a peer on the connection that it opened itself, and receives on the one that the peer opened. A link opens with `hello`
+(hello.py); afterwards it carries notifications ["m", [group, crc32, payload]], and heartbeats of many groups together (heartbeats.py).
+Best effort: a full or closed link drops and counts, it never blocks.
+
+A link tries each address that its peer may have, in turn. Any is safe, because hello checks the cluster, the name and the disk.
+"""
+
+import asyncio
+import zlib
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from random import Random
+
+from quorate.cluster.peers.dialling import HELLO_S_MAX, PEER_SILENT_S, PeerOutbound, say_hello
+from quorate.cluster.peers.handshake import PeerIdentity
+from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message, unpack_heartbeats
+from quorate.cluster.peers.hello import ANY_NODE, Hello, from_row, to_row
+from quorate.cluster.security.tls.listening import Port
+from quorate.cluster.security.tls.node import Listening, listen
+from quorate.cluster.wire.codec import decode
+from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, RESPONSE, Outbox, Stream, pack
+from quorate.cluster.wire.tcp import Resolve, descriptor, end_if_silent, hosts_to_listen_on, resolve, split_address
+from quorate.errors import BadRequest, ProtocolError, QuorateError, to_wire
+from quorate.logs import logger
+from quorate.protocols.core import Configuration, Message, NodeId
+
+LINK_QUEUE_MAX = 32 << 20
+"""Unsent bytes of one link beyond which messages are dropped: two full windows of the engine."""
+REDIAL_S_MIN, REDIAL_S_MAX = 0.02, 0.5
+"""Between attempts to connect; a peer that connects to this node is connected to at once."""
+REFUSED_PAUSE_S = 2.0
+"""After a refusal, which mostly lasts until an operator has done something."""
+UNFINISHED_S_MAX = 4.0
+"""For one frame; the largest are snapshot chunks and full batches."""
+LOW_DISK_PROTOCOL = 6
+"""The version that brought the notification "low_disk"."""
+NONMEMBERS_MAX = 64
+"""Links to nodes that connected to this one and are in no configuration known here yet."""
+
+
+class PeerInbound(Stream):
+    """A connection that a peer opened: hello first, then messages."""
+
+    def __init__(self, network: "PeerNetwork") -> None:
+        super().__init__(frame_size_max=PEER_FRAME_MAX)
+        self._network = network
+        self.hello: Hello | None = None
+        self.unrecognized_in: set[str] = set()
+        """Groups whose members do not include its disk: messages for these are not delivered."""
+        self._hello_timer: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        end_if_silent(transport, PEER_SILENT_S)
+        self.end_if_unfinished(UNFINISHED_S_MAX)
+        self._network.inbound[self] = None
+        if refusal := self._network.refusal(descriptor(transport)):
+            self.close(refusal)
+            return
+        self._hello_timer = asyncio.get_running_loop().call_later(HELLO_S_MAX, self._end_without_hello)
+
+    def _end_without_hello(self) -> None:
+        if self.hello is None:
+            self.close(f"no hello within {HELLO_S_MAX:g} s")
+
+    def _on_closed(self, error: Exception | None) -> None:
+        if self._hello_timer is not None:
+            self._hello_timer.cancel()
+        self._network.on_inbound_closed(self)
+
+    def _on_frame(self, frame: object) -> None:
+        if self.hello is None:
+            self._on_hello(frame)
+            return
+        match frame:
+            case [2, "m", [str(group), int(crc), bytes(payload)]]:
+                if zlib.crc32(payload) != crc:
+                    self._network.corrupt_count += 1
+                    raise ProtocolError(f"a message of {len(payload)} bytes from {self.hello.source} has a wrong checksum")
+                self._receive(self.hello.source, group, decode(payload))
+            case [2, "b", [int(tag), int(crc), bytes(payload)]]:
+                if zlib.crc32(payload) != crc:
+                    self._network.corrupt_count += 1
+                    raise ProtocolError(f"messages of {len(payload)} bytes from {self.hello.source} have a wrong checksum")
+                for group, message in unpack_heartbeats(tag, payload):
+                    self._receive(self.hello.source, group, message)
+            case [2, "low_disk", _]:
+                self._network.on_low_disk(self.hello.source)
+            case _:
+                raise ProtocolError(f"not a peer message: {frame!r:.100}")
+
+    def _receive(self, source: NodeId, group: str, message: Message) -> None:
+        if group in self.unrecognized_in:
+            self._network.strange_count += 1
+        else:
+            self._network.on_message(group, source, message)
+
+    def _on_hello(self, frame: object) -> None:
+        match frame:
+            case [0, int(request_id), "hello", [int(version), *_] as row]:
+                try:
+                    self._let_in(request_id, self._read_hello(version, list(row)))
+                except BadRequest as refusal:
+                    self.send(pack((RESPONSE, request_id, to_wire(refusal), None)))
+                    self.close(refusal.message)
+            case _:
+                raise ProtocolError(f"a peer connection opens with hello, not {frame!r:.100}")
+
+    def _read_hello(self, version: int, row: list[object]) -> Hello:
+        try:
+            hello = from_row(Hello, row)
+        except ProtocolError:
+            self._network.identity.common_protocol("the caller", range(version, version + 1))  # the likelier reason, and it is told
+            raise
+        if not hello.is_sound:
+            raise ProtocolError(f"a hello claims places of configurations, not {hello.claim!r:.50} and {hello.group_claims!r:.100}")
+        return hello
+
+    def _let_in(self, request_id: int, hello: Hello) -> None:
+        identity = self._network.identity
+        try:
+            if identity.tls is not None:
+                identity.tls.check_peer(hello.source, self.transport)
+            welcome = identity.welcome(hello)
+        except BadRequest as refusal:
+            self._network.on_refused(hello.source, refusal.message)
+            raise
+        self.send(pack((RESPONSE, request_id, None, to_row(replace(welcome, connected=self._network.announced())))))
+        if hello.destination == ANY_NODE:
+            self.close("only asked")
+            return
+        self.hello = hello
+        self.unrecognized_in = identity.unrecognized_in(hello)
+        self._network.on_hello(hello)
+
+
+class PeerLink:
+    """The outgoing link to one peer: connects, reconnects, drops what it cannot send."""
+
+    def __init__(self, network: "PeerNetwork", peer: NodeId, addresses: list[str]) -> None:
+        self._network = network
+        self._queue_max = network.link_queue_max
+        self.peer = peer
+        self.addresses = addresses
+        """Where the peer may be, the likeliest first."""
+        self.address = addresses[0]
+        """The one that is connected, being tried, or next."""
+        self._stream: PeerOutbound | None = None
+        self.heartbeats = HeartbeatBatch(network.outbox, self.send)
+        self._dial_now = asyncio.Event()
+        self.protocol = 0
+        """The version that is spoken while it is up."""
+        self.dropped_count = 0
+        self.refusal = ""
+        """Why the peer refuses this node, or this node refuses the peer; empty if neither."""
+        self.task = asyncio.get_running_loop().create_task(self._keep_connected(), name=f"link to {peer}")
+
+    @property
+    def is_up(self) -> bool:
+        return self._stream is not None
+
+    def send(self, frame: bytes) -> None:
+        stream = self._stream
+        if stream is None or stream.unsent_size > self._queue_max:
+            self.dropped_count += 1
+        else:
+            self._network.frame_count += 1
+            self._network.byte_count += len(frame)
+            stream.send(frame)
+
+    def dial_now(self) -> None:
+        self._dial_now.set()
+
+    def drop(self, because: str) -> None:
+        """Close the connection; a new one is opened and checked."""
+        if self._stream is not None:
+            self._stream.abort(because)
+
+    async def _keep_connected(self) -> None:
+        pause = REDIAL_S_MIN
+        while True:
+            pause = await self._try_addresses(pause)
+            self.address = self.addresses[0]
+            self._dial_now.clear()
+            try:
+                async with asyncio.timeout(pause * self._network.rng.uniform(0.5, 1.0)):
+                    await self._dial_now.wait()
+            except TimeoutError:
+                pass
+
+    async def _try_addresses(self, pause: float) -> float:
+        """Until one gave a connection, and that has ended. The pause that follows `pause`."""
+        refusals: list[str] = []
+        for address in self.addresses:
+            self.address = address
+            try:
+                await self._connect_once()
+                return REDIAL_S_MIN
+            except (OSError, TimeoutError):
+                continue
+            except (QuorateError, ValueError) as error:
+                # ValueError: an address that no resolver takes. Not caught, it would end this task, and the link for ever.
+                refusals.append(str(error))
+        if not refusals:
+            return min(pause * 2, REDIAL_S_MAX)
+        if self.refusal != (refusal := "; ".join(dict.fromkeys(refusals))):
+            self.refusal = refusal
+            self._network.on_refused(self.peer, refusal)
+        return REFUSED_PAUSE_S
+
+    async def _connect_once(self) -> None:
+        stream, welcome = await say_hello(self._network.identity, self.peer, self.address, self._network.outbox, self._network.resolve)
+        try:
+            self._network.identity.check_welcome(self.peer, welcome)
+            self.refusal = ""
+            self._stream, self.protocol = stream, welcome.protocol
+            self._network.on_link(self.peer, True)
+            self._network.on_told(welcome.connected)
+            await stream.ended
+        finally:
+            was_up, self._stream = self._stream is not None, None
+            stream.abort("link given up")
+            if was_up:
+                self._network.on_link(self.peer, False)
+
+
+class PeerNetwork:
+    """All peer connections of a node, for all its groups."""
+
+    def __init__(
+        self,
+        identity: PeerIdentity,
+        on_message: Callable[[str, NodeId, Message], None],
+        on_lost: Callable[[NodeId], None],
+        outbox: Outbox | None = None,
+        *,
+        link_queue_max: int = LINK_QUEUE_MAX,
+        rng: Random | None = None,
+        resolve: Resolve = resolve,
+        routes: Mapping[NodeId, str] | None = None,
+        coalesces: bool = True,
+        refusal: Callable[[int], str] = lambda descriptor: "",
+    ) -> None:
+        """`refusal` says why the connection of this socket cannot be accepted; empty if it can."""
+        self.identity = identity
+        self.refusal = refusal
+        self.coalesces = coalesces
+        self._routes = routes or {}
+        """Where to connect to a peer in place of its advertised address."""
+        self.rng = rng or Random()
+        self.resolve = resolve
+        self.outbox = outbox or Outbox()
+        self.link_queue_max = link_queue_max
+        self.on_message = on_message
+        self._on_lost = on_lost
+        self.on_low_disk: Callable[[NodeId], None] = lambda peer: None
+        self.links: dict[NodeId, PeerLink] = {}
+        self.inbound: dict[PeerInbound, None] = {}
+        """Connections that peers opened, oldest first."""
+        self._wanted: dict[NodeId, str] = {}
+        """The members, with their recorded addresses."""
+        self._listed: Mapping[NodeId, str] = {}
+        self._last_hellos: dict[NodeId, Hello] = {}
+        """Of the peers that have links."""
+        self._told: dict[NodeId, str] = {}
+        """The latest address of each peer as reported by other nodes."""
+        self.on_heard: Callable[[], None] = lambda: None
+        """Called after each hello."""
+        self.corrupt_count = 0
+        self.strange_count = 0
+        """Messages not delivered, because their sender's disk is not a member of their group."""
+        self.sent_count = 0
+        self.frame_count = 0
+        self.byte_count = 0
+        self._server: Listening | None = None
+        self._log = logger()
+        self._last_message: Message | None = None
+        self._last_group = ""
+        self._last_frame = b""
+
+    async def listen(self, address: str, *, backlog: int = 100) -> None:
+        host, port = split_address(address)
+        hosts = await hosts_to_listen_on(host, self.resolve)
+        refusal = BadRequest(f"{self.identity.node} speaks TLS to its peers: set tls.mode and the files of [tls] on every node")
+        served = Port(lambda: PeerInbound(self), self.refusal, pack((RESPONSE, 0, to_wire(refusal), None)), needs_certificate=True)
+        self._server = await listen(served, hosts, port, tls=self.identity.tls, backlog=backlog)
+
+    @property
+    def port(self) -> int | None:
+        """Where this node listens; None if it does not."""
+        return self._server.sockets[0].getsockname()[1] if self._server is not None and self._server.sockets else None
+
+    async def close(self) -> None:
+        """Close all connections in both directions."""
+        if self._server is not None:
+            self._server.close()
+        tasks = [link.task for link in self.links.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self.links.clear()
+        for connection in list(self.inbound):
+            connection.close("this node stops")
+
+    def connect(self, peers: Mapping[NodeId, str]) -> None:
+        """Keep links to these peers (name -> address), and to nonmembers while they are connected."""
+        self._wanted = {name: address for name, address in peers.items() if name != self.identity.node}
+        connected = self.hellos()
+        for name in [name for name in self.links if name not in self._wanted and name not in connected]:
+            self._forget(name)
+        for name in self._wanted:
+            self._update_link(name)
+
+    def set_listed(self, peers: Mapping[NodeId, str]) -> None:
+        """Where this node's settings say that peers are."""
+        self._listed = peers
+        self.connect(self._wanted)
+
+    def hellos(self) -> dict[NodeId, Hello]:
+        """The newest of each peer that is connected."""
+        return {connection.hello.source: connection.hello for connection in self.inbound if connection.hello is not None}
+
+    def quotas(self) -> dict[NodeId, int]:
+        """Returns the storage quota that each peer announced last. It outlasts the connection, because the peer has to catch up later."""
+        return {name: hello.quota_bytes for name, hello in self._last_hellos.items()}
+
+    def announced(self) -> dict[NodeId, str]:
+        """The addresses of the connected peers. Peers behind a proxy announce none, because their own addresses would bypass it."""
+        return {name: hello.address for name, hello in self.hellos().items() if hello.client_address}
+
+    def on_told(self, addresses: Mapping[NodeId, object]) -> None:
+        for peer, address in addresses.items():
+            if peer in self.links and isinstance(address, str):
+                self._told[peer] = address
+                self._update_link(peer)
+
+    def _addresses_of(self, peer: NodeId) -> list[str]:
+        if peer in self._routes:
+            return [self._routes[peer]]  # and no other: a proxy that refuses connections must not be bypassed
+        addresses = [known[peer] for known in (self._wanted, self._listed, self._told) if peer in known]
+        if (hello := self._last_hellos.get(peer)) is not None:
+            is_first = hello.client_address or peer not in self._wanted
+            addresses.insert(0 if is_first else len(addresses), hello.address)
+        return list(dict.fromkeys(addresses))
+
+    def _update_link(self, peer: NodeId, *, is_heard: bool = False) -> None:
+        """A link begins anew where another address has become the likeliest: at the one before, it might wait for a timeout."""
+        addresses, link = self._addresses_of(peer), self.links.get(peer)
+        if link is not None:
+            has_news = addresses[0] != link.addresses[0] or (is_heard and not link.is_up)
+            link.addresses = addresses
+            if link.address == addresses[0] or not has_news:
+                return
+            link.task.cancel()
+        self.links[peer] = PeerLink(self, peer, addresses)
+
+    def _forget(self, peer: NodeId) -> None:
+        self.links.pop(peer).task.cancel()
+        self._last_hellos.pop(peer, None)
+        self._told.pop(peer, None)
+
+    def groups_known(self) -> None:
+        """The further groups are loaded: find out whose messages they accept, and say hello again where that was done before."""
+        for connection in self.inbound:
+            if connection.hello is not None:
+                connection.unrecognized_in = self.identity.unrecognized_in(connection.hello)
+        self.say_hello_again()
+
+    def say_hello_again(self) -> None:
+        for link in self.links.values():
+            link.drop("its hello is out of date")
+
+    def group_changed(self, group: str, configuration: Configuration) -> None:
+        """A further group has another configuration: find out whose messages it accepts."""
+        for connection in self.inbound:
+            if connection.hello is None:
+                continue
+            if self.identity.is_unrecognized(configuration, group, connection.hello):
+                connection.unrecognized_in.add(group)
+            else:
+                connection.unrecognized_in.discard(group)
+
+    def configuration_changed(self) -> None:
+        """Close what the default group's new configuration no longer accepts; refused links are tried again at once."""
+        for connection in list(self.inbound):
+            if connection.hello is not None:
+                try:
+                    self.identity.check_hello(connection.hello)
+                except QuorateError as error:
+                    connection.close(error.message)
+        for link in self.links.values():
+            link.dial_now()
+
+    def is_up(self, peer: NodeId) -> bool:
+        """Whether the link to this peer is open."""
+        link = self.links.get(peer)
+        return link is not None and link.is_up
+
+    def send(self, group: str, to: NodeId, message: Message) -> None:
+        """Best effort. The same message object to several peers is encoded once."""
+        link = self.links.get(to)
+        if link is None:
+            return
+        self.sent_count += 1
+        if message.is_heartbeat and self.coalesces:
+            link.heartbeats.add(group, message)
+            return
+        if message is not self._last_message or group != self._last_group:
+            self._last_frame = pack_message(group, message)
+            self._last_message, self._last_group = message, group
+        link.send(self._last_frame)
+
+    def tell_low_disk(self) -> None:
+        """See disk_reserve.py. A peer of the older protocol would close the connection."""
+        for link in self.links.values():
+            if link.is_up and link.protocol >= LOW_DISK_PROTOCOL:
+                link.send(pack((NOTIFICATION, "low_disk", ())))
+
+    def on_hello(self, hello: Hello) -> None:
+        """A peer connected, so it is up: connect to it now. It may be no member known here, such as a leader that adds this node."""
+        if hello.source in self.links or len(self.links) < len(self._wanted) + NONMEMBERS_MAX:
+            self._last_hellos[hello.source] = hello
+            self._update_link(hello.source, is_heard=True)
+            self.links[hello.source].dial_now()
+            self.on_heard()
+
+    def on_inbound_closed(self, connection: PeerInbound) -> None:
+        self.inbound.pop(connection, None)
+        source = connection.hello.source if connection.hello is not None else None
+        # A peer that came back after a silent partition has a newer connection, and needs answers to that one.
+        stays = any(other.hello is not None and other.hello.source == source for other in self.inbound)
+        link = self.links.get(source) if source is not None and not stays else None
+        if link is not None and not link.is_up:
+            # Its last messages may have come after the link to it was lost, so that the groups count it as alive.
+            self._on_lost(link.peer)
+        if link is not None and link.peer not in self._wanted:
+            self._forget(link.peer)
+
+    def on_link(self, peer: NodeId, up: bool) -> None:
+        self._log.info("peer connected" if up else "peer lost", peer=peer)
+        if not up:
+            self._on_lost(peer)
+
+    def on_refused(self, peer: NodeId, reason: str) -> None:
+        self._log.warning("peer refused", peer=peer, reason=reason)
+
+
+class GroupTransport:
+    """One group's Transport over the node's peer connections."""
+
+    def __init__(self, network: PeerNetwork, group: str) -> None:
+        self._network = network
+        self._group = group
+
+    def send(self, to: NodeId, message: Message) -> None:
+        self._network.send(self._group, to, message)

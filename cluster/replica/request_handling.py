@@ -1,0 +1,454 @@
+"""What one member of a group does with requests: proposals and reads in, answers out.
+
+The core decides, the driver carries out its effects, the applier applies. A proposal is known by its origin until an entry of that origin
+commits (done), the core refuses it (definite), or it has waited too long (uncertain). Linearizable reads of one turn share one barrier.
+"""
+
+from collections.abc import Callable, Collection, Iterable
+from itertools import count
+from time import perf_counter
+from typing import Protocol
+
+from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder
+from quorate.cluster.replica.deadlines import PROPOSAL_MS_MAX, Deadlines
+from quorate.cluster.replica.driver import Driver
+from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replica.origins import Incarnations, Origins
+from quorate.cluster.replica.turns import TurnScheduler
+from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
+from quorate.errors import ChangeRefused, NotLeader, Overloaded, QuorateError, Superseded, TooLarge, Unavailable, Uncertain
+from quorate.logs import logger
+from quorate.protocols.core import (
+    NUMBER_MAX,
+    Change,
+    Clock,
+    Configuration,
+    Core,
+    Effects,
+    Message,
+    NodeId,
+    Reason,
+    Refused,
+    ShrinkingMachine,
+    Snapshot,
+    StateMachine,
+    Storage,
+    Token,
+    Transport,
+)
+from quorate.protocols.shared import sessions
+
+# Proposals and reads that may wait at once; beyond it a node answers "overloaded" at once.
+WAITING_MAX = 16_384
+# Commits not yet applied beyond which new proposals are refused: about a second of applying.
+BACKLOG_MAX = 50_000
+
+WARNINGS = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
+"""Notes of what endangers or loses acknowledged writes."""
+
+CHANGE_S = 0.05
+"""After so long a change of the members that is in flight, or the first entry of a new leader, has usually committed."""
+
+
+class Snapshots(Protocol):
+    """What takes, installs and transfers the snapshots of a replica."""
+
+    @property
+    def index(self) -> int: ...
+
+    @property
+    def size(self) -> int: ...
+
+    @property
+    def uncovered_bytes(self) -> int: ...
+
+    @property
+    def is_receiving(self) -> bool: ...
+
+    def take_soon(self) -> None: ...
+
+    def begin_after(self, snapshot: Snapshot) -> None: ...
+
+    def roll_back(self, to: Snapshot) -> None: ...
+
+    def send(self, to: NodeId, snapshot: Snapshot) -> None: ...
+
+    def receive(self, sender: NodeId, message: Message) -> bool: ...
+
+    def logged(self, size: int) -> None: ...
+
+    def check_deadlines(self, now_ms: int) -> None: ...
+
+    async def take(self) -> Snapshot: ...
+
+    async def free_space(self, free_bytes: int) -> None: ...
+
+
+class AdmissionControl:
+    """Decides whether there is memory for a proposal. This base class admits everything; see quota.py."""
+
+    in_flight_bytes = 0
+    """The memory of the node's proposals that are not applied yet, as of the last measurement. Replicas add what they propose."""
+    in_flight_bytes_max = float("inf")
+    """Replicas propose without calling `admit` up to this amount."""
+
+    def admit(self, group: str, command: bytes, size: int) -> None:
+        """Raises Overloaded if the command, which adds data and takes `size` bytes of memory, may not be proposed now."""
+
+    def on_applied(self, size: int) -> None:
+        """Called on leaders and followers with the memory of the entries or the snapshot that they have just applied."""
+
+
+class RequestHandler:
+    """One member of one group. Its driver calls it with the effects of the core (EffectHandler)."""
+
+    def __init__(
+        self,
+        group: str,
+        node: NodeId,
+        incarnations: Incarnations,
+        initial: Configuration,
+        core: Core,
+        storage: Storage,
+        transport: Transport,
+        clock: Clock,
+        machine: StateMachine,
+        snapshots: Snapshots,
+        scheduler: TurnScheduler,
+        work_s: Callable[[], float] = perf_counter,
+        first_counter: int = 1,
+    ) -> None:
+        """`first_counter`: where the origins of this incarnation begin."""
+        self.group = group
+        self.node = node
+        self.machine = machine.inner if isinstance(machine, sessions.Sessions) else machine
+        """The state machine of the group, without the sessions of its clients."""
+        self._shrinking = self.machine if isinstance(self.machine, ShrinkingMachine) else None
+        self.admission = AdmissionControl()
+        self._clock = clock
+        self._log = logger().bind(group=group)
+        self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, work_s)
+        self.driver = Driver(core, storage, transport, scheduler, self)
+        self.core = core
+        self.snapshots = snapshots
+        self.failure = ""
+        """Why this replica stopped for good; empty while it works."""
+        self.on_applied: list[Callable[[], None]] = []
+        """Called after every slice of applied entries."""
+        self.on_failed: list[Callable[[str], None]] = []
+        self.on_configuration: list[Callable[[], None]] = []
+        self.on_leadership: list[Callable[[], None]] = []
+        """Called when this node begins or ceases to lead, and when it leads in another term."""
+        self.current_leadership = Leadership(0, False)
+        self.leadership_change_count = 0
+        self.leadership_since_ms = clock.now_ms()
+        """When this node last saw the leader or the term change."""
+        self._configuration_index = -1
+        self._origins = Origins(incarnations, self._number, first_counter)
+        self._new_origin = self._origins.new
+        self._deadlines = Deadlines(clock.now_ms())
+        self._waiting = self.applier.waiting
+        self._group_machine = machine if isinstance(machine, GroupMachine) else None
+        self._check_known = self._group_machine.check if self._group_machine is not None else lambda command: None
+        self._check_command: Callable[[bytes], None] = self._check_known
+        self._read_tokens = count(1)
+        self._reads: list[Read] = []
+        self._lease_reads: list[Read] = []
+        self._reading: dict[Token, list[Read]] = {}
+        """Reads whose barrier the core has been asked for."""
+        self._read_count = 0
+        self._changing: dict[Token, tuple[Responder, int]] = {}
+        """Changes of the members, and hand-overs."""
+        self._transfers: set[Token] = set()
+
+    @property
+    def _number(self) -> int:
+        """This node's, which origins carry. A new node learns it from the configuration that adds it; until then it leads nothing."""
+        member = self.core.configuration.get(self.node)
+        return member.number if member is not None else NUMBER_MAX
+
+    def start(self) -> None:
+        # Whoever starts this replica has seen the members that it begins with.
+        self._configuration_index = self.core.configuration.index
+        self.driver.start()
+        self.check_deadlines()
+
+    def stop(self) -> None:
+        """Stop for good. Requests that still wait end as uncertain."""
+        self.driver.stop()
+        self._stop_leading()
+        self._fail_all(Uncertain(f"{self.node} stops"))
+
+    def fail(self, error: Exception) -> None:
+        """Stop for good: the disk failed or the machine broke. Never acknowledges again until a restart."""
+        if self.failure:
+            return
+        self.failure = f"{type(error).__name__}: {error}"
+        self._log.error("replica stopped", reason=self.failure, exc_info=error)
+        self.driver.stop()
+        self._stop_leading()
+        self._fail_all(Uncertain(f"{self.node} stopped: {self.failure}; mend the cause and restart the node"))
+        for callback in self.on_failed:
+            callback(self.failure)
+
+    def _fail_all(self, error: QuorateError) -> None:
+        self.applier.fail_all(error)
+        for read in [*self._reads, *self._lease_reads, *(read for batch in self._reading.values() for read in batch)]:
+            read.responder.fail(read.request_id, error)
+        for responder, request_id in self._changing.values():
+            responder.fail(request_id, error)
+        self._reads, self._lease_reads = [], []
+        self._reading.clear()
+        self._changing.clear()
+
+    # Requests.
+
+    def propose_for(self, responder: Responder, request_id: int, command: bytes) -> None:
+        """Replicate `command` (a session envelope); answers with the machine's result or fails. The hot path of a write."""
+        waiting = self._waiting
+        if len(waiting) >= WAITING_MAX or self.applier.backlog > BACKLOG_MAX:
+            raise Overloaded(f"{self.node} has {len(waiting)} proposals waiting and {self.applier.backlog} entries to apply")
+        self._check_working()
+        self._check_command(command)
+        admission, size = self.admission, len(command) + ENTRY_BYTES
+        has_room = admission.in_flight_bytes + size <= admission.in_flight_bytes_max
+        if not has_room and (adding := self.command_that_adds_data(command)) is not None:
+            admission.admit(self.group, adding, size)
+        admission.in_flight_bytes += size
+        token = self._new_origin()
+        waiting[token] = responder, request_id, size
+        try:
+            self.core.propose(command, token)
+        except Exception as error:
+            self.fail(error)
+        self.driver.wake()
+
+    def command_that_adds_data(self, envelope: bytes) -> bytes | None:
+        """Returns the envelope's command if a lack of space is a reason to refuse it.
+
+        Sessions are always opened and closed, because a delete needs one. A follower refuses nothing: it names the leader instead."""
+        if not self.is_leader or not envelope or envelope[0] not in (sessions.PLAIN, sessions.IN_SESSION):
+            return None
+        command = envelope[sessions.COMMAND_OFFSET if envelope[0] == sessions.IN_SESSION else 1 :]
+        adds_data = self._shrinking.adds_data(command) if self._shrinking is not None else not self.group.startswith(OWN_GROUP)
+        return command if adds_data else None
+
+    def restrict(self, check: Callable[[bytes], None] | None) -> None:
+        """From now on `check` may refuse proposals too, by raising. None ends that, and with it all cost for a write."""
+        self._check_command = self._check_known if check is None else lambda command: self._check_known(command) or check(command)
+
+    @property
+    def is_restricted(self) -> bool:
+        return self._check_command is not self._check_known
+
+    def read_for(self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency) -> None:
+        """Answer `query` with the promise that `consistency` makes."""
+        self._check_working()
+        read = Read(responder, request_id, query)
+        if consistency == 2:  # Consistency.LOCAL
+            self.applier.answer(read)
+            return
+        self._read_count += 1
+        if self._read_count + self.applier.waiting_reads > WAITING_MAX:
+            self._read_count -= 1
+            raise Overloaded(f"{self.node} has {WAITING_MAX} reads waiting")
+        (self._lease_reads if consistency == 1 else self._reads).append(read)
+        self.driver.wake()
+
+    def reconfigure_for(self, responder: Responder, request_id: int, change: Change) -> None:
+        self._check_working()
+        token = self._changing_token(responder, request_id)
+        self.driver.feed(lambda: self.core.reconfigure(change, token))
+
+    def transfer_for(self, responder: Responder, request_id: int, to: NodeId) -> None:
+        self._check_working()
+        token = self._changing_token(responder, request_id)
+        self._transfers.add(token)
+        self.driver.feed(lambda: self.core.transfer(to, token))
+
+    def _changing_token(self, responder: Responder, request_id: int) -> Token:
+        token = self._new_origin()
+        self._changing[token] = responder, request_id
+        return token
+
+    def _check_working(self) -> None:
+        if self.failure:
+            raise Unavailable(f"{self.node} stopped: {self.failure}; mend the cause and restart the node")
+
+    def receive(self, sender: NodeId, message: Message) -> None:
+        if not self.snapshots.receive(sender, message):
+            self.driver.receive(sender, message)
+
+    # The core's effects.
+
+    def start_reads(self) -> None:
+        if self._reads:
+            reads, self._reads = self._reads, []
+            token = next(self._read_tokens)
+            self._reading[token] = reads
+            self.core.read(token)
+        if self._lease_reads:
+            reads, self._lease_reads = self._lease_reads, []
+            token = next(self._read_tokens)
+            self._reading[token] = reads
+            self.core.read(token, lease=True)
+
+    def apply(self) -> None:
+        self.applier.run()
+
+    def handle_effects(self, effects: Effects) -> None:
+        if effects.rollback:
+            assert effects.snapshot is not None, effects
+            self.snapshots.roll_back(effects.snapshot)
+        elif effects.snapshot is not None:
+            self.snapshots.begin_after(effects.snapshot)
+        if effects.committed:
+            self.applier.enqueue(effects.committed)
+        for ready in effects.reads:
+            reads = self._reading.pop(ready.token)
+            self._read_count -= len(reads)
+            self.applier.read(ready.index, reads)
+        for token in effects.done:
+            if token in self._changing:
+                responder, request_id = self._changing.pop(token)
+                responder.reply(request_id, None)
+        for refused in effects.refused:
+            self._on_refused(refused)
+        for transfer in effects.transfers:
+            self.snapshots.send(transfer.to, transfer.snapshot)
+        for note in effects.notes:
+            log = self._log.warning if note.kind in WARNINGS else self._log.info
+            log(note.kind.replace("_", " "), **note.fields)
+        if effects.packed:
+            self.snapshots.logged(len(effects.packed))
+        if effects.notes:
+            # The core gives a note of every change of the leader or the members.
+            self._check_leadership()
+            self._check_members()
+
+    def _on_refused(self, refused: Refused) -> None:
+        error = self._error_of(refused)
+        if refused.token in self._reading:
+            reads = self._reading.pop(refused.token)
+            self._read_count -= len(reads)
+            for read in reads:
+                read.responder.fail(read.request_id, error)
+        elif refused.token in self._changing:
+            responder, request_id = self._changing.pop(refused.token)
+            responder.fail(request_id, error)
+        else:
+            self.applier.give_up(refused.token, error)
+
+    def _error_of(self, refused: Refused) -> QuorateError:
+        match refused.reason:
+            case Reason.NOT_LEADER:
+                return self.not_leader()
+            case Reason.SUPERSEDED:
+                return Superseded("another leader's entry took the place of this one; nothing was written")
+            case Reason.TOO_LARGE:
+                return TooLarge(f"the command is too large for the log: {refused.detail}")
+            case Reason.OVERLOADED:
+                return Overloaded(f"{self.node} has too much uncommitted work; try again after a pause")
+            case reason:
+                why = f"{reason.value}{': ' if refused.detail else ''}{refused.detail}"
+                return ChangeRefused(why, retry_after=CHANGE_S) if reason is Reason.CHANGE_IN_FLIGHT else ChangeRefused(why)
+
+    def not_leader(self) -> NotLeader:
+        leader = self.core.leader
+        if leader is None or leader == self.node:
+            return NotLeader(f"{self.node} does not lead and knows no leader")
+        member = self.core.configuration.get(leader)
+        return NotLeader(f"{self.node} does not lead, {leader} does", leader=leader, address=member.client_address if member else "")
+
+    def _on_applied(self) -> None:
+        size, self.applier.unreported_bytes = self.applier.unreported_bytes, 0
+        self.admission.on_applied(size)
+        for callback in self.on_applied:
+            callback()
+
+    # Leader and members.
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node leads the group, as far as it knows; false once the replica has stopped."""
+        return self.current_leadership.is_leader
+
+    @property
+    def leadership_ms(self) -> int:
+        return self._clock.now_ms() - self.leadership_since_ms
+
+    @property
+    def serving(self) -> bool:
+        """Whether this node leads and has applied an entry of its own term, and with it all that was committed before."""
+        return self.core.leader == self.node and self.applier.term == self.core.status.term
+
+    def _check_leadership(self) -> None:
+        now = Leadership(self.core.status.term, self.core.leader == self.node)
+        if now != self.current_leadership:
+            if self.is_leader:
+                self._deadlines.depose(self._origins.newest)
+            self.leadership_change_count += 1
+            self.leadership_since_ms = self._clock.now_ms()
+            self._set_leadership(now)
+
+    def _stop_leading(self) -> None:
+        """The replica stops, and with it all work that is done only where this node leads."""
+        if self.is_leader:
+            self._set_leadership(Leadership(self.current_leadership.term, False))
+
+    def _set_leadership(self, now: Leadership) -> None:
+        self.current_leadership = now
+        for callback in self.on_leadership:
+            callback()
+
+    def _check_members(self) -> None:
+        index = self.core.status.configuration.index
+        if index != self._configuration_index:
+            self._configuration_index = index
+            if self.core.configuration.get(self.node) is not None:
+                self._origins.renumber(self._number)
+            for callback in self.on_configuration:
+                callback()
+
+    # Deadlines.
+
+    def check_deadlines(self) -> None:
+        if self.failure:
+            return
+        now_ms = self._clock.now_ms()
+        try:
+            self._propose_due(now_ms)
+        except Exception as error:
+            self.fail(error)
+            return
+        deadlines = self._deadlines
+        deadlines.advance(now_ms, self._origins.newest)
+        if (overdue := deadlines.take_overdue()) is not None:
+            self._give_up_until(overdue, f"not committed within {PROPOSAL_MS_MAX // 1000} s; it still may be")
+        if (deposed := deadlines.take_deposed()) is not None:
+            # To be deposed is the purpose of a transfer: the core reports its outcome once it knows the new leader.
+            self._transfers &= self._changing.keys()
+            self._give_up_until(deposed, f"{self.node} no longer leads; it still may be committed", spared=self._transfers)
+        self.snapshots.check_deadlines(deadlines.passed_ms)
+
+    def _propose_due(self, now_ms: int) -> None:
+        commands: Iterable[bytes] = ()
+        if self.serving:
+            commands = self.applier.machine.due(now_ms, self.applier.term)
+        elif self._group_machine is not None and self.core.leader == self.node:
+            status = self.core.status
+            if status.last == status.commit == self.applier.index:
+                commands = self._group_machine.opening(now_ms, status.term)
+        for command in commands:
+            self.propose_own(command)
+
+    def propose_own(self, envelope: bytes) -> None:
+        """Of the leader itself: it is not checked, and nobody is answered."""
+        self.core.propose(envelope, self._new_origin())
+        self.driver.wake()
+
+    def _give_up_until(self, token: Token, why: str, *, spared: Collection[Token] = ()) -> None:
+        self.applier.give_up_until(token, why)
+        for old in [old for old in self._changing if old <= token and old not in spared]:
+            responder, request_id = self._changing.pop(old)
+            responder.fail(request_id, Uncertain(why))

@@ -1,0 +1,265 @@
+"""Snapshots between peers: sent in chunks that the receiver asks for.
+
+Their bytes never pass through a core. A transfer is resumable: the receiver asks for the next offset, again if a chunk was lost,
+and goes on where it was if the same snapshot is offered anew.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.storage.errors import StorageError
+from quorate.cluster.storage.snapshots import SnapshotReceiver, SnapshotStore
+from quorate.logs import logger
+from quorate.protocols.core import Message, NodeId, Snapshot, Transport, message
+
+CHUNK_BYTES = 256 << 10
+"""One chunk: small enough not to hold up a heartbeat behind it, large enough that the round trip does not count."""
+PULL_AGAIN_MS = 500
+"""A chunk that has not come by then was lost: ask again."""
+GIVE_UP_MS = 10_000
+"""A transfer that has not moved for so long is given up; the engine may start another."""
+TAKE_OVER_MS = 2_000
+"""A transfer that has not moved for so long is replaced by another sender's snapshot of the same age: the old sender is down."""
+
+
+@message(900)
+class Offer(Message):
+    """Sender to receiver: here is a snapshot for you."""
+
+    snapshot: Snapshot
+
+
+@message(901)
+class Pull(Message):
+    """Receiver to sender: the chunk at this offset, please."""
+
+    id: str
+    offset: int
+
+
+@message(902)
+class Chunk(Message):
+    """Sender to receiver."""
+
+    id: str
+    offset: int
+    data: bytes
+
+
+@message(903)
+class Taken(Message):
+    """Receiver to sender: the snapshot is verified and durable here, or it is of no use."""
+
+    id: str
+    ok: bool
+
+
+@dataclass(slots=True)
+class _Outgoing:
+    snapshot: Snapshot
+    moved_ms: int
+    offered_ms: int
+
+
+@dataclass(slots=True)
+class _Incoming:
+    sender: NodeId
+    snapshot: Snapshot
+    receiver: SnapshotReceiver
+    moved_ms: int
+    asked_ms: int
+    finishing: bool = False
+
+
+class SnapshotTransfers:
+    """The snapshots that one replica sends and receives. `start` runs a coroutine in the node's task group; `newest` gives the newest
+    snapshot that is durable here."""
+
+    def __init__(
+        self,
+        store: SnapshotStore,
+        transport: Transport,
+        start: Callable[[Coroutine[object, object, None]], None],
+        newest: Callable[[], Snapshot | None],
+    ) -> None:
+        self._store = store
+        self._transport = transport
+        self._start = start
+        self._newest = newest
+        self._replica: Replica
+        self._log = logger()
+        self._now_ms = 0
+        self._outgoing: dict[NodeId, _Outgoing] = {}
+        self._incoming: _Incoming | None = None
+        self._received_id = ""
+        """The last snapshot received whole."""
+
+    def attach(self, replica: Replica) -> None:
+        """Belong to this replica."""
+        self._replica = replica
+        self._log = self._log.bind(group=replica.group)
+
+    @property
+    def is_receiving(self) -> bool:
+        return self._incoming is not None
+
+    def forget_received(self) -> None:
+        """The history that the last received snapshot belongs to was given up: it is received again if it is offered again."""
+        self._received_id = ""
+
+    def send(self, to: NodeId, snapshot: Snapshot) -> None:
+        self._outgoing[to] = _Outgoing(snapshot, self._now_ms, self._now_ms)
+        self._transport.send(to, Offer(snapshot))
+
+    def receive(self, sender: NodeId, message: Message) -> bool:
+        """Whether the message was one of a transfer."""
+        match message:
+            case Offer():
+                self._on_offer(sender, message.snapshot)
+            case Pull():
+                self._on_pull(sender, message)
+            case Chunk():
+                self._on_chunk(sender, message)
+            case Taken():
+                self._on_taken(sender, message)
+            case _:
+                return False
+        return True
+
+    def _on_offer(self, sender: NodeId, snapshot: Snapshot) -> None:
+        incoming, newest = self._incoming, self._newest()
+        if self._replica.driver.stopped:
+            return
+        if snapshot.id == self._received_id:
+            self._transport.send(sender, Taken(snapshot.id, True))
+            self._report_received(sender, snapshot)  # which may not have known the sender's role the first time
+            return
+        if newest is not None and newest.index >= snapshot.index:
+            # Older than ours, or the answer to an earlier offer was lost.
+            self._transport.send(sender, Taken(snapshot.id, True))
+            if newest.id == snapshot.id:
+                self._report_received(sender, snapshot)
+            return
+        if incoming is None or self._yields_to(incoming, snapshot):
+            self._stop_receiving()
+            try:
+                receiver = self._store.receive(snapshot)
+            except (StorageError, OSError) as error:
+                self._log.warning("snapshot cannot be received", sender=sender, reason=str(error))
+                self._transport.send(sender, Taken(snapshot.id, False))
+                return
+            self._incoming = incoming = _Incoming(sender, snapshot, receiver, self._now_ms, self._now_ms)
+            self._go_on(incoming)
+        elif incoming.snapshot.id == snapshot.id and incoming.sender != sender:
+            incoming.sender = sender
+            self._go_on(incoming)
+
+    def _yields_to(self, incoming: _Incoming, offered: Snapshot) -> bool:
+        if incoming.finishing or incoming.snapshot.id == offered.id:
+            return False
+        return incoming.snapshot.index < offered.index or self._now_ms - incoming.moved_ms > TAKE_OVER_MS
+
+    def _stop_receiving(self) -> None:
+        """What has come stays on the disk."""
+        if self._incoming is not None:
+            self._incoming.receiver.close()
+            self._incoming = None
+
+    def _go_on(self, incoming: _Incoming) -> None:
+        """Ask for what is missing, or end it if nothing is: an earlier incarnation may have received all of it."""
+        if incoming.finishing:
+            return
+        if incoming.receiver.offset < incoming.snapshot.size:
+            self._pull(incoming)
+        else:
+            incoming.finishing = True
+            self._start(self._finish(incoming))
+
+    def _pull(self, incoming: _Incoming) -> None:
+        incoming.asked_ms = self._now_ms
+        self._transport.send(incoming.sender, Pull(incoming.snapshot.id, incoming.receiver.offset))
+
+    def _on_pull(self, sender: NodeId, pull: Pull) -> None:
+        outgoing = self._outgoing.get(sender)
+        if outgoing is None or outgoing.snapshot.id != pull.id:
+            return
+        outgoing.moved_ms = self._now_ms
+        try:
+            data = self._store.read_chunk(outgoing.snapshot, pull.offset, CHUNK_BYTES)
+        except (OSError, StorageError) as error:
+            self._log.warning("snapshot cannot be read", reason=str(error))
+            self._end_outgoing(sender, ok=False)
+            return
+        if not data:
+            # Cut short on our disk: the receiver would ask for this piece for ever.
+            self._log.warning("snapshot cannot be read", reason=f"{outgoing.snapshot.id} has no byte at {pull.offset}")
+            self._end_outgoing(sender, ok=False)
+            return
+        self._transport.send(sender, Chunk(pull.id, pull.offset, data))
+
+    def _on_chunk(self, sender: NodeId, chunk: Chunk) -> None:
+        incoming = self._incoming
+        if incoming is None or incoming.snapshot.id != chunk.id or incoming.receiver.offset != chunk.offset or incoming.finishing:
+            return
+        if self._replica.driver.stopped:
+            return
+        incoming.moved_ms = self._now_ms
+        try:
+            incoming.receiver.write(chunk.data)
+        except (ValueError, OSError) as error:
+            self._log.warning("received snapshot is of no use", sender=sender, reason=str(error))
+            self._stop_receiving()
+            self._transport.send(sender, Taken(chunk.id, False))
+            return
+        self._go_on(incoming)
+
+    async def _finish(self, incoming: _Incoming) -> None:
+        try:
+            await asyncio.to_thread(incoming.receiver.finish)
+        except (StorageError, OSError) as error:
+            incoming.receiver.close()
+            self._log.warning("received snapshot is of no use", sender=incoming.sender, reason=str(error))
+            self._transport.send(incoming.sender, Taken(incoming.snapshot.id, False))
+        else:
+            self._received_id = incoming.snapshot.id
+            self._transport.send(incoming.sender, Taken(incoming.snapshot.id, True))
+            self._report_received(incoming.sender, incoming.snapshot)
+        if self._incoming is incoming:
+            self._incoming = None
+
+    def _report_received(self, sender: NodeId, snapshot: Snapshot) -> None:
+        core = self._replica.core
+        self._replica.driver.feed(lambda: core.received(sender, snapshot))
+
+    def _on_taken(self, sender: NodeId, taken: Taken) -> None:
+        outgoing = self._outgoing.get(sender)
+        if outgoing is not None and outgoing.snapshot.id == taken.id:
+            self._end_outgoing(sender, ok=taken.ok)
+
+    def _end_outgoing(self, to: NodeId, *, ok: bool) -> None:
+        outgoing = self._outgoing.pop(to)
+        if not self._outgoing:
+            # A file held open keeps its blocks, even one that a newer snapshot has replaced.
+            self._store.close()
+        core = self._replica.core
+        self._replica.driver.feed(lambda: core.transferred(to, outgoing.snapshot, ok))
+
+    def check_deadlines(self, now_ms: int) -> None:
+        """Ten times a second: what was lost is asked for again, what does not move is given up."""
+        self._now_ms = now_ms
+        for peer, outgoing in list(self._outgoing.items()):
+            if now_ms - outgoing.moved_ms > GIVE_UP_MS:
+                self._end_outgoing(peer, ok=False)
+            elif now_ms - max(outgoing.moved_ms, outgoing.offered_ms) > PULL_AGAIN_MS:
+                # Lost, or the receiver restarted meanwhile.
+                outgoing.offered_ms = now_ms
+                self._transport.send(peer, Offer(outgoing.snapshot))
+        incoming = self._incoming
+        if incoming is None or incoming.finishing:
+            return
+        if now_ms - incoming.moved_ms > GIVE_UP_MS:
+            self._stop_receiving()
+        elif now_ms - incoming.asked_ms > PULL_AGAIN_MS:
+            self._pull(incoming)

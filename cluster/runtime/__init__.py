@@ -1,1 +1,0 @@
-"""One node at run time: the driver of a core, the replica around it, its connections, and the process."""

@@ -1,0 +1,1 @@
+"""TLS, and access control with users and roles."""

@@ -1,0 +1,168 @@
+"""Users and roles: the state machine of the group `_access`.
+
+A command is a msgpack array [Change, name, ...]. Its result is empty, or the text of why it was refused. The only query gives
+all users and roles, without the digests of their secrets.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+from msgpack import Unpacker, packb, unpackb
+from msgpack.exceptions import UnpackException
+
+from quorate.cluster.security.access.changes import NAME, Change, grant_of
+from quorate.cluster.security.access.rights import Grant
+from quorate.cluster.security.access.secrets import DIGEST_BYTES, SALT_BYTES
+from quorate.errors import BadRequest
+from quorate.protocols.core import Entry, StateMachine
+
+USERS_MAX, ROLES_MAX = 10_000, 1_000
+"""All are listed in one reply."""
+GRANTS_MAX = 256
+"""Of one role: the rights of its connected users are computed anew when it changes."""
+SNAPSHOT_VERSION = 1
+MALFORMED = (ValueError, TypeError, UnpackException)
+
+
+class User(NamedTuple):
+    """The limits hold at each node; 0 is none."""
+
+    roles: tuple[str, ...]
+    tokens: tuple[bytes, ...] = ()
+    """Digests of at most two, the older first."""
+    password: bytes = b""
+    connections_max: int = 0
+    rate_max: int = 0
+
+
+class Accounts(StateMachine):
+    """`on_changed` is told after each change."""
+
+    def __init__(self) -> None:
+        self.users: dict[str, User] = {}
+        self.roles: dict[str, tuple[Grant, ...]] = {}
+        self.users_by_token: dict[bytes, str] = {}
+        self.on_changed: Callable[[], object] = lambda: None
+
+    def grants_of(self, user: User) -> list[Grant]:
+        return [grant for role in user.roles for grant in self.roles[role]]
+
+    def apply(self, entry: Entry) -> bytes:
+        try:
+            self._change(unpackb(entry.data))
+        except BadRequest as refusal:
+            return refusal.message.encode()
+        except MALFORMED:
+            return b"no change of a user or role"
+        self.on_changed()
+        return b""
+
+    def _change(self, command: object) -> None:
+        match command:
+            case [Change.ADD_USER, str(name), list(roles)]:
+                if name in self.users:
+                    raise BadRequest(f"there is a user {name} already; `quorate user roles` changes its roles")
+                _check_new(name, "user", len(self.users), USERS_MAX)
+                self.users[name] = User(self._known_roles(roles))
+            case [Change.REMOVE_USER, str(name)]:
+                self._set_tokens(name, ())
+                del self.users[name]
+            case [Change.SET_ROLES, str(name), list(roles)]:
+                self.users[name] = self._user(name)._replace(roles=self._known_roles(roles))
+            case [Change.ADD_TOKEN, str(name), bytes(digest)] if len(digest) == DIGEST_BYTES and digest not in self.users_by_token:
+                self._set_tokens(name, (*self._user(name).tokens[-1:], digest))
+            case [Change.RETIRE_TOKEN, str(name)]:
+                self._set_tokens(name, self._user(name).tokens[-1:])
+            case [Change.SET_PASSWORD, str(name), bytes(digest)] if len(digest) in (0, SALT_BYTES + DIGEST_BYTES):
+                self.users[name] = self._user(name)._replace(password=digest)
+            case [Change.LIMIT, str(name), int() | None as connections, int() | None as rate] if min(connections or 0, rate or 0) >= 0:
+                user = self._user(name)
+                self.users[name] = user._replace(
+                    connections_max=user.connections_max if connections is None else connections,
+                    rate_max=user.rate_max if rate is None else rate,
+                )
+            case [Change.ALLOW, str(name), list(rows)]:
+                self._allow(name, set(map(grant_of, rows)))
+            case [Change.REVOKE, str(name), list(rows)]:
+                self._revoke(name, set(map(grant_of, rows)))
+            case [Change.REMOVE_ROLE, str(name)]:
+                self._known_roles([name])
+                if holders := [holder for holder, user in self.users.items() if name in user.roles]:
+                    raise BadRequest(f"user {holders[0]} has the role {name}; take it away first with `quorate user roles`")
+                del self.roles[name]
+            case _:
+                raise ValueError
+
+    def _user(self, name: str) -> User:
+        if name not in self.users:
+            raise BadRequest(f"no user {name:.64}; `quorate user list` shows those that there are")
+        return self.users[name]
+
+    def _known_roles(self, names: list[str]) -> tuple[str, ...]:
+        for name in names:
+            if name not in self.roles:
+                raise BadRequest(f"no role {name:.64}; `quorate role allow` makes one, `quorate role list` shows those that there are")
+        return tuple(sorted(set(names)))
+
+    def _set_tokens(self, name: str, tokens: tuple[bytes, ...]) -> None:
+        user = self._user(name)
+        for token in user.tokens:
+            del self.users_by_token[token]
+        self.users[name] = user._replace(tokens=tokens)
+        self.users_by_token.update(dict.fromkeys(tokens, name))
+
+    def _allow(self, name: str, grants: set[Grant]) -> None:
+        if name not in self.roles:
+            _check_new(name, "role", len(self.roles), ROLES_MAX)
+        together = grants.union(self.roles.get(name, ()))
+        if len(together) > GRANTS_MAX:
+            raise BadRequest(f"a role has at most {GRANTS_MAX} rights; give shorter prefixes, or make a second role")
+        self.roles[name] = tuple(sorted(together))
+
+    def _revoke(self, name: str, grants: set[Grant]) -> None:
+        self._known_roles([name])
+        if missing := grants.difference(self.roles[name]):
+            raise BadRequest(f"role {name} was not given the right to {min(missing)}; revoke a right as `quorate role list` shows it")
+        self.roles[name] = tuple(grant for grant in self.roles[name] if grant not in grants)
+
+    def query(self, query: bytes) -> bytes:
+        users = {
+            name: (user.roles, len(user.tokens), bool(user.password), user.connections_max, user.rate_max)
+            for name, user in self.users.items()
+        }
+        return packb((users, self.roles))
+
+    def freeze(self) -> Callable[[], Iterator[bytes]]:
+        rows = [(SNAPSHOT_VERSION, len(self.roles), len(self.users)), *self.roles.items(), *self.users.items()]
+        return lambda: map(packb, rows)
+
+    def restore(self, chunks: Iterable[bytes]) -> Iterator[None]:
+        unpacker, rows = Unpacker(use_list=False), []
+        for chunk in chunks:
+            unpacker.feed(chunk)
+            rows += list(unpacker)
+            yield
+        (version, role_count, user_count), *rows = rows
+        if (version, len(rows)) != (SNAPSHOT_VERSION, role_count + user_count):
+            raise ValueError(f"no whole snapshot of users and roles in version {SNAPSHOT_VERSION}")
+        self.roles = {name: tuple(map(grant_of, grants)) for name, grants in rows[:role_count]}
+        self.users = {name: User(*fields) for name, fields in rows[role_count:]}
+        self.users_by_token = {token: name for name, user in self.users.items() for token in user.tokens}
+        self.on_changed()
+
+
+def describe(command: bytes) -> str:
+    """For the audit log: without digests."""
+    try:
+        change, name, *rest = unpackb(command)
+        details = map(grant_of, rest[0]) if change in (Change.ALLOW, Change.REVOKE) else [each for each in rest if type(each) is not bytes]
+        return f"{Change(change)} {name} {', '.join(map(str, details))}".rstrip()
+    except (*MALFORMED, IndexError):
+        return "no change of a user or role"
+
+
+def _check_new(name: str, kind: str, count: int, count_max: int) -> None:
+    if not NAME.fullmatch(name):
+        raise BadRequest(f"the name of a {kind} is 1 to 64 ASCII letters, digits, '_', '.', '@' or '-', not {name!r:.80}")
+    if count >= count_max:
+        raise BadRequest(f"there are {count_max} {kind}s, the most there may be")

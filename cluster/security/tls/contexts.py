@@ -1,0 +1,132 @@
+"""OpenSSL's contexts, made of files that may be exchanged at any moment.
+
+The rule: new files make new contexts, which replace the old ones only once they work. Loading a key that does not fit into a context in
+use would leave that context broken, and an authority cannot be taken out of one.
+"""
+
+import os
+import ssl
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Generic, NamedTuple, NoReturn, TypeVar
+
+from quorate.cluster.security.tls.pem import CERTIFICATE, KEY, PemFile
+from quorate.errors import BadRequest
+
+T = TypeVar("T")
+
+AUTHORITY = "authority"
+FLIGHTS = 3
+"""The most messages that each side of a handshake sends."""
+UNKNOWN_ISSUER_CODES = (19, 20)
+"""OpenSSL's X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN and X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY."""
+UNKNOWN_ISSUER = ": another authority signed it, or its file lacks the intermediate certificates"
+
+
+class TlsFiles(NamedTuple):
+    """In PEM. `authority` may hold several; without `key`, the key is in the file of the certificate."""
+
+    authority: Path
+    certificate: Path | None = None
+    key: Path | None = None
+
+    @staticmethod
+    def in_directory(directory: Path, name: str) -> "TlsFiles":
+        """Of this node or user, as `quorate certificates create` names them."""
+        return TlsFiles(directory / f"{AUTHORITY}.pem", directory / f"{name}.pem", directory / f"{name}.key")
+
+    def context(self, *, is_server: bool, verify: ssl.VerifyMode = ssl.CERT_REQUIRED) -> ssl.SSLContext:
+        """It trusts the authorities of these files alone, and leaves names to the caller. BadRequest names the file that is wrong."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.check_hostname = False
+        context.verify_mode = verify
+        if is_server:
+            context.num_tickets = 0  # they cost a quarter of a handshake, and clients of asyncio cannot resume
+        return self.load_into(context)
+
+    def load_into(self, context: ssl.SSLContext) -> ssl.SSLContext:
+        # An intermediate is then trusted by itself, without its root and the root's other branches.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        with _naming(f"{self.authority} cannot be used as authority"):
+            authorities = PemFile.read(self.authority, CERTIFICATE)
+            with authorities.for_openssl(authorities.of_kind(CERTIFICATE)) as file:
+                context.load_verify_locations(file)
+        if self.certificate is not None:
+            key = self.key or self.certificate
+            with _naming(f"the certificate {self.certificate} cannot be used with the key in {key}"):
+                chain, keys = PemFile.read(self.certificate, CERTIFICATE), PemFile.read(key, KEY)
+                with chain.for_openssl(chain.holder_first()) as chain_file, keys.for_openssl(keys.of_kind(KEY)) as key_file:
+                    context.load_cert_chain(chain_file, key_file, password=_refuse_passphrase)
+                if key.stat().st_mode & stat.S_IROTH:
+                    raise BadRequest(f"everybody on this machine can read the key {key}: run `chmod o-r {key}`")
+        return context
+
+
+class Reloading(Generic[T]):
+    """What `load` makes of the files, made again when one of them has changed. BadRequest if they cannot be used at first."""
+
+    def __init__(self, files: TlsFiles, load: Callable[[TlsFiles], T]) -> None:
+        self._files = files
+        self._load = load
+        self._seen = self._versions()
+        self._loaded = load(files)
+        self.problem = ""
+        """Why the files as they are now are not in use; empty if they are."""
+
+    def current(self) -> T:
+        if self._versions() != self._seen:
+            self.reload()
+        return self._loaded
+
+    def reload(self) -> None:
+        self._seen = self._versions()
+        try:
+            self._loaded, self.problem = self._load(self._files), ""
+        except BadRequest as error:
+            self.problem = error.message
+
+    def _versions(self) -> list[object]:
+        return [_version(path) for path in self._files if path is not None]
+
+
+def shake_hands(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
+    """Runs a handshake in memory, and returns the server's side of it. Raises SSLError if either side refuses the other."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = dialling.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
+    for side in (client, server) * FLIGHTS:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return server
+
+
+def reason_of(error: OSError) -> str:
+    """In OpenSSL's words, without its codes and line numbers."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_message + (UNKNOWN_ISSUER if error.verify_code in UNKNOWN_ISSUER_CODES else "")
+    if isinstance(error, ssl.SSLError):
+        return (error.reason or "no certificate or key in PEM").lower().replace("_", " ")
+    return error.strerror or str(error) or "the other side closed the connection"
+
+
+def _version(path: Path) -> object:
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return found.st_ino, found.st_size, found.st_ctime_ns
+
+
+def _refuse_passphrase() -> NoReturn:
+    """OpenSSL would ask at the terminal, and hold up the event loop."""
+    raise OSError("the key has a passphrase; remove it with `openssl pkey`")
+
+
+@contextmanager
+def _naming(what: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise BadRequest(f"{what}: {reason_of(error)}") from None

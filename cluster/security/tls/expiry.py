@@ -1,0 +1,60 @@
+"""Finds when a node's certificate chain expires: its own certificate, the intermediates, and the authority with the issuers above it."""
+
+import ssl
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from quorate.cluster.security.tls.contexts import AUTHORITY, TlsFiles, shake_hands
+from quorate.cluster.security.tls.names import Certificate
+from quorate.cluster.security.tls.pem import CERTIFICATE, Block, PemFile, authorities_among
+
+
+def chain_ends(files: TlsFiles, verified: Sequence[Certificate], accepting: ssl.SSLContext) -> dict[str, int]:
+    """Returns the earliest expiry, in Unix seconds, of the "certificate", the "intermediate" ones if there are any, and the "authority".
+
+    `verified` is the node's chain up to the trusted authority, and `accepting` is a server context with these files."""
+    trusted, sent = _authorities_in(files.authority), _authorities_in(files.certificate or files.authority)
+    authority = max([verified[-1], *_renewals(verified[-1], trusted, accepting)], key=lambda each: each.ends_unix_s)
+    # Verification stops at the first trusted certificate, but browsers and other clients may follow the chain to its root.
+    upper = [authority]
+    while (issuer := _issuer_of(upper[-1], [*trusted, *sent])) is not None and issuer not in upper:
+        upper.append(issuer)
+    parts = {"certificate": verified[:1], "intermediate": verified[1:-1], AUTHORITY: upper}
+    return {name: min(each.ends_unix_s for each in part) for name, part in parts.items() if part}
+
+
+def _authorities_in(path: Path) -> dict[Certificate, Block]:
+    with suppress(OSError):  # the file is being replaced, and will be loaded again
+        blocks = PemFile.read(path, CERTIFICATE).of_kind(CERTIFICATE)
+        return {Certificate.decode(fields): block for block in blocks for fields in authorities_among([block])}
+    return {}
+
+
+def _renewals(authority: Certificate, trusted: dict[Certificate, Block], accepting: ssl.SSLContext) -> list[Certificate]:
+    """Returns the trusted certificates that take over when `authority` expires. One with the same name may have another key."""
+    return [
+        each
+        for each, block in trusted.items()
+        if each.subject == authority.subject and each.ends_unix_s > authority.ends_unix_s and _verifies(block, accepting)
+    ]
+
+
+def _verifies(authority: Block, accepting: ssl.SSLContext) -> bool:
+    dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    dialling.check_hostname = False
+    dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    dialling.load_verify_locations(cadata=authority.text)
+    try:
+        shake_hands(dialling, accepting)
+    except ssl.SSLCertVerificationError:
+        return False
+    except ssl.SSLError:
+        pass  # the server's certificate was accepted, and the server now misses the client's
+    return True
+
+
+def _issuer_of(certificate: Certificate, authorities: Iterable[Certificate]) -> Certificate | None:
+    if certificate.issuer == certificate.subject:
+        return None
+    return max((each for each in authorities if each.subject == certificate.issuer), key=lambda each: each.ends_unix_s, default=None)

@@ -1,0 +1,235 @@
+"""The TLS of one node: its present contexts, the connections made with them, and what went wrong.
+
+A connection is closed when a certificate in either side's chain expires, or when the authority of the other side's is no longer trusted.
+"""
+
+import asyncio
+import socket
+import ssl
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+import structlog
+
+from quorate.cluster.security.tls.connecting import Connector, Untrusted
+from quorate.cluster.security.tls.contexts import AUTHORITY, Reloading, TlsFiles, reason_of, shake_hands
+from quorate.cluster.security.tls.expiry import chain_ends
+from quorate.cluster.security.tls.listening import Port, TlsListener
+from quorate.cluster.security.tls.names import NODE_URI, Certificate, certificate_of, verified_chain
+from quorate.cluster.wire.tcp import Address, AnyProtocol
+from quorate.errors import BadRequest
+
+CHECK_S = 1.0
+"""Between two looks at the files and at the ends of certificates. A new connection looks at the files too."""
+WARNING_S = 10.0
+"""Between two lines of the log about handshakes that fail for one reason: a client tries many times a second."""
+IN_USE_S = 86_400
+"""An authority counts as in use for this long after the last connection of a user whose certificate it signed."""
+
+Listening = asyncio.Server | TlsListener
+
+
+class Contexts(NamedTuple):
+    """Of files that were tried."""
+
+    dialling: ssl.SSLContext
+    for_peers: ssl.SSLContext
+    for_clients: ssl.SSLContext
+    """Clients may come with a token or a password in place of a certificate."""
+    own: Certificate
+    authorities: frozenset[Certificate]
+    ends_unix_s: Mapping[str, int]
+    """When each part of this node's chain expires, see `chain_ends`."""
+
+
+class FailedHandshakes:
+    """Counted and logged, for the caller sees only that its connection ends."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._logged: set[str] = set()
+
+    def note(self, caller: str, reason: str) -> None:
+        self.count += 1
+        if reason not in self._logged:
+            self._logged.add(reason)
+            asyncio.get_running_loop().call_later(WARNING_S, self._logged.discard, reason)
+            structlog.get_logger().warning("TLS handshake failed", caller=caller, reason=reason, failed=self.count)
+
+
+class NodeTls:
+    """BadRequest if the files cannot be used. `hosts_of` gives the hosts at which a node, or with None any node, is known to be."""
+
+    def __init__(
+        self,
+        node: str,
+        files: TlsFiles,
+        *,
+        is_required: bool,
+        hosts_of: Callable[[str | None], Iterable[str]] = lambda node: (),
+        failed: FailedHandshakes | None = None,
+        unix_s: Callable[[], float] = time.time,
+    ) -> None:
+        self.is_required = is_required
+        self._node = node
+        self._hosts_of = hosts_of
+        self._failed = failed or FailedHandshakes()
+        self._unix_s = unix_s
+        self._origins: WeakKeyDictionary[ssl.SSLContext, _Origin] = WeakKeyDictionary()
+        self._reloading = Reloading(files, self._load)
+        self._in_use = self._reloading.current()
+        self._connections: list[_Connection] = []
+        self._users_authorities: dict[Certificate, float] = {}
+        """When a user last had a connection through each authority, since the files were loaded."""
+        self._log = structlog.get_logger()
+        self.problem = ""
+        """Why the files as they are now are not in use; empty if they are."""
+
+    def contexts(self) -> Contexts:
+        """Of the newest files that work."""
+        if (newest := self._reloading.current()) is not self._in_use:
+            self._use(newest)
+            self._log.info("certificates loaded", ends=time.strftime("%F", time.gmtime(min(newest.ends_unix_s.values()))))
+        return self._in_use
+
+    def reload(self) -> str:
+        """Reads the files again, even if they seem unchanged. Returns why they cannot be used, or nothing."""
+        self._reloading.reload()
+        self._use(self._reloading.current())
+        return self._reloading.problem
+
+    def _use(self, newest: Contexts) -> None:
+        before, self._in_use = self._in_use, newest
+        if newest.authorities != before.authorities or newest.own != before.own:
+            self._users_authorities.clear()
+        self._end(lambda connection: _has_lost_trust(connection.authority, before.authorities, newest.authorities))
+
+    def ends_unix_s(self) -> dict[str, int]:
+        """Returns when each part of this node's chain expires. Other trusted authorities count only while users depend on them, so one
+        that is left in the file after a rotation raises no alarm."""
+        ends = dict(self.contexts().ends_unix_s)
+        for authority, used_s in self._users_authorities.items():
+            if self._unix_s() - used_s < IN_USE_S:
+                ends[AUTHORITY] = min(ends[AUTHORITY], authority.ends_unix_s)
+        return ends
+
+    def listen(self, port: Port, sockets: Sequence[socket.socket]) -> TlsListener:
+        return TlsListener(
+            port if self.is_required else port._replace(answer_to_plain=None),
+            sockets,
+            context=lambda: self.contexts().for_peers if port.needs_certificate else self.contexts().for_clients,
+            on_connected=self._keep,
+            on_failed=self._failed.note,
+        )
+
+    async def connect(
+        self, peer: str, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
+    ) -> tuple[asyncio.Transport, AnyProtocol]:
+        """As `tcp.connect`; BadRequest if somebody else answers. Without a name any node will do."""
+        hosts = [*self._hosts_of(peer or None)] or [peer or self._node]
+        connector = Connector(self.contexts().dialling, hosts, peer or None, accepts_plain=not self.is_required, on_connected=self._keep)
+        try:
+            return await connector.connect(make_protocol, addresses)
+        except Untrusted as error:
+            raise BadRequest(f"{peer}: {error}") from None
+
+    def check_peer(self, peer: str, transport: asyncio.BaseTransport) -> None:
+        """BadRequest unless the other side of this connection may say hello as that node."""
+        shown = certificate_of(transport)
+        if self.is_required if shown is None else not shown.names_node(peer, self._hosts_of(peer)):
+            needed = f"the URI {NODE_URI}{peer}, or without any URI the host of members.{peer}.peer in the configuration of {self._node}"
+            raise BadRequest(f"who says hello as {peer} shows {shown or 'no certificate'}; it needs {needed}")
+
+    def is_node(self, shown: Certificate) -> bool:
+        return shown.names_node(None, self._hosts_of(None))
+
+    async def keep_checking(self) -> None:
+        while True:
+            await asyncio.sleep(CHECK_S)
+            self.check()
+
+    def check(self) -> None:
+        """Take new files, and end the connections whose certificates have ended."""
+        if self.problem:
+            self._reloading.reload()  # a certificate that was not valid yet may be so now
+        self.contexts()
+        before, self.problem = self.problem, self._reloading.problem
+        if self.problem and self.problem != before:
+            self._log.error("new certificates are not used", reason=self.problem, remedy="correct the files; the earlier ones stay in use")
+        now_s = self._unix_s()
+        self._end(lambda connection: connection.ends_unix_s < now_s)
+        self._note_authorities(self._connections)
+
+    def _note_authorities(self, connections: "Iterable[_Connection]") -> None:
+        used = {each.authority for each in connections if each.is_user_of_other and each.authority and not each.transport.is_closing()}
+        self._users_authorities.update(dict.fromkeys(used, self._unix_s()))
+
+    def _keep(self, transport: asyncio.Transport) -> None:
+        """Track a new connection. Raises Untrusted if the other side's authority was removed during the handshake."""
+        origin, chain = self._origin_of(transport), verified_chain(transport.get_extra_info("ssl_object"))
+        authority = chain[-1] if chain else None
+        if _has_lost_trust(authority, origin.authorities, self._in_use.authorities):
+            raise Untrusted(f"the authority of its certificate ({chain[-1].subject}) was removed during the handshake")
+        is_user_of_other = bool(chain and chain[0].users) and authority not in origin.chain
+        connection = _Connection(transport, min(each.ends_unix_s for each in (*origin.chain, *chain)), authority, is_user_of_other)
+        self._connections.append(connection)
+        self._note_authorities([connection])
+
+    def _origin_of(self, transport: asyncio.Transport) -> "_Origin":
+        """The certificates with which the handshake began. Newer files may have been loaded since."""
+        return self._origins[transport.get_extra_info("sslcontext")]
+
+    def _end(self, is_over: "Callable[[_Connection], bool]") -> None:
+        self._connections = [connection for connection in self._connections if not connection.transport.is_closing()]
+        for connection in filter(is_over, self._connections):
+            connection.transport.abort()
+
+    def _load(self, files: TlsFiles) -> Contexts:
+        dialling, for_peers = files.context(is_server=False), files.context(is_server=True)
+        try:
+            own, *issuers = _own_chain(dialling, for_peers)
+        except ssl.SSLError as error:
+            raise BadRequest(f"who trusts {files.authority} would refuse {files.certificate} from a node: {reason_of(error)}") from None
+        if not own.names_node(self._node, self._hosts_of(self._node)):
+            needed = f"the URI {NODE_URI}{self._node}, or its peer address's host"
+            wildcards = "; a wildcard stands for exactly one label, the first" if "*" in "".join(own.hosts) else ""
+            raise BadRequest(f"{files.certificate} is {own}; {self._node} needs {needed}{wildcards}")
+        for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
+        origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialling.get_ca_certs())))
+        self._origins.update(dict.fromkeys((dialling, for_peers, for_clients), origin))
+        return Contexts(dialling, for_peers, for_clients, own, origin.authorities, chain_ends(files, origin.chain, for_peers))
+
+
+class _Origin(NamedTuple):
+    """The certificates from which an SSL context was built."""
+
+    chain: Sequence[Certificate]
+    authorities: frozenset[Certificate]
+
+
+class _Connection(NamedTuple):
+    transport: asyncio.Transport
+    ends_unix_s: int
+    authority: Certificate | None
+    """The trusted authority at the end of the other side's chain, if it has shown one."""
+    is_user_of_other: bool
+    """Whether the other side is a user whose authority is not this node's own."""
+
+
+async def listen(port: Port, hosts: Sequence[str], number: int, *, tls: NodeTls | None, backlog: int) -> Listening:
+    """With or without TLS. OSError."""
+    if tls is not None:
+        families = {host: socket.AF_INET6 if ":" in host else socket.AF_INET for host in hosts}
+        return tls.listen(port, [socket.create_server((host, number), family=family) for host, family in families.items()])
+    return await asyncio.get_running_loop().create_server(port.make_protocol, hosts, number, backlog=backlog)
+
+
+def _has_lost_trust(authority: Certificate | None, before: frozenset[Certificate], now: frozenset[Certificate]) -> bool:
+    return authority in before and authority not in now
+
+
+def _own_chain(dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> list[Certificate]:
+    """Returns this node's chain, as another node with the same files would verify it."""
+    return verified_chain(shake_hands(dialling, accepting))

@@ -1,0 +1,1 @@
+"""The lock backend on the keys of a Quorate cluster."""

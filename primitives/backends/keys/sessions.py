@@ -1,0 +1,192 @@
+"""The leases of a process: what dies with it is on one of these, and is told when it is cut off."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from copy import copy
+from typing import NamedTuple, Protocol
+
+from quorate.cluster.client.scheduling import sleep
+from quorate.cluster.kv.commands import Comparison, LimitReached, Operation, TxnResult
+from quorate.cluster.kv.limits import LEASE_KEYS_MAX
+from quorate.errors import Forbidden, QuorateError, TooLarge, Uncertain
+from quorate.primitives.backends.keys.store import Store, StoreLease
+from quorate.primitives.backends.keys.turn_subscription import TurnSubscription
+from quorate.primitives.backends.session_pool import SessionPool
+
+WRITE_AGAIN_MS = 200
+"""What could not be written is tried again for as long as its lease lives."""
+JOINED_MAX = 64
+"""Locks of one entry: it is applied without a pause, in less than a millisecond."""
+CROWDED_COUNT = LEASE_KEYS_MAX // 4
+"""A session with this many dependents takes no more jobs. A job has two keys on the lease, so half of the lease remains for locks."""
+
+
+class Dependent(Protocol):
+    """Relies on keys of a session."""
+
+    def cut_off(self) -> None:
+        """They are gone, or will be."""
+
+
+class Part(NamedTuple):
+    """One of several transactions that share an entry, and where its operations are."""
+
+    result: "asyncio.Future[TxnResult]"
+    reads: slice
+    writes: slice
+
+
+def _fail(parts: list[Part], error: QuorateError) -> None:
+    for part in parts:
+        if not part.result.done():
+            part.result.set_exception(copy(error))  # each gets a traceback of its own
+
+
+class Joined:
+    """Small transactions of one turn of the event loop, which become one entry of the log."""
+
+    def __init__(self) -> None:
+        self.names: set[bytes] = set()
+        self.reads: list[Operation] = []
+        self.writes: list[Operation] = []
+        self.waiting: list[Part] = []
+        self.has_ended = asyncio.Event()
+
+
+class Session:
+    """A lease that everything shares that one client holds with the same ttl."""
+
+    def __init__(self, store: Store, lease: StoreLease) -> None:
+        self.lease = lease
+        self.dependents: dict[Dependent, None] = {}
+        self.turns = TurnSubscription(store, lease.id)
+        self._store = store
+        self._loop = asyncio.get_running_loop()  # cached, because get_running_loop makes a system call
+        self._joined = Joined()
+        self._watching = store.background.start(self._watch())
+
+    @property
+    def is_usable(self) -> bool:
+        """False once the lease is lost, or its client or event loop has ended."""
+        return self.lease.left_ms > 0 and not self._watching.done() and not self._loop.is_closed()
+
+    def retire(self) -> None:
+        if self.is_usable:
+            self._store.background.start(self.revoke())
+        else:
+            self.forget()
+
+    async def revoke(self) -> None:
+        if self.is_usable:
+            with suppress(QuorateError):  # the lease then expires
+                await self.lease.revoke()
+
+    def forget(self) -> None:
+        """Treat the lease as lost, which stops its renewal and notifies its dependents."""
+        with suppress(RuntimeError):  # a task of a closed event loop still waits for the event
+            self.lease.lost.set()
+
+    def join(self, name: bytes, writes: Sequence[Operation], reads: Sequence[Operation] = ()) -> tuple["asyncio.Future[TxnResult]", Joined]:
+        """A transaction that shares its entry of the log with others of this moment, but with none of the same `name`: so the entry's
+        revision tells apart what it has written under one name. Its reads come before all writes. Whoever stops waiting for the result
+        does not stop the others."""
+        joined = self._joined
+        if not joined.names or name in joined.names or len(joined.names) >= JOINED_MAX:
+            joined = self._joined = Joined()
+            self._store.background.start(self._write_joined(joined))
+        future: asyncio.Future[TxnResult] = self._loop.create_future()
+        joined.names.add(name)
+        joined.reads += reads
+        joined.writes += writes
+        read_count, write_count = len(joined.reads), len(joined.writes)
+        joined.waiting.append(Part(future, slice(read_count - len(reads), read_count), slice(write_count - len(writes), write_count)))
+        return future, joined
+
+    async def _write_joined(self, joined: Joined) -> None:
+        if joined is self._joined:
+            self._joined = Joined()
+        try:
+            await self._write_all(joined.reads, joined.writes, joined.waiting)
+        finally:
+            joined.has_ended.set()
+
+    async def _write_all(self, reads: list[Operation], writes: list[Operation], waiting: list[Part]) -> None:
+        try:
+            result = await self._store.transaction([], reads + writes)
+        except (TooLarge, LimitReached, Forbidden) as error:
+            if len(waiting) == 1:
+                _fail(waiting, error)
+            else:  # that of one says nothing about the others
+                for part in waiting:
+                    await self._write_all(reads[part.reads], writes[part.writes], [Part(part.result, slice(None), slice(None))])
+        except QuorateError as error:
+            _fail(waiting, error)
+        except asyncio.CancelledError:
+            _fail(waiting, Uncertain("the client was closed before there was an answer"))
+            raise
+        else:
+            read, written = result.results[: len(reads)], result.results[len(reads) :]
+            for part in waiting:
+                if not part.result.done():
+                    part.result.set_result(TxnResult(result.succeeded, result.revision, read[part.reads] + written[part.writes]))
+
+    async def write(
+        self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None
+    ) -> TxnResult | None:
+        """A transaction that may be repeated, until there is an answer; None once the lease has ended."""
+        while not self.lease.lost.is_set():
+            try:
+                return await self._store.transaction(comparisons, then, otherwise)
+            except QuorateError:
+                await sleep(self._store.timing, WRITE_AGAIN_MS)
+        return None
+
+    def write_later(
+        self,
+        comparisons: list[Comparison],
+        then: list[Operation],
+        otherwise: list[Operation] | None = None,
+        *,
+        after: Joined | None = None,
+    ) -> None:
+        """`write` in the background, once nothing of `after` can come any more."""
+
+        async def write() -> None:
+            if after is not None:
+                await after.has_ended.wait()
+            await self.write(comparisons, then, otherwise)
+
+        self._store.background.start(write())
+
+    async def _watch(self) -> None:
+        await self.lease.lost.wait()
+        for dependent in list(self.dependents):
+            dependent.cut_off()
+
+
+class Sessions(SessionPool[Session]):
+    """The sessions of one client."""
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(store.timing, store.background)
+        self._store = store
+        self._overflow: Sessions | None = None
+
+    async def get_with_room(self, ttl: float) -> Session:
+        """Like `get`, but opens another lease with the same ttl when the session is crowded."""
+        session = await self.get(ttl)
+        if len(session.dependents) < CROWDED_COUNT:
+            return session
+        self._overflow = self._overflow or Sessions(self._store)
+        return await self._overflow.get_with_room(ttl)
+
+    def drain(self) -> list[Session]:
+        return super().drain() + (self._overflow.drain() if self._overflow else [])
+
+    async def _open(self, ttl: float) -> Session:
+        return Session(self._store, await self._store.lease(ttl=ttl))
+
+    async def close(self) -> None:
+        """Revoke the leases, so that their keys are deleted now and not when the leases expire."""
+        await asyncio.gather(*(session.revoke() for session in self.drain()))

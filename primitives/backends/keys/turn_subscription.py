@@ -1,0 +1,107 @@
+"""The client side of turns.py: one subscription for all contenders on a lease, open while any of them has to wait.
+
+Every waiter gets an answer. None is always a safe answer, because the waiter then reads and watches the queue itself.
+"""
+
+import asyncio
+from contextlib import suppress
+
+from quorate.cluster.client.scheduling import Cancellable
+from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable
+from quorate.primitives.backends.interface import ANNOUNCE, DELETED, SUBSCRIBE, UNSUBSCRIBE
+from quorate.primitives.backends.keys.store import Store
+
+IDLE_MS = 1_000
+"""The subscription ends after this long without a waiter. Until then, waiting for a contended lock needs no further request."""
+
+
+class TurnSubscription:
+    """Receives the leader's notifications about the contenders on one lease."""
+
+    def __init__(self, store: Store, lease: int) -> None:
+        self._store = store
+        self._lease = lease
+        self._loop = asyncio.get_running_loop()
+        self._expected: dict[bytes, asyncio.Future[int | None]] = {}
+        self._waiting: dict[bytes, int] = {}
+        """The expected keys that are committed, each with the revision of its write."""
+        self._revision = 0
+        """The revision at which the latest subscription began."""
+        self._present: set[bytes] = set()
+        """The contenders on the lease at that revision."""
+        self._has_waited = False
+        """Whether a task has waited since the last check for idleness."""
+        self._reading: asyncio.Task[None] | None = None
+        self._timer: Cancellable | None = None
+
+    def expect(self, key: bytes) -> None:
+        """Register a key before it is written, since its notification may arrive with the write's reply. Call `forget` afterwards."""
+        if key not in self._expected:
+            self._expected[key] = self._loop.create_future()
+
+    def forget(self, key: bytes) -> None:
+        self._expected.pop(key, None)
+        self._waiting.pop(key, None)
+
+    async def wait_for_turn(self, key: bytes, revision: int) -> int | None:
+        """Wait until it is the turn of a key that was written at `revision`, and return its token. Returns DELETED if the key has left
+        the queue, and None if the subscription was refused, as it is by older nodes."""
+        self._has_waited = True
+        self._waiting[key] = revision
+        self._check_presence(key)
+        if self._reading is None:
+            self._reading = self._store.background.start(self._read())
+            self._timer = self._store.timing.call_later(IDLE_MS, self._end_if_idle)
+        return await self._expected[key]
+
+    def announce(self, key: bytes) -> None:
+        """Announce to the leader that the key's holder has released the lock. It is sent after the writes that the holder has started."""
+        self._loop.call_soon(self._store.notify, ANNOUNCE, self._store.group_name, key)
+
+    def _check_presence(self, key: bytes) -> None:
+        """The leader reports nothing about a key that was written and deleted before the subscription began."""
+        if self._waiting[key] <= self._revision and key not in self._present:
+            self._answer(key, DELETED)
+
+    def _end_if_idle(self) -> None:
+        assert self._reading is not None, "the timer ends with the task"
+        if self._has_waited or self._waiting:
+            self._has_waited = False
+            self._timer = self._store.timing.call_later(IDLE_MS, self._end_if_idle)
+        else:
+            self._reading.cancel()
+
+    async def _read(self) -> None:
+        answer = None
+        try:
+            while True:
+                with suppress(Unavailable, NotLeader):  # retry during an outage; the lease expires if it lasts too long
+                    await self._read_from_leader()
+        except QuorateError as error:
+            answer = DELETED if isinstance(error, LeaseNotFound) else None
+        finally:
+            assert self._timer is not None, "it begins with the task"
+            self._timer.cancel()
+            self._reading = None
+            for key in self._waiting:
+                self._answer(key, answer)
+
+    async def _read_from_leader(self) -> None:
+        """Subscribe, and process notifications until the leader ends the subscription."""
+        async with self._store.subscribe(SUBSCRIBE, self._store.group_name, self._lease, end=UNSUBSCRIBE) as notifications:
+            match notifications.reply:
+                case [int(revision), list(keys)]:
+                    self._revision, self._present = revision, set(keys)
+            for key in self._waiting:
+                self._check_presence(key)
+            async for notification in notifications:
+                match notification:
+                    case [bytes(key), int(token)]:
+                        self._answer(key, token)
+                    case _:
+                        return
+
+    def _answer(self, key: bytes, token: int | None) -> None:
+        answer = self._expected.get(key)
+        if answer is not None and not answer.done():
+            answer.set_result(token)

@@ -1,0 +1,236 @@
+"""Tracks the queues of locks, semaphores and elections in a key-value machine, and reports when a contender's turn has come. See keys.py.
+
+It is a contender's turn when its key is committed and enough older keys have been deleted or announced as released. Neither is ever undone,
+so a report is true even if this node is no longer the leader. Nothing here is replicated: the next leader starts again from the keys, and a
+lost announcement only delays the next holder until the release is committed. The work per change does not depend on the queue's length.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import KeyValue
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.store import fields
+from quorate.errors import BadRequest, LeaseNotFound
+from quorate.primitives.backends.interface import DELETED, PREFIX, QueueState
+from quorate.primitives.backends.waiter import DESCRIPTION_START, contender_of
+
+_PREFIX = PREFIX.encode()
+
+Notify = Callable[..., None]
+"""`notify(key, token)`: it is the key's turn. `notify(key, DELETED)`: it has left the queue. `notify()`: the subscription has ended."""
+
+
+@dataclass(slots=True)
+class _Member:
+    token: int
+    permits: int
+    is_shared: bool
+    is_released: bool = False
+
+
+class LockQueue:
+    """The contenders for one name, oldest first."""
+
+    def __init__(self) -> None:
+        self.admitted: OrderedDict[bytes, _Member] = OrderedDict()
+        self.waiting: OrderedDict[bytes, _Member] = OrderedDict()
+        self._exclusive_count = 0
+        self._holder_count = 0
+        """The admitted contenders that have not announced their release."""
+        self._exclusive_holder_count = 0
+
+    def __len__(self) -> int:
+        return len(self.admitted) + len(self.waiting)
+
+    def __contains__(self, key: bytes) -> bool:
+        return key in self.admitted or key in self.waiting
+
+    def append(self, key: bytes, description: bytes, token: int) -> None:
+        contender = contender_of(description, token)
+        self.waiting[key] = _Member(token, max(1, contender.permits), contender.is_shared)
+        self._exclusive_count += not contender.is_shared
+
+    def release(self, key: bytes) -> None:
+        """Stop counting a contender as a holder. It remains a member until its key is deleted."""
+        member = self.admitted.get(key) or self.waiting.get(key)
+        if member is not None and not member.is_released:
+            member.is_released = True
+            if key in self.admitted:
+                self._holder_count -= 1
+                self._exclusive_holder_count -= not member.is_shared
+
+    def remove(self, key: bytes) -> None:
+        self.release(key)
+        member = self.admitted.pop(key, None) or self.waiting.pop(key, None)
+        if member is not None:
+            self._exclusive_count -= not member.is_shared
+
+    def admit(self) -> list[bytes]:
+        """Admit the waiters whose turn has come, and return their keys."""
+        keys = []
+        while self.waiting:
+            key, member = next(iter(self.waiting.items()))
+            if not member.is_released:
+                if self._exclusive_holder_count if member.is_shared else self._holder_count >= member.permits:
+                    break
+                self._holder_count += 1
+                self._exclusive_holder_count += not member.is_shared
+                keys.append(key)
+            self.admitted[key] = self.waiting.pop(key)
+        return keys
+
+    def state(self, revision: int, key: bytes, description_of: Callable[[bytes], bytes]) -> QueueState:
+        first = next(iter(self.admitted), None)
+        if first is None:
+            return QueueState(revision)
+        token = self.admitted[key].token if key in self.admitted else 0
+        return QueueState(revision, len(self), self._exclusive_count, first, description_of(first), self.admitted[first].token, token)
+
+
+def state_of(items: Iterable[KeyValue], revision: int, key: bytes) -> QueueState:
+    """The state of a queue of which all contenders have been read, oldest first."""
+    queue, descriptions = LockQueue(), {}
+    for item in items:
+        queue.append(item.key, item.value, item.create_revision)
+        descriptions[item.key] = item.value
+    queue.admit()
+    return queue.state(revision, key, descriptions.__getitem__)
+
+
+class TurnTracker:
+    """Follows each queue from the time a client is interested in it until it is empty. It does no work while there are none."""
+
+    def __init__(self, machine: KeyValueMachine) -> None:
+        self._machine = machine
+        self._subscribers: dict[int, Notify] = {}
+        """The subscriber of each lease."""
+        self._queues: dict[bytes, LockQueue] = {}
+        self._revision = 0
+        """The revision up to which changes have been processed."""
+
+    def subscribe(self, lease: int, notify: Notify) -> tuple[int, list[bytes]]:
+        """Subscribe to all present and future contenders on a lease. Returns the current revision and the keys of the present ones."""
+        found = self._machine.leases.get(lease)
+        if found is None:
+            raise LeaseNotFound(f"lease {lease} has expired, was revoked, or was never granted")
+        self.advance()
+        if (replaced := self._subscribers.pop(lease, None)) is not None:
+            replaced()  # the client may still use the replaced one, if this is a late duplicate from an abandoned connection
+        keys = sorted(key for key in found.keys if _is_contender(key, self._description(key)))
+        for key in keys:
+            member = self._queue(_prefix_of(key)).admitted.get(key)
+            if member is not None:
+                notify(key, member.token)
+        self._subscribers[lease] = notify
+        return self._revision, keys
+
+    def unsubscribe(self, lease: int, notify: Notify) -> None:
+        """End a subscription, unless a later one has replaced it."""
+        if self._subscribers.get(lease) is notify:
+            del self._subscribers[lease]
+
+    def announce(self, key: bytes) -> None:
+        """Record that the key's holder has released the lock and is about to delete the key."""
+        self.advance()
+        queue = self._queues.get(_prefix_of(key))
+        if queue is not None:
+            queue.release(key)
+            self._admit(queue)
+
+    def describe(self, prefix: bytes, key: bytes) -> QueueState:
+        """The state of the queue with this prefix, as the contender with this key sees it."""
+        if not prefix.startswith(_PREFIX) or _prefix_of(prefix) != prefix:
+            raise BadRequest(f"the prefix of a queue starts with {PREFIX} and ends with its only NUL, got {prefix!r:.100}")
+        self.advance()
+        return self._queue(prefix).state(self._revision, key, self._description)
+
+    def advance(self) -> None:
+        """Process the changes of newly applied entries."""
+        history = self._machine.history
+        seen, self._revision = self._revision, self._machine.revision
+        if seen == self._revision or not (self._subscribers or self._queues):
+            return
+        if not history.compacted <= seen < self._revision:
+            self.end()
+            return
+        changed: dict[bytes, None] = {}
+        for revision, key, record, previous in history.since(seen):
+            if key.startswith(_PREFIX) and self._on_change(revision, key, record, previous):
+                changed[_prefix_of(key)] = None
+        for prefix in changed:
+            queue = self._queue(prefix)
+            self._admit(queue)
+            if not queue:
+                self._queues.pop(prefix, None)
+
+    def end(self) -> None:
+        """End all subscriptions. Their clients subscribe again."""
+        for notify in self._subscribers.values():
+            notify()
+        self._subscribers.clear()
+        self._queues.clear()
+
+    def _on_change(self, revision: int, key: bytes, record: bytes | None, previous: bytes | None) -> bool:
+        """Returns whether the key's queue has to be looked at."""
+        queue = self._queues.get(_prefix_of(key))
+        description, created, _, _, lease = fields(record) if record is not None else (b"", 0, 0, 0, 0)
+        if not description or not lease:
+            if previous is not None and (queue is None or key in queue.waiting):
+                description, _, _, _, lease = fields(previous)
+                if lease in self._subscribers and _is_contender(key, description):
+                    self._subscribers[lease](key, DELETED)
+            if queue is not None:
+                queue.remove(key)
+            return queue is not None
+        if queue is None:
+            return lease in self._subscribers and _is_contender(key, description)
+        if key in queue:
+            return False
+        if created == revision:
+            queue.append(key, description, created)
+        else:
+            del self._queues[_prefix_of(key)]  # an emptied key was filled again, and belongs somewhere in the middle
+        return True
+
+    def _queue(self, prefix: bytes) -> LockQueue:
+        """The queue with this prefix, which is read from the store if it is not being followed."""
+        queue = self._queues.get(prefix)
+        if queue is None:
+            queue = LockQueue()
+            for created, key, description in self._contenders(prefix):
+                queue.append(key, description, created)
+            if queue:
+                self._queues[prefix] = queue
+                self._admit(queue)
+        return queue
+
+    def _contenders(self, prefix: bytes) -> list[tuple[int, bytes, bytes]]:
+        """The create revision, key and description of each contender, oldest first."""
+        store, found = self._machine.store, []
+        for key in store.index.ascending(*commands.prefix(prefix)):
+            description, created, _, _, lease = fields(store.records[key])
+            if description and lease:
+                found.append((created, key, description))
+        return sorted(found)
+
+    def _admit(self, queue: LockQueue) -> None:
+        for key in queue.admit():
+            _, token, _, _, lease = fields(self._machine.store.records[key])
+            if lease in self._subscribers:
+                self._subscribers[lease](key, token)
+
+    def _description(self, key: bytes) -> bytes:
+        return fields(self._machine.store.records[key])[0]
+
+
+def _is_contender(key: bytes, value: bytes) -> bool:
+    """Other primitives keep keys on the same leases."""
+    return key.startswith(_PREFIX) and value.startswith(DESCRIPTION_START) and b"\0" in key
+
+
+def _prefix_of(key: bytes) -> bytes:
+    """The prefix that all keys of this key's queue share."""
+    return key[: key.find(b"\0") + 1]

@@ -1,0 +1,235 @@
+"""`Here()`: this process as the place, for tests of programs that use locks, and for nothing that several processes share.
+
+It is the state machine of the key-value service without a log: the recipes on keys behave here as on a cluster.
+"""
+
+import asyncio
+from collections import deque
+from functools import partial
+from random import Random
+from types import TracebackType
+from typing import Self
+
+from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
+from quorate.cluster.client.scheduling import BackgroundTasks, LoopTiming, Timing
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import Comparison, DeleteResult, Operation, RangeResult, Text, TxnResult, WatchEvent
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.watches import WatchHub
+from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
+from quorate.errors import QuorateError
+from quorate.primitives.backends.interface import DESCRIBE, SUBSCRIBE
+from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.turns import TurnTracker
+from quorate.protocols.core import Entry, Kind
+
+
+class MemoryLease:
+    """Lives until it is revoked."""
+
+    def __init__(self, store: "MemoryStore", id: int, ttl_ms: int) -> None:
+        self.id = id
+        self.lost = asyncio.Event()
+        self._store = store
+        self._ttl_ms = ttl_ms
+
+    @property
+    def left_ms(self) -> int:
+        return 0 if self.lost.is_set() else self._ttl_ms
+
+    async def revoke(self) -> int:
+        return self.end()
+
+    def end(self) -> int:
+        """Deletes the keys on the lease and returns their number."""
+        self.lost.set()
+        if self not in self._store.leases:
+            return 0
+        self._store.leases.remove(self)
+        return commands.decode_lease_revoke(self._store.write(commands.lease_revoke(self.id))).deleted
+
+
+class ExpiringLease(MemoryLease):
+    """Is renewed by the event loop, and so expires under blocking code exactly as a lease on a cluster does."""
+
+    def __init__(self, store: "MemoryStore", id: int, ttl_ms: int) -> None:
+        super().__init__(store, id, ttl_ms)
+        self._loop = asyncio.get_running_loop()
+        self._renew()
+
+    @property
+    def left_ms(self) -> int:
+        return 0 if self.lost.is_set() else max(0, self._expires_ms - self._store.timing.now_ms())
+
+    def expire_if_abandoned(self) -> None:
+        """If the event loop that renewed the lease is closed, let the lease expire in the running one."""
+        if self._loop.is_closed():
+            self._loop = asyncio.get_running_loop()
+            self._store.timing.call_later(self.left_ms, self.end)
+
+    def _renew(self) -> None:
+        self._expires_ms = self._store.timing.now_ms() + self._ttl_ms
+        self._store.timing.call_later(self._ttl_ms // KEEP_ALIVES_PER_TTL, self._on_timer)
+
+    def _on_timer(self) -> None:
+        if self.left_ms:
+            self._renew()
+        else:
+            self.end()
+
+
+class MemoryStore:
+    """See places.store.Store."""
+
+    group_name = DEFAULT_GROUP
+
+    def __init__(self, timing: Timing) -> None:
+        self.timing = timing
+        self.rng = Random()
+        self.background = BackgroundTasks()
+        self.leases: list[MemoryLease] = []
+        self._machine = KeyValueMachine()
+        self._hub = WatchHub(self._machine)
+        self._tracker = TurnTracker(self._machine)
+        self._index = 0
+
+    def __repr__(self) -> str:
+        return "this process alone"
+
+    def write(self, operation: Operation) -> bytes:
+        self._index += 1
+        result = self._machine.apply(Entry(self._index, 1, self._index, Kind.COMMAND, commands.encode(operation)))
+        while self._hub.advance():
+            pass
+        self._tracker.advance()
+        return result
+
+    async def transaction(
+        self,
+        comparisons: list[Comparison],
+        then: list[Operation],
+        otherwise: list[Operation] | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> TxnResult:
+        return commands.decode_transaction(self.write(commands.transaction(comparisons, then, otherwise)))
+
+    async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
+        return commands.decode_delete(self.write(commands.delete(key)))
+
+    async def range(
+        self,
+        start: Text = "",
+        end: Text = "",
+        *,
+        prefix: Text | None = None,
+        limit: int = 0,
+        revision: int = 0,
+        keys_only: bool = False,
+        consistency: Consistency = Consistency.LINEARIZABLE,
+    ) -> RangeResult:
+        query = commands.range(start, end, prefix=prefix, limit=limit, revision=revision, keys_only=keys_only)
+        return commands.decode_range(self._machine.query(commands.encode(query)))
+
+    def watch(self, *, start: Text = "", end: Text = "", from_revision: int = 0, from_leader: bool = False) -> "MemoryWatch":
+        return MemoryWatch(self._hub, commands.to_bytes(start), commands.to_bytes(end), from_revision)
+
+    async def lease(self, *, ttl: float) -> MemoryLease:
+        for earlier in self.leases:
+            if isinstance(earlier, ExpiringLease):
+                earlier.expire_if_abandoned()
+        granted = commands.decode_lease_grant(self.write(commands.lease_grant(round(ttl * 1000))))
+        lease = (ExpiringLease if isinstance(self.timing, LoopTiming) else MemoryLease)(self, granted.id, granted.ttl_ms)
+        self.leases.append(lease)
+        return lease
+
+    async def call(self, method: str, *params: object, repeatable: bool = False) -> object:
+        _, prefix, key = params
+        assert method == DESCRIBE and isinstance(prefix, bytes) and isinstance(key, bytes), (method, params)
+        return self._tracker.describe(prefix, key)
+
+    def notify(self, method: str, *params: object) -> None:
+        """Does nothing: announcing a release saves no time where a write takes effect at once."""
+
+    def subscribe(self, method: str, *params: object, end: str) -> "MemorySubscription":
+        _, lease = params
+        assert method == SUBSCRIBE and isinstance(lease, int), (method, params)
+        return MemorySubscription(self._tracker, lease)
+
+
+class MemorySubscription:
+    """An asynchronous iterator over the notifications about one lease."""
+
+    def __init__(self, tracker: TurnTracker, lease: int) -> None:
+        self._notifications: asyncio.Queue[list[object]] = asyncio.Queue()
+
+        def notify(*what: object) -> None:
+            self._notifications.put_nowait(list(what))
+
+        self.reply: object = tracker.subscribe(lease, notify)
+        self._unsubscribe = partial(tracker.unsubscribe, lease, notify)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._unsubscribe()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> list[object]:
+        return await self._notifications.get()
+
+
+class MemoryWatch:
+    """An asynchronous iterator over changes."""
+
+    def __init__(self, hub: WatchHub, start: bytes, end: bytes, from_revision: int) -> None:
+        self._events: deque[WatchEvent] = deque()
+        self._has_events = asyncio.Event()
+        self._watcher = hub.watch(start, end, from_revision, self)
+        hub.advance()
+
+    def deliver(self, batch: bytes) -> bool:
+        self._events += commands.decode_batch(batch).events
+        self._has_events.set()
+        return True
+
+    def end(self, error: QuorateError) -> None:
+        raise AssertionError(f"a watch in memory keeps up: {error}")
+
+    async def __aenter__(self) -> "MemoryWatch":
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._watcher.cancel()
+
+    def __aiter__(self) -> "MemoryWatch":
+        return self
+
+    async def __anext__(self) -> WatchEvent:
+        while not self._events:
+            self._has_events.clear()
+            await self._has_events.wait()
+        return self._events.popleft()
+
+
+class Here(KeyPlace):
+    """Each Here is a place of its own: share one among what is to meet. With `clock=ManualClock()` tests let time pass themselves."""
+
+    promise = "in this process"
+
+    def __init__(self, *, clock: Timing | None = None) -> None:
+        self._memory = MemoryStore(clock or LoopTiming())
+        super().__init__(self._memory, settled_ms=0)
+        self.successors: dict[bytes, object] = {}
+        """Always empty, and kept for compatibility: the store tells a waiter when it is at the head of the queue."""
+
+    def wake_successor(self, key: bytes, *, is_in: bool = False) -> None:
+        """Does nothing, and is kept for compatibility: the store tells a waiter when it is at the head of the queue."""
+
+    def cut_off(self) -> None:
+        """As if this process had not reached the cluster for longer than any ttl: what it holds is lost, and free for others."""
+        for lease in list(self._memory.leases):
+            lease.end()

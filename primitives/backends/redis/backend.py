@@ -1,0 +1,424 @@
+"""Locks in Redis: the backend, its waiters and its holders. The keys and scripts are in redis_scripts.py.
+
+A holder or waiter renews its entry every third of its ttl. It counts the entry as lost one ttl after it sent the last renewal that was
+answered, which is before Redis removes the entry.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
+from importlib.util import find_spec
+from random import SystemRandom
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from weakref import WeakSet
+
+from quorate.clock import unix_ms
+from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, LoopTiming, sleep, to_ms
+from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
+from quorate.logs import program_logger
+from quorate.primitives.backends.interface import OBSERVE_S, Contender, Hold, Place, Wanted
+from quorate.primitives.backends.per_loop import PerLoop
+from quorate.primitives.backends.redis.cluster import ClusterRouter
+from quorate.primitives.backends.redis.notifications import Notifications
+from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Request, explain, text
+from quorate.primitives.backends.redis.scripts import CONTENDERS_MAX, FIRST, LEAVE, LIST, PREFIX, STAND, keys_of
+from quorate.primitives.backends.silence import SILENCE_S, unless_silent
+from quorate.primitives.backends.waiter import Waiter, contender_of, refuse_what_only_clusters_have
+from quorate.primitives.errors import LockLost
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis, RedisCluster
+
+RENEWALS_PER_TTL = 3
+"""Two renewals in a row may be lost."""
+TRY_AGAIN_MS = 100
+"""A request that failed is repeated after this time, for as long as the entry lives."""
+LEAVE_S = 0.2
+"""A waiter that gives up waits this long for its removal, which then continues in the background."""
+POLL_MS = 25
+"""If the server allows no notifications, a waiter polls this often, times its distance from the head of the queue."""
+REMOVED = "is no longer held by this process: its entry in Redis expired or was removed"
+
+
+class Link(NamedTuple):
+    """The connections of one client's backends in one event loop."""
+
+    requests: Pipeline | ClusterRouter
+    notifications: Notifications
+    background: BackgroundTasks
+    users: "WeakSet[RedisPlace]"
+
+
+class Shared:
+    """What all backends on one connection pool share, so that a program may create a RedisPlace for each request."""
+
+    def __init__(self, source: Any, server: str, *, is_cluster: bool) -> None:
+        """`source` is the connection pool, or the client of a Redis Cluster."""
+        self.links = PerLoop(self._new_link)
+        self._source = source
+        self._server = server
+        self._is_cluster = is_cluster
+        self._has_warned = False
+
+    def _new_link(self) -> Link:
+        timing, background = LoopTiming(), BackgroundTasks()
+        requests = (
+            ClusterRouter(self._source, timing, background)
+            if self._is_cluster
+            else Pipeline(self._source.make_connection, timing, background)
+        )
+        news = Notifications(requests.new_connection, timing, background, self.warn_of_channels, has_list=not self._is_cluster)
+        return Link(requests, news, background, WeakSet())
+
+    def warn_of_channels(self, reason: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            program_logger().warning(
+                f"the Redis user cannot use the channels {PREFIX}:*, which can delay lock hand-overs",
+                server=self._server,
+                fix=f"ACL SETUSER <user> &{PREFIX}:* +publish +subscribe",
+                reason=reason,
+            )
+
+
+class RedisPlace(Place):
+    """The backend for locks, semaphores and elections in Redis.
+
+    `redis` is a `redis.asyncio.Redis`, the `master_for` of a Sentinel, or a `redis.asyncio.RedisCluster`; anything else raises BadRequest.
+    The backend opens its own connections with that client's settings: one to each primary, and one for notifications. Backends on the
+    same connection pool share them. A backend can be created without a running event loop, and used in any number of them."""
+
+    promise = "where after a failover two may hold it, and tokens may repeat"
+
+    def __init__(self, redis: "Redis | RedisCluster") -> None:
+        if find_spec("redis") is None:
+            raise ModuleNotFoundError('a RedisPlace needs redis-py: pip install "quorate[redis]"')
+        from redis.asyncio import Redis, RedisCluster
+
+        if not isinstance(redis, Redis | RedisCluster):
+            raise BadRequest(f"a RedisPlace needs a Redis or RedisCluster client of redis.asyncio, got {redis!r:.80}")
+        self.redis = redis
+        self.timing = LoopTiming()
+        self.background = BackgroundTasks()
+        self._is_cluster = isinstance(redis, RedisCluster)
+        source = redis if isinstance(redis, RedisCluster) else redis.connection_pool
+        # This refers to the pool, so as the value of a WeakKeyDictionary it would keep the pool alive for ever.
+        self._shared: Shared = vars(source).setdefault("_quorate_shared", Shared(source, repr(self), is_cluster=self._is_cluster))
+
+    def __repr__(self) -> str:
+        redis: Any = self.redis
+        if self._is_cluster:
+            return f"Redis Cluster at {min(redis.nodes_manager.startup_nodes, default='no address')}"
+        if service := getattr(redis.connection_pool, "service_name", None):
+            return f"Redis Sentinel service {service}"
+        at = redis.connection_pool.connection_kwargs
+        return f"Redis at {at.get('path') or '{}:{}'.format(at.get('host', 'localhost'), at.get('port', 6379))}"
+
+    @property
+    def id(self) -> str:
+        """Distinguishes the tasks of this process and event loop from all others."""
+        return self._notifications.id
+
+    @property
+    def news(self) -> object:
+        """Internal state, which keeps this name for compatibility."""
+        return self._notifications
+
+    @property
+    def _notifications(self) -> Notifications:
+        """The notifications for the waiters of the running event loop."""
+        return self._link().notifications
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the connections now instead of when they are idle, unless another backend shares them. Any further use opens new ones."""
+        link = self._shared.links.get()
+        link.users.discard(self)
+        if not link.users:
+            self._shared.links.pop()
+            await link.background.close()
+            await link.requests.close()
+
+    async def enter(self, wanted: Wanted) -> Hold:
+        refuse_what_only_clusters_have(wanted, "Redis")
+        return await RedisWaiter(self, wanted).enter()
+
+    async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
+        queue, descriptions = await self.run(LIST, self._keys_of(kind, name), "", 1, 0)
+        described = dict(zip(descriptions[::2], descriptions[1::2]))
+        return [contender_of(described.get(id, ""), int(token)) for id, token in zip(queue[::2], queue[1::2])]
+
+    async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
+        while True:
+            found = await self.run(FIRST, self._keys_of(kind, name), "", 1, 0)
+            yield contender_of(found[1], int(found[0])) if found else None
+            await asyncio.sleep(OBSERVE_S)
+
+    async def run(self, script: str, keys: list[str], *arguments: str | int) -> list[Any]:
+        """Runs a Lua script that is safe to repeat, and returns its reply. Raises Unavailable, Forbidden or Refused."""
+        return await self._call(Request.of_script(script, keys, *arguments))
+
+    async def _call(self, request: Request) -> list[Any]:
+        try:
+            reply: list[Any] = await self._link().requests.call(request)
+        except Exception as error:
+            raise explain(repr(self), error) from error
+        return reply
+
+    def _answer_count(self) -> int:
+        return self._link().requests.answer_count
+
+    def _keys_of(self, kind: str, name: str) -> list[str]:
+        return keys_of(kind, name, is_tagged=self._is_cluster)
+
+    def _link(self) -> Link:
+        link = self._shared.links.get()
+        link.users.add(self)
+        return link
+
+
+class Answer(NamedTuple):
+    """The reply of the STAND script."""
+
+    state: str
+    """"in", "waits", "busy" (it has not joined), "gone" (it was removed) or "full"."""
+    number: int = 0
+    """The token of a holder; otherwise the number of contenders ahead."""
+    next_ms: int = 0
+    """The time until a contender ahead may expire."""
+    first: str | bytes = ""
+    """The description of the oldest holder."""
+
+
+class Entry:
+    """An ID in a queue, for as long as it is renewed there."""
+
+    def __init__(self, place: RedisPlace, wanted: Wanted) -> None:
+        self.place = place
+        self.id = f"{place.id}/{SystemRandom().getrandbits(64):016x}"
+        self.ttl_ms = to_ms(wanted.ttl)
+        self.cut_off: Callable[[], None] = lambda: None
+        """Called when the entry may have expired."""
+        self.failure = ""
+        """Why the latest request failed; empty if it succeeded."""
+        self._wanted = wanted
+        self._keys = place._keys_of(wanted.kind, wanted.name)
+        self._priority = Priority.NEWCOMER
+        self._joining: Request | None = None
+        """The request to join, until it has been answered."""
+        self._certain_ms = 0
+        self._expiry: Cancellable | None = None
+
+    @property
+    def left_ms(self) -> int:
+        """How long the entry is certain to exist, by this process's clock."""
+        return max(0, self._certain_ms - self.place.timing.now_ms())
+
+    @property
+    def may_exist(self) -> bool:
+        return self._expiry is not None or (self._joining is not None and self._joining.sent_ms is not None)
+
+    async def stand(self, mode: str, description: str) -> Answer:
+        """Runs the STAND script."""
+        arguments = self.id, self._wanted.permits, self.ttl_ms, mode, description
+        request = Request.of_script(STAND, self._keys, *arguments, priority=self._priority)
+        if mode != "stay":
+            self._joining = request
+        try:
+            found = await self.place._call(request)
+        except QuorateError as error:
+            self.failure = str(error)
+            raise
+        answer = Answer(text(found[0]), *found[1:])
+        self._joining, self.failure = None, ""
+        if answer.state in ("in", "waits"):
+            assert request.sent_ms is not None, request
+            self._priority = Priority.HOLDER if answer.state == "in" else Priority.WAITER
+            self._certain_ms = max(self._certain_ms, request.sent_ms + self.ttl_ms)
+            if self._expiry is None:
+                self._expiry = self.place.timing.call_later(self.left_ms, self._watch_expiry)
+        return answer
+
+    def _watch_expiry(self) -> None:
+        if self.left_ms > 0:
+            self._expiry = self.place.timing.call_later(self.left_ms, self._watch_expiry)
+        else:
+            self.cut_off()
+
+    def stop(self) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+
+    async def leave(self) -> bool:
+        """Runs the LEAVE script. Returns True if somebody else had removed the entry before it expired."""
+        arguments = self.id, self._wanted.permits, self.ttl_ms, "sure" if self._joining is None else "unsure"
+        request = Request.of_script(LEAVE, self._keys, *arguments, priority=min(self._priority, Priority.WAITER))
+        was_there, cannot_publish = await self.place._call(request)
+        if cannot_publish:
+            self.place._shared.warn_of_channels("PUBLISH was refused")
+        # A repeated request also finds no entry if the first one has removed it.
+        return not was_there and request.run_count == 1 and self.left_ms > 0
+
+    async def leave_in_the_end(self) -> None:
+        """Repeats `leave` until it succeeds, or until the entry has expired by itself."""
+        with suppress(TimeoutError, Forbidden):
+            async with asyncio.timeout(self._wanted.ttl):
+                while True:
+                    try:
+                        await self.leave()
+                        return
+                    except Forbidden:
+                        raise
+                    except QuorateError:
+                        await sleep(self.place.timing, TRY_AGAIN_MS)
+
+
+class RedisWaiter(Waiter):
+    def __init__(self, place: RedisPlace, wanted: Wanted) -> None:
+        super().__init__(wanted, place.timing, place.id)
+        self.place = place
+        self.entry = Entry(place, wanted)
+        self.entry.cut_off = self.cut_off
+        self._leaving: asyncio.Task[None] | None = None
+
+    async def enter(self) -> Hold:
+        try:
+            return await super().enter()
+        finally:
+            if self._leaving is not None:
+                # The program may end after this, and its background tasks with it. Others would then wait for the ttl.
+                await asyncio.wait([self._leaving], timeout=LEAVE_S)
+
+    def why_not(self) -> QuorateError:
+        error = super().why_not()
+        return type(error)(f"{error}; {self.entry.failure}") if self.entry.failure else error
+
+    async def _line_up(self) -> Hold:
+        answer = await (self._try() if self.wanted.timeout == 0 else self._join())
+        return RedisHold(self, answer.number)
+
+    async def _try(self) -> Answer:
+        try:
+            async with unless_silent(self.place._answer_count):
+                answer = await self._stand("try")
+        except TimeoutError:
+            raise Unavailable(f"{self.wanted}: {self.place!r} does not answer within {SILENCE_S:g} s") from None
+        if answer.state != "in":
+            raise self.why_not()
+        return answer
+
+    async def _join(self) -> Answer:
+        news = self.place._notifications
+        woken = news.register(self.entry.id, self.wanted)
+        try:
+            answer = await self._stand("join")
+            while answer.state != "in":
+                news.listen()
+                pause_ms = min(self.entry.ttl_ms // RENEWALS_PER_TTL, answer.next_ms + 1)
+                if news.is_refused:
+                    pause_ms = min(pause_ms, POLL_MS * (answer.number // self.wanted.permits))
+                answer = await self._renew_after(pause_ms, woken)
+                self.entered_ms = unix_ms() if answer.state == "in" else 0
+            return answer
+        finally:
+            news.forget(self.entry.id)
+
+    async def _renew_after(self, pause_ms: int, woken: asyncio.Event) -> Answer:
+        timer = self.place.timing.call_later(pause_ms, woken.set)
+        try:
+            await woken.wait()
+        finally:
+            timer.cancel()
+        while True:
+            woken.clear()
+            try:
+                return await self._stand("stay")
+            except (Forbidden, LockLost):
+                raise
+            except QuorateError:  # The expiry of the entry ends these attempts.
+                await sleep(self.place.timing, TRY_AGAIN_MS)
+
+    async def _stand(self, mode: str) -> Answer:
+        answer = await self.entry.stand(mode, self.description())
+        match answer.state:
+            case "full":
+                raise Overloaded(f"{self.wanted}: {CONTENDERS_MAX} wait for it already")
+            case "gone":
+                raise LockLost(f"{self.wanted}: this process has lost its place in the queue: its entry in Redis expired or was removed")
+            case "waits" | "busy":
+                self.saw(contender_of(answer.first, 0), answer.number)
+        return answer
+
+    def _leave(self) -> None:
+        self.entry.stop()
+        if self.entry.may_exist:
+            self._leaving = self.place.background.start(self.entry.leave_in_the_end())
+
+
+class RedisHold(Hold):
+    """An ID among the oldest, and the task that renews it."""
+
+    def __init__(self, waiter: RedisWaiter, token: int) -> None:
+        super().__init__(token)
+        self._waiter = waiter
+        self._entry = waiter.entry
+        self._entry.cut_off = self._cut_off
+        self._is_released = False
+        self._renewing = waiter.place.background.start(self._renew())
+
+    @property
+    def is_certain(self) -> bool:
+        return not self.lost.is_set() and self._entry.left_ms > 0
+
+    def _cut_off(self) -> None:
+        self._renewing.cancel()
+        reason = f" ({self._entry.failure})" if self._entry.failure else ""
+        self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s{reason}")
+
+    async def _renew(self) -> None:
+        timing, pause_ms = self._waiter.place.timing, self._entry.ttl_ms // RENEWALS_PER_TTL
+        while True:
+            await sleep(timing, pause_ms)
+            try:
+                answer = await self._entry.stand("stay", self._waiter.description())
+            except QuorateError:
+                pause_ms = TRY_AGAIN_MS
+                continue
+            pause_ms = self._entry.ttl_ms // RENEWALS_PER_TTL
+            if answer.state != "in":
+                self._entry.stop()
+                self.lose(REMOVED)
+                return
+
+    async def release(self) -> None:
+        if self._is_released:
+            return
+        self._is_released = True
+        self._renewing.cancel()
+        self._entry.stop()
+        if self.lost.is_set():
+            return  # The entry is gone, or expires in a moment.
+        place = self._waiter.place
+        try:
+            async with unless_silent(place._answer_count):
+                if await self._entry.leave():
+                    self.lose(REMOVED)
+        except GeneratorExit:
+            raise  # The event loop has gone.
+        except BaseException as error:
+            place.background.start(self._entry.leave_in_the_end())
+            if not isinstance(error, QuorateError | TimeoutError):
+                raise
+
+    async def proclaim(self, note: str) -> None:
+        self._waiter.note = note
+        try:
+            await self._entry.stand("stay", self._waiter.description())
+        except Unavailable as error:
+            raise Unavailable(f"{error}; the note is sent with the next renewal") from error

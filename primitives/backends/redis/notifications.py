@@ -1,0 +1,143 @@
+"""Wakes the waiters of one process when their turn has come in Redis, over one connection.
+
+A script publishes the ID of the waiter on the channel of its process. If nobody receives that, the script pushes the ID onto a list, which
+a process without channel rights reads with BLPOP. A notification is only a hint: the waiter then queries Redis, as it does at each renewal.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from random import SystemRandom
+from typing import TYPE_CHECKING
+
+from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing, sleep
+from quorate.primitives.backends.interface import Wanted
+from quorate.primitives.backends.redis.pipeline import is_cancelled, read_reply, take_over, text
+from quorate.primitives.backends.redis.scripts import PREFIX
+
+if TYPE_CHECKING:
+    from redis.asyncio.connection import AbstractConnection
+
+RECONNECT_MS = 100
+IDLE_MS = 500
+"""The connection outlives the last waiter by this time, so that a contended lock does not reconnect for each turn."""
+QUIET_S = 5
+"""A connection that is quiet for this long is checked, and is replaced if it stays quiet for as long again."""
+
+
+class Notifications:
+    """Listens while a waiter is queued, and belongs to one event loop."""
+
+    def __init__(
+        self,
+        new_connection: "Callable[[], AbstractConnection]",
+        timing: Timing,
+        background: BackgroundTasks,
+        on_refused: Callable[[str], None],
+        *,
+        has_list: bool,
+    ) -> None:
+        """`on_refused` is called with the server's reason when SUBSCRIBE is refused. `has_list` is False on Redis Cluster."""
+        self.id = f"{SystemRandom().getrandbits(64):016x}"
+        """The first part of the IDs of this process's entries, and the last part of the name of its channel."""
+        self.is_refused = False
+        """True if the server allows no way of listening, so that waiters have to poll."""
+        self._new_connection = new_connection
+        self._timing = timing
+        self._background = background
+        self._on_refused = on_refused
+        self._has_list = has_list
+        self._waiting: dict[str, asyncio.Event] = {}
+        self._wanted: dict[str, Wanted] = {}
+        self._listening: asyncio.Task[None] | None = None
+        self._idle: Cancellable | None = None
+
+    def register(self, id: str, wanted: Wanted) -> asyncio.Event:
+        """Returns an event that is set whenever this entry may have acquired the lock, provided that `listen` is called."""
+        self._wanted[id] = wanted
+        woken = self._waiting[id] = asyncio.Event()
+        return woken
+
+    def listen(self) -> None:
+        """Makes sure that the connection is open or being opened."""
+        if self._idle is not None:
+            self._idle.cancel()
+            self._idle = None
+        if self._listening is None or self._listening.done() or self._listening.cancelling():
+            self._listening = self._background.start(self._listen())
+
+    def forget(self, id: str) -> None:
+        del self._waiting[id], self._wanted[id]
+        if not self._waiting and self._listening is not None and self._idle is None:
+            self._idle = self._timing.call_later(IDLE_MS, self._listening.cancel)
+
+    async def _listen(self) -> None:
+        connection = None
+        try:
+            while not is_cancelled():
+                try:
+                    connection = self._new_connection()
+                    take_over(connection)
+                    await connection.connect()  # type: ignore[no-untyped-call]
+                    await self._read_channel(connection)
+                except Exception:  # The waiters' own requests report what is wrong.
+                    await sleep(self._timing, RECONNECT_MS)
+                finally:
+                    if connection is not None:
+                        await connection.disconnect(nowait=True)
+        finally:
+            self._wake_all()  # Whoever still waits calls `listen` again.
+
+    async def _read_channel(self, connection: "AbstractConnection") -> None:
+        await connection.send_command("SUBSCRIBE", f"{PREFIX}:{self.id}")
+        reply = await read_reply(connection, push_request=True)
+        if isinstance(reply, Exception):
+            self._on_refused(str(reply))
+            await self._read_list(connection)
+            return
+        self.is_refused = False
+        self._wake_oldest()  # A publication may have been missed before the subscription began.
+        is_checking = False
+        while not is_cancelled():
+            reply = await read_reply(connection, timeout=QUIET_S, push_request=True)
+            if reply is None:
+                if is_checking:
+                    return
+                await connection.send_command("PING", check_health=False)
+            elif isinstance(reply, list) and text(reply[0]) == "message":
+                self._wake(reply[2])
+            is_checking = reply is None
+
+    async def _read_list(self, connection: "AbstractConnection") -> None:
+        if self._has_list:
+            self._wake_oldest()
+            connection.socket_timeout = 2 * QUIET_S
+            while not is_cancelled():
+                await connection.send_command("BLPOP", f"{PREFIX}:wake:{self.id}", QUIET_S)
+                reply = await read_reply(connection)
+                if isinstance(reply, Exception):
+                    break
+                self.is_refused = False
+                if reply:
+                    self._wake(reply[1])
+        self.is_refused = True
+        self._wake_all()
+        await connection.disconnect(nowait=True)
+        if not is_cancelled():
+            await sleep(self._timing, QUIET_S * 1000)
+
+    def _wake(self, id: str | bytes) -> None:
+        if (woken := self._waiting.get(text(id))) is not None:
+            woken.set()
+
+    def _wake_oldest(self) -> None:
+        """Wakes the first `permits` waiters of each queue, because the turn of the others cannot have come."""
+        counts = Counter[tuple[str, str]]()
+        for id, wanted in self._wanted.items():
+            counts[wanted.kind, wanted.name] += 1
+            if counts[wanted.kind, wanted.name] <= wanted.permits:
+                self._wake(id)
+
+    def _wake_all(self) -> None:
+        for woken in self._waiting.values():
+            woken.set()

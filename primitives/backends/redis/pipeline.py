@@ -1,0 +1,261 @@
+"""One connection to a Redis server, which carries the requests of all locks in batches.
+
+The connection is made with the settings of the application's client but outside its pool, so that locks and the application cannot starve
+each other. Every request may be sent more than once.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import cache
+from hashlib import sha1
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing
+from quorate.errors import Forbidden, QuorateError, Refused, Unavailable
+
+if TYPE_CHECKING:
+    from redis.asyncio.connection import AbstractConnection
+with suppress(ModuleNotFoundError):  # see RedisPlace
+    from redis import exceptions
+    from redis.asyncio.retry import Retry
+    from redis.backoff import NoBackoff
+
+BATCH_COUNT_MAX = 128
+"""Redis runs this many scripts in a few milliseconds, which is all that a renewal waits for in a burst."""
+ANSWER_S = 5.0
+"""The socket timeout if the application's client has none. Without one, a dead connection would never be replaced."""
+IDLE_MS_MIN = 50
+IDLE_MS_MAX = 10_000
+"""An unused connection stays open for as long as its pipeline has existed, within these bounds. A program that creates a client for each
+request therefore does not pile up connections."""
+
+
+class Priority(IntEnum):
+    """The order in which waiting requests are sent."""
+
+    HOLDER = 0
+    WAITER = 1
+    NEWCOMER = 2
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    command: tuple[str | int, ...]
+    priority: Priority = Priority.NEWCOMER
+    script: str = ""
+    """The source of the script, if the command is EVALSHA."""
+    key: str = ""
+    """One of the command's keys, by which Redis Cluster routes it."""
+    is_asking: bool = False
+    """Whether the command follows an ASK redirection of Redis Cluster."""
+    sent_ms: int | None = None
+    """When the request was first sent; None if it never was."""
+    run_count: int = 0
+    """The server has run the command at most this many times."""
+
+    @classmethod
+    def of_script(cls, script: str, keys: list[str], *arguments: str | int, priority: Priority = Priority.NEWCOMER) -> "Request":
+        return cls(("EVALSHA", _digest(script), len(keys), *keys, *arguments), priority, script, keys[0])
+
+
+class OpenConnection(NamedTuple):
+    connection: "AbstractConnection"
+    policy: "Retry"
+    closer: AsyncGenerator[None, None]
+
+
+class Pipeline:
+    """Connects on demand, and belongs to one event loop. It has a task only while there are requests."""
+
+    def __init__(self, new_connection: "Callable[[], AbstractConnection]", timing: Timing, background: BackgroundTasks) -> None:
+        self.new_connection = new_connection
+        self.answer_count = 0
+        self._timing = timing
+        self._background = background
+        self._backlog: list[dict[Request, asyncio.Future[Any]]] = [{} for _ in Priority]
+        self._created_ms = timing.now_ms()
+        self._sending: asyncio.Task[None] | None = None
+        self._open: OpenConnection | None = None
+        self._idle: Cancellable | None = None
+
+    async def call(self, request: Request) -> Any:
+        """Returns the reply, or raises the error of redis-py. A request that is cancelled before its turn is not sent."""
+        reply = self._backlog[request.priority][request] = asyncio.get_running_loop().create_future()
+        if self._sending is None:
+            self._start(self._send())
+        try:
+            return await reply
+        finally:
+            self._backlog[request.priority].pop(request, None)
+
+    async def close(self) -> None:
+        """Closes the connection unless it is in use."""
+        if self._sending is None:
+            await asyncio.wait([self._start(self._disconnect())])
+
+    def _start(self, work: Coroutine[object, object, None]) -> "asyncio.Task[None]":
+        if self._idle is not None:
+            self._idle.cancel()
+        self._sending = self._background.start(work)
+        self._sending.add_done_callback(self._on_ended)
+        return self._sending
+
+    def _on_ended(self, _: "asyncio.Task[None]") -> None:
+        self._sending = None
+        if any(self._backlog):
+            self._start(self._send())
+        elif self._open is not None:
+            idle_ms = min(max(IDLE_MS_MIN, self._timing.now_ms() - self._created_ms), IDLE_MS_MAX)
+            self._idle = self._timing.call_later(idle_ms, lambda: self._start(self._disconnect()))
+
+    async def _send(self) -> None:
+        try:
+            if self._open is None:
+                new = self.new_connection()
+                self._open = OpenConnection(new, take_over(new), _closing(new))
+                await anext(self._open.closer)
+            connection, policy, _ = self._open
+            while not is_cancelled() and any(self._backlog):
+                await policy.call_with_retry(lambda: self._send_batch(connection), lambda *_: connection.disconnect(nowait=True))
+        except Exception as error:
+            self._fail_all(error)
+            await self._disconnect()
+        except asyncio.CancelledError:
+            await self._disconnect()  # Replies may still be on their way.
+            raise
+
+    async def _disconnect(self) -> None:
+        if (opened := self._open) is not None:
+            self._open = None
+            await opened.closer.aclose()
+
+    async def _send_batch(self, connection: "AbstractConnection") -> None:
+        if connection.is_connected:
+            with suppress(exceptions.ConnectionError, exceptions.TimeoutError):  # The connection may only have been stale.
+                if not await _has_input(connection):
+                    return await self._exchange(connection)
+            await connection.disconnect(nowait=True)
+        try:
+            await connection.connect()  # type: ignore[no-untyped-call]
+            await self._exchange(connection)
+        except exceptions.AuthenticationError as error:  # The retry policy would take it for a lost connection.
+            self._fail_all(error)
+            await connection.disconnect(nowait=True)
+
+    async def _exchange(self, connection: "AbstractConnection") -> None:
+        batch = list(islice(chain(*self._backlog), BATCH_COUNT_MAX))
+        if not batch:
+            return
+        now_ms, commands = self._timing.now_ms(), list[tuple[str | int, ...]]()
+        for request in batch:
+            request.sent_ms = now_ms if request.sent_ms is None else request.sent_ms
+            request.run_count += 1
+            commands += [("ASKING",), request.command] if request.is_asking else [request.command]
+        await connection.send_packed_command(connection.pack_commands(commands))
+        unknown: dict[str, list[Request]] = {}
+        is_replica = False
+        for request in batch:
+            if request.is_asking:
+                await read_reply(connection)
+            reply = await read_reply(connection)
+            self.answer_count += 1
+            if isinstance(reply, exceptions.NoScriptError | exceptions.AskError | exceptions.TryAgainError | exceptions.ClusterDownError):
+                request.run_count -= 1
+            is_replica |= isinstance(reply, exceptions.ReadOnlyError)
+            if isinstance(reply, exceptions.NoScriptError):
+                unknown.setdefault(request.script, []).append(request)
+            else:
+                self._settle(request, reply)
+        for script, requests in unknown.items():  # These requests stay in the backlog for the next batch.
+            await connection.send_command("SCRIPT", "LOAD", script)
+            if isinstance(reply := await read_reply(connection), Exception):
+                for request in requests:
+                    self._settle(request, reply)
+        if is_replica:
+            await connection.disconnect(nowait=True)  # After a failover, the host name may lead to the new primary.
+
+    def _settle(self, request: Request, reply: object) -> None:
+        future = self._backlog[request.priority].pop(request, None)
+        if future is None or future.done():
+            return
+        if isinstance(reply, Exception):
+            future.set_exception(reply)
+        else:
+            future.set_result(reply)
+
+    def _fail_all(self, error: Exception) -> None:
+        for request in list(chain(*self._backlog)):
+            self._settle(request, error)
+
+
+async def _closing(connection: "AbstractConnection") -> AsyncGenerator[None, None]:
+    """Disconnects when the generator is closed. `asyncio.run` closes it at the latest, so an idle connection needs no task."""
+    try:
+        yield
+    finally:
+        await connection.disconnect(nowait=True)
+
+
+async def _has_input(connection: "AbstractConnection") -> bool:
+    """Returns True or raises ConnectionError if the server has closed the connection. redis-py 8 has renamed the method."""
+    return bool(await getattr(connection, "can_read" if hasattr(connection, "can_read") else "can_read_destructive")())
+
+
+def take_over(connection: "AbstractConnection") -> "Retry":
+    """Gives the connection timeouts, and returns its retry policy, which the connection itself no longer applies."""
+    connection.socket_timeout = connection.socket_timeout or ANSWER_S
+    connection.socket_connect_timeout = connection.socket_connect_timeout or ANSWER_S
+    policy: Retry = connection.retry
+    connection.retry = Retry(NoBackoff(), 0)
+    return policy
+
+
+async def read_reply(connection: "AbstractConnection", **options: Any) -> Any:
+    """Returns the next reply, which may be an error that the server has sent."""
+    try:
+        return await connection.read_response(**options)
+    except exceptions.ResponseError as error:
+        return error
+
+
+def is_cancelled() -> bool:
+    """Whether the current task has been cancelled. redis-py can swallow a cancellation that arrives while it connects or writes."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+def explain(server: str, error: Exception) -> QuorateError:
+    """Translates an error of redis-py into one that tells a refusal from an outage, and says what to change."""
+    said = str(error).partition(" script: ")[0]
+    if isinstance(error, exceptions.AuthenticationError):
+        return Forbidden(f"{server} refuses the user name or password: {said}")
+    # Before Redis 7, every error inside a script has the code ERR.
+    if isinstance(error, exceptions.NoPermissionError) or "user executing the script" in said or "ACL failure" in said:
+        return Forbidden(f"{server} denies this user a right that locks need: {said}; see the ACL rules in docs/locks-backends.md")
+    if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in said:
+        return Refused(f"{server} is a read-only replica (READONLY), and locks need the primary: {said}")
+    if isinstance(error, exceptions.OutOfMemoryError) or "OOM" in said:
+        return Refused(f"{server} is out of memory (OOM): {said}")
+    if "unknown command" in said.lower():
+        return Forbidden(f"{server} lacks a command that locks need, such as EVALSHA and SCRIPT LOAD for Lua scripting: {said:.100}")
+    if isinstance(error, exceptions.ClusterCrossSlotError | exceptions.AskError):
+        return Refused(f"{server} is a node of a Redis Cluster; give RedisPlace a redis.asyncio.RedisCluster: {said}")
+    if isinstance(error, exceptions.ClusterDownError | exceptions.TryAgainError | exceptions.BusyLoadingError):
+        return Unavailable(f"{server} is not ready: {said}")
+    if isinstance(error, exceptions.ResponseError | exceptions.DataError) or "max number of clients" in said:
+        return Refused(f"{server} refuses the request: {said}")
+    return Unavailable(f"{server} does not answer: {said or type(error).__name__}")
+
+
+def text(value: str | bytes) -> str:
+    """A client returns text if it has `decode_responses`, and bytes otherwise."""
+    return value if isinstance(value, str) else value.decode()
+
+
+@cache
+def _digest(script: str) -> str:
+    return sha1(script.encode(), usedforsecurity=False).hexdigest()

@@ -1,0 +1,123 @@
+"""The keys of a lock in Redis, and the Lua scripts that change them.
+
+Each contender has an ID in a sorted set. Its score is its token, from a counter that only grows, and the oldest `permits` IDs hold the
+lock. Each ID has a deadline by the server's clock, and every script first removes the expired ones. A script finds an entry by its ID only,
+so a late renewal or release never touches a later grant. Apart from LIST, a script runs a fixed number of commands for each entry that it
+changes.
+
+Clients of other releases share these keys and channels, so their names and contents must not change.
+"""
+
+from quorate.errors import BadRequest
+
+PREFIX = "quorate"
+"""The prefix of all keys and channels."""
+CONTENDERS_MAX = 100_000
+"""The longest queue; the next contender gets Overloaded. Each takes a few hundred bytes in Redis."""
+WAKE_LIST_MS = 10_000
+"""A list of notifications that no process reads expires after this time."""
+
+COMMON = f"""
+local queue, deadlines, descriptions, counter = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local id, permits, ttl = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local has_removed, cannot_publish = false, 0
+
+local function at(rank) return redis.call('ZRANGE', queue, rank, rank)[1] end
+local function deadline_of(who) return tonumber(redis.call('ZSCORE', deadlines, who)) or now + ttl end
+local function earliest_deadline() return tonumber(redis.call('ZRANGE', deadlines, 0, 0, 'WITHSCORES')[2]) or now + ttl end
+
+local function notify(who)
+  local process = string.match(who, '^%x+')
+  local receivers = redis.pcall('PUBLISH', '{PREFIX}:' .. process, who)
+  if type(receivers) ~= 'number' then cannot_publish, receivers = 1, 0 end
+  -- The process may have no right to subscribe. On Redis Cluster, its list would be in another slot.
+  if receivers == 0 and not string.find(queue, '{PREFIX}:queue:{{', 1, true) then
+    redis.pcall('RPUSH', '{PREFIX}:wake:' .. process, who)
+    redis.pcall('PEXPIRE', '{PREFIX}:wake:' .. process, {WAKE_LIST_MS})
+  end
+end
+
+local function remove(gone)
+  local rank = redis.call('ZRANK', queue, gone)
+  redis.call('ZREM', queue, gone)
+  redis.call('HDEL', descriptions, gone)
+  redis.call('ZREM', deadlines, gone)
+  if rank and rank < permits then
+    local entered = at(permits - 1)
+    if entered then notify(entered) end
+  end
+  has_removed = has_removed or (rank and rank <= permits)
+  return rank
+end
+
+-- The first waiter watches the deadlines of all holders. A new one is woken if one of these comes before its next renewal.
+local function brief_first_waiter()
+  local first = has_removed and at(permits)
+  if first and 3 * (earliest_deadline() - now) < deadline_of(first) - now then notify(first) end
+end
+
+local function expire_keys()
+  local last = redis.call('ZRANGE', deadlines, -1, -1, 'WITHSCORES')[2]
+  for _, key in ipairs({{queue, deadlines, descriptions}}) do redis.call('PEXPIREAT', key, last + 1) end
+end
+
+for _, dead in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', now)) do remove(dead) end
+"""
+"""Keys: the queue (ID, token), deadlines (ID, Unix ms), descriptions (ID, JSON), and the counter, which never expires."""
+
+STAND = f"""{COMMON}
+brief_first_waiter()
+local mode, description, token = ARGV[4], ARGV[5], redis.call('ZSCORE', queue, id)
+if token then
+  -- A renewal needs no further memory, and a full server lets a script go on that has begun with a removal.
+  redis.call('ZREM', deadlines, '')
+else
+  if mode == 'stay' or redis.call('ZSCORE', deadlines, id) then return {{'gone'}} end
+  local count = redis.call('ZCARD', queue)
+  if count >= {CONTENDERS_MAX} then return {{'full'}} end
+  if mode == 'try' and count >= permits then return {{'busy', count, 0, redis.call('HGET', descriptions, at(0))}} end
+  token = redis.call('INCR', counter)
+end
+-- The deadline comes first, so that the entry expires even if the user lacks the right to a later command.
+redis.call('ZADD', deadlines, now + ttl, id)
+redis.call('ZADD', queue, token, id)
+redis.call('HSET', descriptions, id, description)
+expire_keys()
+local rank = redis.call('ZRANK', queue, id)
+if rank < permits then return {{'in', tonumber(token)}} end
+local next = rank == permits and earliest_deadline() or deadline_of(at(rank - 1))
+return {{'waits', rank, next - now, redis.call('HGET', descriptions, at(0))}}
+"""
+"""Joins the queue (mode "join", or "try" to join only if the lock is free) or renews the entry ("stay"). Returns an Answer."""
+
+LEAVE = f"""{COMMON}
+local was_there = remove(id) and 1 or 0
+brief_first_waiter()
+if ARGV[4] == 'unsure' then
+  redis.call('ZADD', deadlines, now + ttl, id)
+  expire_keys()
+end
+return {{was_there, cannot_publish}}
+"""
+"""Leaves the queue. Returns whether the entry existed and whether PUBLISH was refused, each as 1 or 0. With "unsure", a request to join
+may still be on its way: the deadline that stays behind makes STAND refuse it."""
+
+LIST = COMMON + "return {redis.call('ZRANGE', queue, 0, -1, 'WITHSCORES'), redis.call('HGETALL', descriptions)}"
+
+FIRST = f"""{COMMON}
+local first = redis.call('ZRANGE', queue, 0, 0, 'WITHSCORES')
+return first[1] and {{first[2], redis.call('HGET', descriptions, first[1])}} or {{}}
+"""
+"""Returns the token and the description of the oldest contender, or an empty list."""
+
+
+def keys_of(kind: str, name: str, *, is_tagged: bool = False) -> list[str]:
+    """Returns the keys of a lock. `is_tagged` puts them into one slot of a Redis Cluster.
+
+    The hash tag ends at the first "}", which may be part of the name. It begins with the kind, so it is never empty."""
+    if not name:
+        raise BadRequest(f"a {kind} needs a name")
+    suffix = f"{{{kind}/{name}}}" if is_tagged else f"{kind}/{name}"
+    return [f"{PREFIX}:{what}:{suffix}" for what in ("queue", "deadlines", "descriptions", "token")]

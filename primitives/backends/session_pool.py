@@ -1,0 +1,138 @@
+"""The sessions of one process with one backend: leases on a Quorate cluster, connections to ZooKeeper.
+
+A session has one ttl, and everything with that ttl shares it. The number of sessions stays small when a program computes its ttls: unused
+sessions are closed, and further ttls are rounded down. A ttl is never rounded up, so a dead holder never blocks others for longer than it
+has asked for.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Sized
+from copy import copy
+from dataclasses import dataclass
+from typing import Generic, Protocol, TypeVar
+
+from quorate.cluster.client.scheduling import BackgroundTasks, Timing, sleep
+from quorate.errors import QuorateError, Unavailable
+from quorate.primitives.backends.per_loop import is_running
+
+EXACT_COUNT_MAX = 8
+"""Up to this many sessions have exactly the requested ttl. Programs with constant ttls rarely have more."""
+STEPS = (80, 60, 50, 40, 30, 25, 20, 15, 12, 10)
+"""The leading digits of a rounded ttl. Rounding removes less than a quarter, and leaves ten ttls per power of ten."""
+SWEEP_MS = 3_000
+"""A session is closed when two sweeps in a row find it unused."""
+
+
+class PooledSession(Protocol):
+    @property
+    def dependents(self) -> Sized:
+        """The holders and waiters that rely on the session. A session without any is idle."""
+
+    @property
+    def is_usable(self) -> bool:
+        """False once the session has been lost or closed."""
+
+    def retire(self) -> None:
+        """Close the session in the background, unless it is closed already."""
+
+
+S = TypeVar("S", bound=PooledSession)
+
+
+@dataclass(slots=True)
+class _Slot(Generic[S]):
+    """The session for one ttl, or the attempt to open it."""
+
+    opening: "asyncio.Task[None] | None" = None
+    session: S | None = None
+    error: Exception | None = None
+    was_used: bool = True
+    """Whether the session has been requested or has had dependents since the last sweep."""
+
+    @property
+    def is_opening(self) -> bool:
+        return is_running(self.opening)
+
+
+class SessionPool(ABC, Generic[S]):
+    """Opens sessions on demand and closes idle ones, except the one that was requested last."""
+
+    def __init__(self, timing: Timing, background: BackgroundTasks) -> None:
+        self._timing = timing
+        self._background = background
+        self._slots: dict[float, _Slot[S]] = {}
+        self._latest: _Slot[S] | None = None
+        self._sweeping: asyncio.Task[None] | None = None
+
+    @abstractmethod
+    async def _open(self, ttl: float) -> S:
+        """Open a session with this ttl in seconds."""
+
+    @property
+    def sessions(self) -> list[S]:
+        return [slot.session for slot in self._slots.values() if slot.session is not None]
+
+    async def get(self, ttl: float) -> S:
+        """Return a session with this ttl or a slightly shorter one. Concurrent callers share one attempt to open it, and its error."""
+        if ttl not in self._slots and len(self._slots) >= EXACT_COUNT_MAX:
+            ttl = round_down(ttl)
+        slot = self._slots.get(ttl)
+        if slot is not None and slot.session is not None and slot.session.is_usable:
+            self._latest, slot.was_used = slot, True
+            return slot.session
+        if slot is None or not slot.is_opening:
+            slot = self._replace(ttl)
+        assert slot.opening is not None, slot
+        self._latest = slot
+        await asyncio.wait([slot.opening])
+        if slot.session is not None:
+            return slot.session
+        if slot.error is None:
+            raise Unavailable("the connection was closed while a session was being opened")
+        raise copy(slot.error) if isinstance(slot.error, QuorateError) else slot.error  # each caller gets its own traceback
+
+    def drain(self) -> list[S]:
+        """Empty the pool, and return its sessions for the caller to close."""
+        sessions, slots, self._slots, self._latest = self.sessions, self._slots, {}, None
+        for task in (self._sweeping, *(slot.opening for slot in slots.values())):
+            if task is not None:
+                task.cancel()
+        self._sweeping = None
+        return sessions
+
+    def _replace(self, ttl: float) -> _Slot[S]:
+        self._remove(ttl)
+        slot = self._slots[ttl] = _Slot()
+        slot.opening = self._background.start(self._fill(slot, ttl))
+        if len(self._slots) > 1 and not is_running(self._sweeping):
+            self._sweeping = self._background.start(self._sweep())
+        return slot
+
+    def _remove(self, ttl: float) -> None:
+        slot = self._slots.pop(ttl, None)
+        if slot is not None and slot.session is not None:
+            slot.session.retire()
+
+    async def _fill(self, slot: _Slot[S], ttl: float) -> None:
+        try:
+            slot.session = await self._open(ttl)
+        except Exception as error:
+            slot.error = error
+
+    async def _sweep(self) -> None:
+        while len(self._slots) > 1:
+            await sleep(self._timing, SWEEP_MS)
+            for ttl, slot in list(self._slots.items()):
+                is_in_use = slot.is_opening or (slot.session is not None and len(slot.session.dependents) > 0)
+                if not is_in_use and not slot.was_used and slot is not self._latest:
+                    self._remove(ttl)
+                slot.was_used = is_in_use
+
+
+def round_down(ttl: float) -> float:
+    """Return the largest ttl of the fixed scale that does not exceed this one, in seconds."""
+    leading, unit_ms = round(ttl * 1000), 1
+    while leading >= 100:
+        leading, unit_ms = leading // 10, unit_ms * 10
+    return next((step for step in STEPS if step <= leading), leading) * unit_ms / 1000

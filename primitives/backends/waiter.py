@@ -1,0 +1,163 @@
+"""What contenders do alike wherever they wait: the deadline, what others see of them, and why they did not get in."""
+
+import asyncio
+import json
+import os
+import socket
+from abc import ABC, abstractmethod
+from functools import cache
+from typing import Protocol
+
+from quorate.clock import unix_ms
+from quorate.errors import BadRequest, QuorateError
+from quorate.logs import program_logger
+from quorate.primitives.backends.interface import Contender, Hold, Wanted
+from quorate.primitives.errors import Busy, LockLost
+from quorate.primitives.interruption import Interruption
+from quorate.timing import Timing, to_ms
+
+LONG_WAIT_MS = 30_000
+"""A wait that takes so long is logged, once."""
+
+DESCRIPTION_START = b'{"who": '
+"""Every description of a contender begins with this."""
+
+quoted = json.JSONEncoder().encode
+
+
+class Observer(Protocol):
+    """See metrics.py."""
+
+    def waited(self, wanted: Wanted, seconds: float, hold: Hold | None) -> None: ...
+
+
+observer: Observer | None = None
+"""Told of everybody who waits in this process."""
+
+
+class Waiter(ABC):
+    """A contender until it is in."""
+
+    def __init__(self, wanted: Wanted, timing: Timing, process: str) -> None:
+        """`process` distinguishes the tasks of this process from those of others."""
+        self.wanted = wanted
+        self.note = ""
+        self.entered_ms = 0
+        """Unix time, if it had to wait and is in."""
+        self._timing = timing
+        self._asked_ms = unix_ms()
+        task = asyncio.current_task()
+        self._task = f"{process}/{task.get_name() if task is not None else ''}"
+        self._first: Contender | None = None
+        self._ahead_count = 0
+        self._is_cut_off = False
+        self._interruption = Interruption(task)
+
+    async def enter(self) -> Hold:
+        """Busy once the time is over; then, and when it is cancelled, nothing stays behind."""
+        if observer is None:
+            return await self._enter()
+        began_ms, hold = self._timing.now_ms(), None
+        try:
+            hold = await self._enter()
+        finally:
+            observer.waited(self.wanted, (self._timing.now_ms() - began_ms) / 1000, hold)
+        return hold
+
+    async def _enter(self) -> Hold:
+        timers = [self._timing.call_later(LONG_WAIT_MS, self._log_wait)]
+        if self.wanted.timeout:
+            timers.append(self._timing.call_later(to_ms(self.wanted.timeout), self._interruption.interrupt))
+        try:
+            hold = await self._line_up()
+        except GeneratorExit:
+            raise  # the event loop has gone without ending this task: nothing can be awaited
+        except BaseException as error:
+            self._leave()
+            if self._interruption.end(error):
+                raise self.why_not() from None
+            raise
+        finally:
+            for timer in timers:
+                timer.cancel()
+        self._interruption.end(None)
+        return hold
+
+    @abstractmethod
+    async def _line_up(self) -> Hold:
+        """Until the turn has come."""
+
+    @abstractmethod
+    def _leave(self) -> None:
+        """Take back what `_line_up` has written, whatever has become of its last request."""
+
+    def cut_off(self) -> None:
+        """Its place in the queue is gone, or will be."""
+        self._is_cut_off = True
+        self._interruption.interrupt()
+
+    def saw(self, first: Contender | None, ahead_count: int) -> None:
+        """Who holds it, and how many are in or came before."""
+        self._first, self._ahead_count = first, ahead_count
+
+    def why_not(self) -> QuorateError:
+        if self._is_cut_off:
+            return LockLost(f"{self.wanted}: this process was cut off for {self.wanted.ttl:g} s, and has lost its place in the queue")
+        return busy(self.wanted, self._first, self._ahead_count)
+
+    def _log_wait(self) -> None:
+        if self.wanted.kind == "election" or self.wanted.is_idle:
+            return  # it may take as long as it likes
+        program_logger().warning("still waiting", reason=str(self.why_not()))
+
+    def description(self) -> str:
+        """What others are told of it, as JSON: see contender_of."""
+        wanted = self.wanted
+        return (  # json.dumps of a dictionary takes several times as long, for every lock
+            f'{{"who": {quoted(this_process())}, "task": {quoted(self._task)}, "shared": {"true" if wanted.is_shared else "false"}, '
+            f'"asked_ms": {self._asked_ms}, "entered_ms": {self.entered_ms}, "permits": {wanted.permits}, "note": {quoted(self.note)}}}'
+        )
+
+
+@cache
+def this_process() -> str:
+    """For people."""
+    return f"{socket.gethostname()} (pid {os.getpid()})"
+
+
+os.register_at_fork(after_in_child=this_process.cache_clear)
+
+
+def contender_of(description: str | bytes, token: int) -> Contender:
+    """Of another release's or a stranger's description what there is of it."""
+    try:
+        value = json.loads(description)
+        return Contender(
+            str(value["who"]),
+            token,
+            str(value["task"]),
+            is_shared=bool(value["shared"]),
+            asked_ms=int(value["asked_ms"]),
+            entered_ms=int(value["entered_ms"]),
+            permits=int(value["permits"]),
+            note=str(value["note"]),
+        )
+    except (ValueError, TypeError, LookupError, OverflowError, RecursionError):
+        return Contender("somebody", token)
+
+
+def busy(wanted: Wanted, first: Contender | None, ahead_count: int) -> Busy:
+    """Says who is in the way."""
+    if first is None and not ahead_count:
+        return Busy(f"{wanted}: there was no answer in {wanted.timeout or 0:g} s")
+    waiting_count = ahead_count - wanted.permits
+    holder = "" if first is None else f" by {first.who} since {max(0, unix_ms() - first.since_ms) / 1000:.0f} s"
+    others = f"; {waiting_count} wait before you" if waiting_count > 0 else ""
+    return Busy(f"{wanted} is held{holder}{others}")
+
+
+def refuse_what_only_clusters_have(wanted: Wanted, place: str) -> None:
+    if wanted.is_shared:
+        raise BadRequest(f"{wanted}: {place} has no read-write locks here; those need a Quorate cluster")
+    if wanted.delay:
+        raise BadRequest(f"{wanted}: {place} cannot keep a lock closed after its holder died (delay); that needs a Quorate cluster")

@@ -1,0 +1,358 @@
+"""Locks in ZooKeeper: the backend, its waiters and its holders. It follows ZooKeeper's lock recipe, with ephemeral sequential nodes.
+
+Each contender has a node `/quorate/KIND/NAME/PREFIX-0000000042`, which vanishes with its session. The oldest `permits` nodes hold the lock
+(zookeeper_queue.py finds them). A token is the node's czxid: the position in ZooKeeper's log that created it, which grows even when the
+sequence numbers restart. An ID in the node's data identifies a node whose creation was not acknowledged, so none is left behind.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import uuid4
+
+from quorate.clock import unix_ms
+from quorate.cluster.client.scheduling import LoopTiming, sleep, to_ms
+from quorate.errors import Forbidden, Refused, Unavailable
+from quorate.primitives.backends.interface import OBSERVE_S, Contender, Hold, Place, Wanted
+from quorate.primitives.backends.per_loop import PerLoop
+from quorate.primitives.backends.silence import SILENCE_S, unless_silent
+from quorate.primitives.backends.waiter import Waiter, refuse_what_only_clusters_have
+from quorate.primitives.backends.zookeeper.queue import Position, QueueView, Removed, folder_of, look, nodes, number_of
+from quorate.primitives.backends.zookeeper.queue import in_order as in_order
+from quorate.primitives.backends.zookeeper.session import Call, Node, Session, Sessions
+from quorate.primitives.errors import LockLost
+
+if TYPE_CHECKING:
+    from kazoo.client import KazooClient
+    from kazoo.interfaces import IAsyncResult
+with suppress(ModuleNotFoundError):  # `from quorate import *` works without kazoo; creating the backend does not
+    from kazoo import exceptions
+
+SETTLED_MS = 1_000
+"""After this time a holder records when it acquired the lock, and watches for a force-release. Shorter holds cost nothing more."""
+TAKEN_AWAY = "was taken away by an operator"
+SESSION_COUNT_MAX = 3
+"""A contender that has not joined the queue yet tries this many sessions, if each of them expires."""
+
+
+class ZooKeeperPlace(Place):
+    """The backend for locks, semaphores and elections in ZooKeeper.
+
+    `hosts` has the form "zk1:2181,zk2:2181". `options` go to kazoo's KazooClient: `use_ssl`, `auth_data`, `default_acl` and others. The
+    backend can be created without a running event loop, and connects when it is first used in one. The sessions of an event loop end with
+    that loop, with `close`, or with the block `async with ZooKeeperPlace("zk1:2181") as place`."""
+
+    def __init__(self, hosts: str, **options: object) -> None:
+        if find_spec("kazoo") is None:
+            raise ModuleNotFoundError('a ZooKeeperPlace needs kazoo: pip install "quorate[zookeeper]"')
+        self._hosts = hosts
+        self._timing = LoopTiming()
+        self._sessions = PerLoop(lambda: Sessions(hosts, options, self._timing))
+
+    def __repr__(self) -> str:
+        return f"ZooKeeper at {self._hosts}"
+
+    @property
+    def id(self) -> str:
+        """Distinguishes the tasks of this process and event loop from all others."""
+        return self._pool.id
+
+    @property
+    def sessions(self) -> object:
+        """Internal state, which keeps this name for compatibility."""
+        return self._pool
+
+    @property
+    def _pool(self) -> Sessions:
+        """The sessions of the running event loop."""
+        return self._sessions.get()
+
+    async def __aenter__(self) -> "ZooKeeperPlace":
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Ends the sessions of the running event loop. Locks that are still held are lost, and are free at once."""
+        await self._pool.close()
+
+    async def enter(self, wanted: Wanted) -> Hold:
+        refuse_what_only_clusters_have(wanted, "ZooKeeper")
+        to_ms(wanted.ttl)  # raises BadRequest
+        return await ZooKeeperWaiter(self, wanted).enter()
+
+    async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
+        folder = folder_of(kind, name)
+        with self._explaining(), (await self._pool.any()).reading() as session:
+            found = await asyncio.gather(*(look(session, f"{folder}/{node}") for node in await nodes(session, folder)))
+        return sorted((contender for contender in found if contender is not None), key=lambda contender: contender.token)
+
+    async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
+        path = folder_of(kind, name)
+        while True:
+            with self._explaining(), (await self._pool.any()).reading() as session:
+                folder = await session.read(path)
+                first = None if folder is None else await QueueView(session, path, folder).first()
+            yield first
+            await asyncio.sleep(OBSERVE_S)
+
+    @contextmanager
+    def _explaining(self) -> Iterator[None]:
+        """Translates the errors of kazoo."""
+        try:
+            yield
+        except exceptions.SessionExpiredError as error:
+            raise Unavailable(f"{self!r} does not answer: the session has expired") from error
+        except exceptions.KazooException as error:
+            kind = Forbidden if isinstance(error, exceptions.NoAuthError | exceptions.AuthFailedError) else Refused
+            raise kind(f"{self!r} refuses: {type(error).__name__} {error}".rstrip()) from error
+
+
+class Creation(NamedTuple):
+    """A request that creates a contender's node."""
+
+    call: Call
+    prefix: str
+    folder: Node
+    """The folder before the request, with the data that the request writes."""
+    lowest_number: int
+
+
+class ZooKeeperWaiter(Waiter):
+    def __init__(self, place: ZooKeeperPlace, wanted: Wanted) -> None:
+        super().__init__(wanted, place._timing, place.id)
+        self.place = place
+        self.folder = folder_of(wanted.kind, wanted.name)
+        self.path = ""
+        """The path of the node, once it is known."""
+        self.token = 0
+        self.was_missing = False
+        """True if `remove` has found that somebody else had deleted the node."""
+        self._id = uuid4().hex
+        self._session: Session | None = None
+        self._creation: Creation | None = None
+
+    def description(self) -> str:
+        return f'{super().description()[:-1]}, "id": "{self._id}"}}'
+
+    def cut_off(self) -> None:
+        if self.path:  # A waiter that has no node yet continues with a new session.
+            super().cut_off()
+
+    async def _line_up(self) -> Hold:
+        if self.wanted.timeout != 0:
+            return await self._acquire()
+        try:
+            async with unless_silent(lambda: 0 if self._session is None else self._session.answer_count):
+                return await self._acquire()
+        except TimeoutError as error:
+            if type(error) is not TimeoutError:
+                raise  # Busy
+            raise Unavailable(f"{self.wanted}: {self.place!r} does not answer within {SILENCE_S:g} s") from None
+
+    async def _acquire(self) -> Hold:
+        with self.place._explaining():
+            for _ in range(SESSION_COUNT_MAX):
+                session = self._session = await self.place._pool.get(self.wanted.ttl)
+                session.dependents[self] = None
+                with suppress(exceptions.SessionExpiredError):
+                    await self._wait_for_turn(session, await self._join(session))
+                    if session.is_usable:
+                        return ZooKeeperHold(self, session)
+                del session.dependents[self]
+                session.retire()
+                if self.path or session.is_closed:
+                    break
+        self._is_cut_off = True
+        raise self.why_not()
+
+    async def _join(self, session: Session) -> Position:
+        """Creates exactly one node, however often the request has to be made."""
+        may_write_folder = True
+        while True:
+            folder = await self._open_folder(session)
+            view = QueueView(session, self.folder, folder, self.wanted.permits)
+            if self.wanted.timeout == 0 and view.count >= self.wanted.permits:
+                await self._refuse_if_held(view)
+            is_regular = view.is_regular and may_write_folder
+            creation = self._creation = self._create(session, view, folder, is_regular=is_regular)
+            try:
+                written = await self._await_creation(session, creation)
+            except exceptions.NoNodeError:
+                continue  # The folder has just been deleted.
+            except exceptions.NoAuthError:
+                if not is_regular:
+                    raise
+                may_write_folder = False
+                continue
+            if not self.path:
+                continue
+            if is_regular and (written or await self._open_folder(session)).stat.czxid != folder.stat.czxid:
+                await self.remove(session)  # The folder was replaced, so other waiters would not find this name.
+                self.path, self._creation = "", None
+                continue
+            return Position(session, self.folder, written or folder, self.wanted.permits, self.path.rpartition("/")[2])
+
+    async def _open_folder(self, session: Session) -> Node:
+        while (folder := await session.read(self.folder)) is None:
+            with suppress(exceptions.NodeExistsError):
+                _, stat = await session.ask(lambda client: client.create_async(self.folder, makepath=True, include_data=True))
+                return Node(b"", stat)
+        return folder
+
+    async def _refuse_if_held(self, view: QueueView) -> None:
+        """Raises Busy without a write."""
+        first = await view.first()
+        if first is not None and view.count >= self.wanted.permits:
+            self.saw(first, view.count)
+            raise self.why_not()
+
+    def _create(self, session: Session, view: QueueView, folder: Node, *, is_regular: bool) -> Creation:
+        prefix = view.prefix if is_regular else self._id
+        path, description, folder_data = f"{self.folder}/{prefix}-", self.description().encode(), view.folder_data()
+
+        def create(client: "KazooClient") -> "IAsyncResult[Any]":
+            if not is_regular:
+                return client.create_async(path, description, ephemeral=True, sequence=True, include_data=True)
+            transaction = client.transaction()
+            transaction.create(path, description, ephemeral=True, sequence=True)
+            transaction.set_data(self.folder, folder_data)
+            return transaction.commit_async()
+
+        return Creation(session.submit(create), prefix, Node(folder_data, folder.stat), view.end if is_regular else -(2**31))
+
+    async def _await_creation(self, session: Session, creation: Creation) -> Node | None:
+        """Sets `path` and `token` if the node was created. Returns the folder if the reply describes it."""
+        try:
+            results = await creation.call.result()
+        except (exceptions.ConnectionLoss, exceptions.OperationTimeoutError, exceptions.SessionMovedError):
+            await self._find(session, creation)
+            return None
+        for result in results:  # A failed transaction has an error for each of its operations.
+            if isinstance(result, Exception) and not isinstance(result, exceptions.RolledBackError):
+                raise result
+        path, stat = results
+        self._own(session, path, stat.mzxid)  # One transaction has one zxid, so the folder's mzxid is the node's czxid.
+        return None if creation.prefix == self._id else Node(creation.folder.data, stat)
+
+    async def _find(self, session: Session, creation: Creation) -> None:
+        await session.ask(lambda client: client.sync_async(self.folder))  # The new server may lag behind.
+        for name in sorted(await nodes(session, self.folder), key=number_of):
+            path = f"{self.folder}/{name}"
+            if name.startswith(creation.prefix) and number_of(name) >= creation.lowest_number and path not in session.own_paths:
+                node = await session.read(path)
+                if node is not None and self._id.encode() in node.data:
+                    self._own(session, path, node.stat.czxid)
+                    return
+
+    def _own(self, session: Session, path: str, token: int) -> None:
+        self.path, self.token = path, token
+        session.own_paths.add(path)
+
+    async def _wait_for_turn(self, session: Session, position: Position) -> None:
+        try:
+            has_waited, first_path = False, None
+            while not await position.has_turn():
+                self.saw(self._first, position.ahead_count)
+                if first_path != position.first_path:
+                    first_path = position.first_path
+                    self.saw(await (look(session, first_path) if first_path else position.first(may_list=False)), position.ahead_count)
+                if self.wanted.timeout == 0:
+                    raise self.why_not()
+                await position.changed.wait()
+                has_waited = True
+            self.entered_ms = unix_ms() if has_waited else 0
+        except Removed:
+            raise LockLost(f"{self.wanted}: somebody has removed this process from the queue") from None
+        finally:
+            position.close()
+
+    def _leave(self) -> None:
+        if (session := self._session) is not None:
+            session.dependents.pop(self, None)
+            if self._creation is not None and not session.withdraw(self._creation.call):
+                session.background.start(self.remove(session))
+
+    async def remove(self, session: Session) -> None:
+        """Deletes the node, whatever has become of the request that creates it. The end of the session deletes it in any case."""
+        with suppress(exceptions.KazooException):
+            if not self.path and self._creation is not None:
+                await self._await_creation(session, self._creation)
+            if path := self.path:
+                session.own_paths.discard(path)
+                first_attempt = session.submit(lambda client: client.delete_async(path), is_urgent=True)
+                with suppress(exceptions.NoNodeError):
+                    await session.finish(first_attempt)
+                # A repeated request also finds no node if the first one has deleted it.
+                self.was_missing = isinstance(first_attempt.reply.result(), exceptions.NoNodeError)
+
+
+class ZooKeeperHold(Hold):
+    """A node that is among the oldest."""
+
+    def __init__(self, waiter: ZooKeeperWaiter, session: Session) -> None:
+        super().__init__(waiter.token)
+        self._waiter = waiter
+        self._session = session
+        session.dependents.pop(waiter)
+        session.dependents[self] = None
+        self._is_released = False
+        self._looking = session.background.start(self._look())
+
+    @property
+    def is_certain(self) -> bool:
+        return not self.lost.is_set() and self._session.left_ms > 0
+
+    def cut_off(self) -> None:
+        self._looking.cancel()
+        self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s")
+
+    async def _look(self) -> None:
+        """Watches the node, which only the end of the session or an operator can delete."""
+        await sleep(self._session.timing, SETTLED_MS)
+        path, changed = self._waiter.path, asyncio.Event()
+        try:
+            if self._waiter.entered_ms:
+                await self._describe()
+            while all(await self._session.watch([path], changed)):
+                await changed.wait()
+                changed.clear()
+        except exceptions.NoNodeError:
+            pass
+        except exceptions.KazooException:
+            return  # The session reports its own end.
+        finally:
+            self._session.forget(path, changed)
+        self.lose(TAKEN_AWAY)
+
+    async def release(self) -> None:
+        if self._is_released:
+            return
+        self._is_released = True
+        session = self._session
+        session.dependents.pop(self, None)
+        session.own_paths.discard(self._waiter.path)
+        self._looking.cancel()
+        if self.lost.is_set():
+            return  # The node is gone, or goes with the session.
+        removing = session.background.start(self._waiter.remove(session))
+        if session.is_connected:
+            with suppress(TimeoutError):
+                async with unless_silent(lambda: session.answer_count):
+                    await asyncio.wait([removing])
+        if self._waiter.was_missing:
+            self.lose(TAKEN_AWAY)
+
+    async def proclaim(self, note: str) -> None:
+        self._waiter.note = note
+        # After these errors the lock is lost, which is reported separately.
+        with self._waiter.place._explaining(), suppress(exceptions.NoNodeError, exceptions.SessionExpiredError):
+            await self._describe()
+
+    async def _describe(self) -> None:
+        path, description = self._waiter.path, self._waiter.description().encode()
+        await self._session.ask(lambda client: client.set_async(path, description))

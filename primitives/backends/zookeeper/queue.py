@@ -1,0 +1,274 @@
+"""Reads a ZooKeeper queue at a cost that does not depend on its length.
+
+ZooKeeper's lock recipe lists all children of the folder to find a predecessor. That is done here only while the queue is short. In a long
+queue, a waiter computes the names of its predecessors from its own sequence number, and probes them:
+
+- A *regular* node is named FOLDER_ID-NUMBER, where FOLDER_ID is the czxid of the folder. The transaction that creates it also writes the
+  folder, so the folder's data version counts the regular nodes that were ever created, while its child version counts all nodes.
+- The difference is the number of *foreign* nodes, such as those of older releases, whose names cannot be computed. A missing name proves
+  that a number is gone only if all older foreign nodes are gone. Until a listing has shown that, the waiter lists.
+- Whoever finds that numbers are gone stores this in the node `FOLDER.gaps`, so that others do not probe them again. That node is only a
+  cache: without it, a waiter probes a few numbers and then lists.
+"""
+
+import asyncio
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import islice
+from urllib.parse import quote
+
+from quorate.errors import BadRequest
+from quorate.primitives.backends.interface import Contender
+from quorate.primitives.backends.waiter import contender_of
+from quorate.primitives.backends.zookeeper.gaps import Gaps
+from quorate.primitives.backends.zookeeper.session import Node, Session
+
+with suppress(ModuleNotFoundError):  # see ZooKeeperPlace
+    from kazoo.exceptions import NoAuthError, NoNodeError
+
+ROOT = "/quorate"
+PREFIX_CHARS = 32
+IS_CONTENDER = re.compile(rf"[0-9a-f]{{{PREFIX_CHARS}}}--?[0-9]+")
+NUMBERS = 2**32
+"""Sequence numbers are signed 32-bit integers."""
+REGULAR_NUMBER_MAX = 2**31 - 2**20
+"""Near the overflow of the sequence numbers, all nodes are foreign."""
+SHORT_COUNT = 16
+"""A queue with up to this many waiters is listed, which takes one small request."""
+MISS_COUNT_MIN = 4
+"""A search probes at least this many missing numbers for each permit before it lists the queue."""
+NAMES_PER_PROBE = 16
+"""A probe costs about as much as this many names in a listing. A search lists once its probes have cost as much as that."""
+SPARE_GAP_COUNT = 8
+"""The cache holds one gap for each permit, because holders leave in any order, and this many for waiters that gave up."""
+GAP_COUNT_MAX = 256
+"""The cache stays within a few kilobytes."""
+
+
+class Removed(Exception):
+    """The waiter's own node is gone."""
+
+
+class QueueView:
+    """The nodes that had been created in a folder when it was read or written."""
+
+    def __init__(self, session: Session, path: str, folder: Node, permits: int = 1) -> None:
+        stat = folder.stat
+        self.path = path
+        self.prefix = f"{stat.czxid:0{PREFIX_CHARS}x}"
+        self.count: int = stat.numChildren
+        """The number of nodes, when it was last seen."""
+        # The child version counts creations and deletions.
+        self.end: int = (stat.cversion + stat.numChildren) % NUMBERS // 2
+        """The next sequence number."""
+        self.is_regular = self.end < REGULAR_NUMBER_MAX
+        self._session = session
+        self._permits = permits
+        self._data = folder.data or b""
+        self._foreign_count = self.end - stat.version
+        self._has_foreign_nodes = True
+        self._gaps = Gaps(stat.czxid)
+        self._cached: Node | None = None
+        self._learn(folder.data)
+
+    @property
+    def is_short(self) -> bool:
+        return self.count <= self._permits + SHORT_COUNT
+
+    def folder_data(self) -> bytes:
+        """Returns what a newcomer writes to the folder: the gaps at the last time that the queue was empty."""
+        if self.count:
+            return self._data
+        self._gaps.add(0, self.end)
+        self._gaps.foreign_count = max(0, self._foreign_count)
+        return self._gaps.encode(0)
+
+    async def first(self, *, may_list: bool = True) -> Contender | None:
+        """Returns the oldest contender. Without `may_list`, the result is also None if a few probes do not find it in a long queue."""
+        if not self.is_short and self.is_regular:
+            await self._read_cache()
+            for miss_count in range(0 if self._has_foreign_nodes else MISS_COUNT_MIN):
+                if (number := self._gaps.lowest) >= self.end:
+                    break
+                if (found := await look(self._session, self._path_of(number))) is not None:
+                    if miss_count and may_list:
+                        self._write_cache()
+                    return found
+                self._gaps.add(number, number + 1)
+            if not may_list:
+                return None
+        while self.count and (queue := await self.names()):
+            if (found := await look(self._session, f"{self.path}/{queue[0]}")) is not None:
+                return found
+        return None
+
+    async def names(self, own_number: int | None = None) -> list[str]:
+        """Returns the names of all contenders, the oldest first."""
+        queue = in_order(await nodes(self._session, self.path), own_number)
+        self.count = len(queue)
+        older = [node for node in queue if 0 <= number_of(node) < self.end]
+        if self.is_regular and self.count >= self._permits + SHORT_COUNT:
+            start = 0
+            for number in (*map(number_of, older), self.end):
+                self._gaps.add(start, number)
+                start = number + 1
+            if all(node.startswith(self.prefix) for node in older):
+                self._has_foreign_nodes = False
+                self._gaps.foreign_count = max(self._gaps.foreign_count, self._foreign_count)
+            await self._read_cache()
+            self._write_cache()
+        return queue
+
+    def _path_of(self, number: int) -> str:
+        return f"{self.path}/{self.prefix}-{number:010d}"
+
+    def _learn(self, data: bytes | None) -> None:
+        self._gaps.merge(data)
+        # A larger count would do as well, unless somebody else has written the folder. Then a listing is the safe answer.
+        self._has_foreign_nodes &= self._gaps.foreign_count != self._foreign_count
+
+    async def _read_cache(self) -> None:
+        with suppress(NoAuthError):
+            self._cached = await self._session.read(f"{self.path}.gaps")
+        if self._cached is not None:
+            self._learn(self._cached.data)
+
+    def _write_cache(self) -> None:
+        """Nobody waits for the write, and it fails if the cache has changed since it was read."""
+        path, cached = f"{self.path}.gaps", self._cached
+        data = self._gaps.encode(min(self._permits + SPARE_GAP_COUNT, GAP_COUNT_MAX))
+        if cached is None:
+            self._session.submit(lambda client: client.create_async(path, data), is_urgent=True)
+        elif data != cached.data:
+            self._session.submit(lambda client: client.set_async(path, data, cached.stat.version), is_urgent=True)
+
+
+class Position(QueueView):
+    """The queue as one waiter sees it. The waiter watches its nearest `permits` predecessors, because one of them must go first."""
+
+    def __init__(self, session: Session, path: str, folder: Node, permits: int, node: str) -> None:
+        """`folder` is the result of the write that came with the node, or else an earlier read."""
+        super().__init__(session, path, folder, permits)
+        self.changed = asyncio.Event()
+        """Set when the turn may have come."""
+        self.ahead_count = max(0, self.count - 1)
+        self.first_path = ""
+        """The oldest node, if the queue has been listed."""
+        self._node = node
+        self._number = number_of(node)
+        self.is_regular &= self.end == self._number + 1
+        self._is_first_look = True
+        self._watched: set[str] = set()
+        self._blocking: list[int] = []
+        """The predecessors that the latest probes have found."""
+
+    async def has_turn(self) -> bool:
+        """If the turn has not come, `changed` will be set before it does. Raises Removed."""
+        self.changed.clear()
+        is_first_look, self._is_first_look = self._is_first_look, False
+        if is_first_look and self.is_regular and self.count <= self._permits:
+            return True
+        if self.is_regular and not self.is_short:
+            if is_first_look and self._has_foreign_nodes:
+                await self._read_cache()
+            if not self._has_foreign_nodes:
+                return await self._probe_for_turn()
+        return await self._list_for_turn()
+
+    def close(self) -> None:
+        self._keep_watching([])
+
+    async def _list_for_turn(self) -> bool:
+        queue = await self.names(self._number)
+        if self._node not in queue:
+            raise Removed
+        self.ahead_count = queue.index(self._node)
+        if self.ahead_count < self._permits:
+            return True
+        self.first_path = f"{self.path}/{queue[0]}"
+        paths = [f"{self.path}/{node}" for node in queue[self.ahead_count - self._permits : self.ahead_count]]
+        self._keep_watching(paths)
+        if not all(await self._watch(paths)):
+            self.changed.set()
+        return False
+
+    async def _probe_for_turn(self) -> bool:
+        for number in self._blocking:
+            if self._session.is_deleted(self._path_of(number)):
+                self._gaps.add(number, number + 1)
+        # When the only predecessor has gone, the cache usually shows that the turn has come, and the hand-over takes one round trip.
+        is_confirmed = has_read_cache = len(self._blocking) == 1
+        if is_confirmed:
+            await self._confirm()
+        self._blocking, below, miss_count = [], self._number, 0
+        while numbers := list(islice(self._gaps.descending(below), self._permits - len(self._blocking))):
+            if miss_count >= max(MISS_COUNT_MIN * self._permits, self.count // NAMES_PER_PROBE):
+                return await self._list_for_turn()
+            below, is_confirmed = numbers[-1], False
+            for number, exists in zip(numbers, await self._watch([self._path_of(number) for number in numbers])):
+                if exists:
+                    self._blocking.append(number)
+                else:
+                    self._gaps.add(number, number + 1)
+                    miss_count += 1
+            if miss_count and not has_read_cache:
+                has_read_cache = True
+                await self._read_cache()
+        self._keep_watching([self._path_of(number) for number in self._blocking])
+        has_turn = len(self._blocking) < self._permits
+        if has_turn and not is_confirmed:
+            await self._confirm()
+        if has_turn or miss_count > (self._permits > 1):
+            self._write_cache()
+        return has_turn
+
+    async def _confirm(self) -> None:
+        """Reads the cache, and checks that the waiter's own node exists."""
+        own = self._session.submit(lambda client: client.exists_async(f"{self.path}/{self._node}"))
+        try:
+            await self._read_cache()
+            if await self._session.finish(own) is None:
+                raise Removed
+        finally:
+            self._session.withdraw(own)
+
+    async def _watch(self, paths: Sequence[str]) -> Sequence[bool]:
+        self._watched.update(paths)
+        return await self._session.watch(paths, self.changed)
+
+    def _keep_watching(self, paths: Sequence[str]) -> None:
+        for path in self._watched.difference(paths):
+            self._session.forget(path, self.changed)
+        self._watched.intersection_update(paths)
+
+
+def folder_of(kind: str, name: str) -> str:
+    if not name:
+        raise BadRequest(f"a {kind} needs a name")
+    return f"{ROOT}/{kind}/{quote(name, safe='').replace('.', '%2E')}"  # "." and ".." are not allowed, and ".gaps" is the cache
+
+
+def number_of(node: str) -> int:
+    return int(node[PREFIX_CHARS + 1 :])
+
+
+def in_order(found: Sequence[str], own: int | None = None) -> list[str]:
+    """Sorts node names, the oldest first. The numbers wrap around, so an older one is less than half of their range behind."""
+    numbers = {node: number_of(node) for node in found}
+    start = next(iter(numbers.values()), 0) if own is None else own
+    return sorted(found, key=lambda node: (numbers[node] - start + NUMBERS // 2) % NUMBERS)
+
+
+async def nodes(session: Session, folder: str) -> list[str]:
+    """Returns the names of all contenders, in no order."""
+    try:
+        found: list[str] = await session.ask(lambda client: client.get_children_async(folder))
+    except NoNodeError:
+        return []
+    return [node for node in found if IS_CONTENDER.fullmatch(node)]
+
+
+async def look(session: Session, path: str) -> Contender | None:
+    node = await session.read(path)
+    return None if node is None else contender_of(node.data, node.stat.czxid)

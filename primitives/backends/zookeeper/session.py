@@ -1,0 +1,340 @@
+"""One ZooKeeper session on an event loop: its requests, its watches, and how long it is certain to live.
+
+The session counts as lost, by this process's clock, before the ensemble can expire it. kazoo reports an expired session only once it
+reaches a server again. Requests wait here and not in kazoo, so those that are given up during an outage are never sent.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from uuid import uuid4
+
+from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing, sleep, to_ms
+from quorate.errors import Unavailable
+from quorate.primitives.backends.session_pool import SessionPool
+from quorate.primitives.backends.zookeeper.client import CLOSE_S_MAX, CONNECT_S_MAX, Operation, ThreadedClient
+
+if TYPE_CHECKING:
+    from kazoo.protocol.states import ZnodeStat
+with suppress(ModuleNotFoundError):  # see ZooKeeperPlace
+    from kazoo.exceptions import ConnectionLoss, KazooException, NoNodeError, OperationTimeoutError, SessionExpiredError, SessionMovedError
+
+    INTERRUPTED = ConnectionLoss, OperationTimeoutError, SessionMovedError
+    """After these errors the request may or may not have been executed, and the session may still live."""
+
+RENEWALS_PER_TTL = 3
+READER_TTL_S = 10.0
+"""The ttl of a session that is opened only to read."""
+TRY_AGAIN_MS = 100
+"""The pause before an interrupted request is repeated."""
+IN_FLIGHT_MAX = 64
+"""A renewal or a release waits behind at most this many requests."""
+
+
+class Dependent(Protocol):
+    """A holder or waiter, which ends with the session."""
+
+    def cut_off(self) -> None: ...
+
+
+class Node(NamedTuple):
+    data: bytes
+    stat: "ZnodeStat"
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """A request. Its reply is the result or the exception, so that a reply that nobody awaits is not logged."""
+
+    operation: Operation
+    reply: "asyncio.Future[Any]"
+
+    async def result(self) -> Any:
+        """Cancelling the caller does not affect the request."""
+        reply = self.reply.result() if self.reply.done() else await asyncio.shield(self.reply)
+        if isinstance(reply, Exception):
+            raise reply.with_traceback(None)
+        return reply
+
+
+@dataclass(slots=True)
+class Watch:
+    """One node, as all its watchers in this session see it."""
+
+    watchers: dict[asyncio.Event, None] = field(default_factory=dict)
+    reading: Call | None = None
+    """The request that has set the watch. Its reply holds until the watch fires."""
+    is_deleted: bool = False
+
+
+class Session:
+    """Is shared by all holders and waiters of one backend that have the same ttl."""
+
+    def __init__(self, hosts: str, ttl: float, options: dict[str, Any], timing: Timing) -> None:
+        self.timing = timing
+        self.background = BackgroundTasks()
+        self.dependents: dict[Dependent, None] = {}
+        self.own_paths: set[str] = set()
+        """The nodes that are known to belong to a holder or waiter of this session."""
+        self.is_connected = False
+        self.is_closed = False
+        """True if the backend was closed, so that waiters must not open another session."""
+        self.answer_count = 0
+        self._error: Exception | None = None
+        """Why the session has ended."""
+        self._wanted_ttl_ms = self._ttl_ms = to_ms(ttl)
+        self._renewed_ms = 0
+        self._certain_ms = 0
+        self._expiry: Cancellable | None = None
+        self._renewing: asyncio.Task[None] | None = None
+        self._urgent: OrderedDict[Call, None] = OrderedDict()
+        self._backlog: OrderedDict[Call, None] = OrderedDict()
+        self._in_flight: set[Call] = set()
+        self._watches: dict[str, Watch] = {}
+        self._loop = asyncio.get_running_loop()
+        self._client = ThreadedClient(hosts, ttl, options, timing.now_ms, self)
+
+    # Life cycle
+
+    @property
+    def left_ms(self) -> int:
+        """How long the session is certain to live."""
+        return 0 if self._error is not None else max(0, self._certain_ms - self.timing.now_ms())
+
+    @property
+    def is_usable(self) -> bool:
+        return self.left_ms > 0
+
+    async def start(self) -> None:
+        """Returns once the server has answered a request, or the session has expired. Raises TimeoutError or an error of kazoo."""
+        try:
+            async with asyncio.timeout(CONNECT_S_MAX):
+                await self.ask(lambda client: client.sync_async("/"))
+        except SessionExpiredError:
+            self.retire()
+        except BaseException:
+            self.retire()
+            raise
+        else:
+            self._renewing = self.background.start(self._renew())
+            self._renewing.add_done_callback(lambda _: self.retire())  # The end of the event loop cancels the task.
+
+    def retire(self) -> None:
+        self.end(SessionExpiredError())
+
+    def end(self, error: Exception) -> None:
+        """Fails all requests and notifies the dependents. The nodes vanish when the ensemble hears of it, or after the ttl."""
+        if self._error is not None:
+            return
+        self._error, self.is_connected = error, False
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._client.stop()
+        for dependent in list(self.dependents):
+            dependent.cut_off()
+        for calls in (self._in_flight, self._urgent, self._backlog):
+            for call in calls:
+                call.reply.set_result(error)
+            calls.clear()
+        if self._renewing is not None:
+            self._renewing.cancel()
+
+    async def wait_closed(self) -> None:
+        await self.background.close()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(2 * CLOSE_S_MAX):
+                await self._client.stopped.wait()
+
+    @contextmanager
+    def reading(self) -> Iterator["Session"]:
+        """Keeps the pool from closing the session as idle."""
+        reader = _Reader()
+        self.dependents[reader] = None
+        try:
+            yield self
+        finally:
+            del self.dependents[reader]
+
+    async def _renew(self) -> None:
+        """`sync` goes through the leader, which expires sessions. The other servers report their sessions to it every half tick, so by the
+        time that it answers a `sync`, it has heard of the one before."""
+        while self._error is None:
+            await sleep(self.timing, self._ttl_ms // RENEWALS_PER_TTL)
+            sent_ms = self.timing.now_ms()
+            call = self.submit(lambda client: client.sync_async("/"), is_urgent=True)
+            if self.is_connected and self.withdraw(call):
+                self._send(call)  # Not even a burst of releases delays it.
+            with suppress(KazooException):
+                await call.result()
+                self._extend(self._renewed_ms)
+                self._renewed_ms = sent_ms
+
+    def _extend(self, heard_ms: int) -> None:
+        self._certain_ms = max(self._certain_ms, heard_ms + self._ttl_ms)
+        if self._expiry is None:
+            self._watch_expiry()
+
+    def _watch_expiry(self) -> None:
+        if self.left_ms > 0:
+            self._expiry = self.timing.call_later(self.left_ms, self._watch_expiry)
+        else:
+            self.retire()
+
+    def on_granted(self, asked_ms: int, granted_ms: int) -> None:
+        self._ttl_ms = min(self._wanted_ttl_ms, granted_ms)
+        self._renewed_ms = max(self._renewed_ms, asked_ms)
+        self._extend(asked_ms)
+
+    def on_connected(self) -> None:
+        self.is_connected = self._error is None
+        self._send_waiting()
+
+    def on_disconnected(self) -> None:
+        self.is_connected = False
+        for path in self._watches:
+            self.on_changed(path, is_deleted=False)
+
+    # Requests
+
+    def submit(self, operation: Operation, *, is_urgent: bool = False) -> Call:
+        """Queues a request, which is sent once and only while the session is connected."""
+        call = Call(operation, self._loop.create_future())
+        if self._error is not None:
+            call.reply.set_result(self._error)
+        else:
+            (self._urgent if is_urgent else self._backlog)[call] = None
+            self._send_waiting()
+        return call
+
+    def withdraw(self, call: Call) -> bool:
+        """Removes the request if it has not been sent, and returns whether that was so."""
+        for calls in (self._urgent, self._backlog):
+            if call in calls:
+                del calls[call]
+                return True
+        return False
+
+    async def ask(self, operation: Operation, *, is_urgent: bool = False) -> Any:
+        """Makes a request that is safe to repeat, and returns its result. Raises the errors of kazoo."""
+        return await self.finish(self.submit(operation, is_urgent=is_urgent))
+
+    async def finish(self, call: Call) -> Any:
+        """Waits for the result of a request, and repeats the request after a lost connection."""
+        while True:
+            try:
+                return await call.result()
+            except INTERRUPTED:
+                await sleep(self.timing, TRY_AGAIN_MS)
+            finally:
+                self.withdraw(call)
+            call = self.submit(call.operation, is_urgent=True)
+
+    async def read(self, path: str) -> Node | None:
+        try:
+            return Node(*await self.ask(lambda client: client.get_async(path)))
+        except NoNodeError:
+            return None
+
+    def _send_waiting(self) -> None:
+        while self.is_connected and len(self._in_flight) < IN_FLIGHT_MAX and (calls := self._urgent or self._backlog):
+            self._send(calls.popitem(last=False)[0])
+
+    def _send(self, call: Call) -> None:
+        self._in_flight.add(call)
+        self._client.call(call.operation, partial(self._on_reply, call))
+
+    def _on_reply(self, call: Call, reply: object) -> None:
+        if call in self._in_flight:
+            self._in_flight.remove(call)
+            self.answer_count += not isinstance(reply, INTERRUPTED)
+            call.reply.set_result(reply)
+            self._send_waiting()
+
+    # Watches
+
+    async def watch(self, paths: Sequence[str], changed: asyncio.Event) -> list[bool]:
+        """Returns whether each node exists. Until `forget`, the event is set when one of them changes, and possibly at other times.
+
+        A node that is being watched already costs no request. A deleted path must never be created again."""
+        for path in paths:
+            self._watches.setdefault(path, Watch()).watchers[changed] = None
+            self._arm(path)
+        return [await self._exists(path) for path in paths]
+
+    def _arm(self, path: str) -> Call | None:
+        """Returns the request that sets the watch, or None if the node is gone."""
+        watch = self._watches[path]
+        if watch.reading is None and not watch.is_deleted:  # `exists` would leave a watch on a node that is gone.
+            watch.reading = self.submit(lambda client: client.get_async(path, self._client.watcher))
+        return None if watch.is_deleted else watch.reading
+
+    async def _exists(self, path: str) -> bool:
+        watch = self._watches[path]
+        while (reading := self._arm(path)) is not None:
+            try:
+                await reading.result()
+                return True
+            except NoNodeError:
+                watch.is_deleted = True
+            except INTERRUPTED:
+                if watch.reading is reading:
+                    watch.reading = None
+                await sleep(self.timing, TRY_AGAIN_MS)
+        return False
+
+    def is_deleted(self, path: str) -> bool:
+        """Whether a watched node is known to be gone."""
+        return path in self._watches and self._watches[path].is_deleted
+
+    def forget(self, path: str, changed: asyncio.Event) -> None:
+        if (watch := self._watches.get(path)) is not None:
+            watch.watchers.pop(changed, None)
+            if not watch.watchers:
+                del self._watches[path]
+                if watch.reading is not None:
+                    self.withdraw(watch.reading)
+
+    def on_changed(self, path: str, is_deleted: bool) -> None:
+        if (watch := self._watches.get(path)) is not None:
+            watch.reading = None
+            watch.is_deleted |= is_deleted
+            for changed in watch.watchers:
+                changed.set()
+
+
+class _Reader:
+    def cut_off(self) -> None:
+        """A reader learns of the end of the session from its requests."""
+
+
+class Sessions(SessionPool[Session]):
+    """The sessions of one backend in one event loop."""
+
+    def __init__(self, hosts: str, options: dict[str, Any], timing: Timing) -> None:
+        super().__init__(timing, BackgroundTasks())
+        self.id = uuid4().hex[:16]
+        self.hosts = hosts
+        self._options = options
+
+    async def _open(self, ttl: float) -> Session:
+        session = Session(self.hosts, ttl, self._options, self._timing)
+        try:
+            await session.start()
+        except TimeoutError:
+            raise Unavailable(f"ZooKeeper at {self.hosts} does not answer") from None
+        return session
+
+    async def any(self) -> Session:
+        """Returns a session to read with."""
+        return next((session for session in self.sessions if session.is_usable), None) or await self.get(READER_TTL_S)
+
+    async def close(self) -> None:
+        sessions = self.drain()
+        for session in sessions:
+            session.is_closed = True
+            session.retire()
+        await asyncio.gather(self._background.close(), *(session.wait_closed() for session in sessions))

@@ -1,0 +1,1 @@
+"""Locks, semaphores, elections, barriers, latches, counters and work queues."""

@@ -1,0 +1,314 @@
+"""A double barrier: a fixed number of parties begin a block together and end it together.
+
+A round consists of one key whose version counts, and one key for each party, on that party's lease. Every arrival and every end of a block
+raises the count: at `parties` all have arrived, and at twice that all are done and the round is removed. Invariant: a party's key is
+deleted before that only if the party has died or given up. The round is then broken, and the next arrival begins a new one.
+
+In a small barrier every waiter watches the whole round. In a large one that would cost a message for each pair of parties, so the waiters
+of each phase form a chain. Each writes a link key on its lease and watches only the link of the waiter before it. The first waiter watches
+the round and deletes all links when the phase ends. A crash deletes a link too, so the first surviving waiter always notices it. The links
+lie outside the round's keys, so a round can include clients of the previous release, which do not know them.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from contextlib import suppress
+from types import TracebackType
+from typing import TypeVar
+
+from quorate.cluster.client import Client
+from quorate.cluster.client.scheduling import to_ms
+from quorate.cluster.client.transaction import create_revision, version
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import (
+    Comparison,
+    GetResult,
+    Operation,
+    PutResult,
+    RangeResult,
+    TxnResult,
+    WatchEvent,
+    absent,
+    prefix,
+    single,
+)
+from quorate.errors import Compacted, LeaseNotFound, QuorateError, Uncertain
+from quorate.primitives.backends.interface import Place, prefix_of
+from quorate.primitives.backends.keys.sessions import Session
+from quorate.primitives.backends.waiter import this_process
+from quorate.primitives.blocks import Blocks
+from quorate.primitives.coordination.line import in_line
+from quorate.primitives.coordination.locks import TTL_S
+from quorate.primitives.coordination.waiting import change, found_in, key_place, time_limit
+from quorate.primitives.counts import checked_count
+from quorate.primitives.errors import BarrierBroken, Busy
+from quorate.primitives.interruption import Interruption
+
+SMALL_PARTIES_MAX = 16
+"""Up to this many parties all watch the round, which wakes them one write sooner than a chain does."""
+BEGIN, END = 1, 2
+"""The phases of a round. A phase is complete when the count reaches this multiple of the number of parties."""
+
+T = TypeVar("T")
+
+
+class Barrier:
+    """Makes `parties` tasks enter and leave an `async with` block together. All users of one name must give the same number.
+
+    The block receives the party's number, from 0. The barrier can be used again at once. A party that has waited `timeout` seconds for the
+    others, at the beginning or at the end, raises Busy. The others then raise BarrierBroken, as they do if a party's block raises or `ttl`
+    seconds after a party has died. A running block is not interrupted: it raises BarrierBroken when it ends."""
+
+    def __init__(self, name: str, *, parties: int, on: Client | Place, ttl: float = TTL_S, timeout: float | None = None) -> None:
+        parties = checked_count("parties", parties)
+        if timeout is not None:
+            to_ms(timeout)  # Raises BadRequest if the timeout is out of range.
+        self.name = name
+        self.parties = parties
+        self.ttl = ttl
+        self.timeout = timeout
+        self.place = key_place(on)
+        self.prefix = prefix_of("barrier", name)
+        self._blocks: Blocks[Party] = Blocks()
+
+    def __repr__(self) -> str:
+        return f"<Barrier {self.name} parties={self.parties} on {self.place!r}>"
+
+    async def __aenter__(self) -> int:
+        party = Party(self)
+        number = await party.begin()
+        self._blocks.begin(party)
+        return number
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        party = self._blocks.end()
+        if error is None:
+            await party.end()
+        elif asyncio._get_running_loop() is not None:  # After GeneratorExit, the event loop may have gone.
+            party.give_up()
+
+
+class Round:
+    """The state of a round at one revision, made from its first keys and their total."""
+
+    def __init__(self, barrier: Barrier, found: RangeResult) -> None:
+        self.revision = found.revision
+        count = next((item for item in found.items if item.key == barrier.prefix), None)
+        self.id = count.create_revision if count is not None else 0
+        self.count = count.version if count is not None else 0
+        self.names = {item.key: item.text for item in found.items if item is not count}
+        self.is_broken = found.total - (count is not None) != min(self.count, barrier.parties)
+        self.is_over = self.is_broken or self.count == END * barrier.parties
+
+
+class Party:
+    """One task's passage through one round."""
+
+    def __init__(self, barrier: Barrier) -> None:
+        self._barrier = barrier
+        self._place = barrier.place
+        self._store = barrier.place.store
+        self._id = f"{self._store.rng.getrandbits(64):016x}".encode()
+        self._key = barrier.prefix + self._id
+        self._links = prefix_of("barrier", f"{barrier.name}\1links")
+        self._is_chained = barrier.parties > SMALL_PARTIES_MAX
+        self._read_count = 1 if self._is_chained else 1 + SMALL_PARTIES_MAX
+        """The keys of the round that are read: the count, and in a small barrier the names of the parties for error messages."""
+        self._session: Session | None = None
+        self.round = 0
+        self._count = 0
+        """The round's count when this party last saw it."""
+        self._names: dict[bytes, str] = {}
+        self._interruption = Interruption()
+
+    async def begin(self) -> int:
+        """Wait until all parties have arrived, and return this party's number."""
+        return await self._in_time(self._begin())
+
+    async def end(self) -> None:
+        """Wait until all parties are done."""
+        assert self._session is not None, self
+        self._interruption = Interruption()
+        must_remove = await self._in_time(self._end())
+        self._session.dependents.pop(self, None)
+        if must_remove:
+            try:
+                await self._store.transaction(*self._removal(self.round), [self._unlinking(END)])
+            except GeneratorExit:
+                raise  # The event loop has gone, so no task can be started.
+            except BaseException as error:
+                self.give_up()
+                if not isinstance(error, QuorateError):
+                    raise
+
+    def give_up(self) -> None:
+        """Break the round, whatever has become of the request that wrote this party's key."""
+        if self._session is not None:
+            self._session.dependents.pop(self, None)
+            # This party's key is deleted first, so that the others can report who has given up.
+            own = [commands.delete(key) for key in (self._key, self._chain(BEGIN) + self._id, self._chain(END) + self._id)]
+            is_there, removal = self._removal(self.round)
+            self._session.write_later(is_there, [*own, *removal], own)
+
+    def cut_off(self) -> None:
+        self._interruption.interrupt()
+
+    async def _in_time(self, wait: Coroutine[object, object, T]) -> T:
+        try:
+            async with time_limit(self._store.timing, self._barrier.timeout, self._late):
+                result = await wait
+        except GeneratorExit:
+            raise  # The event loop has gone, so no task can be started.
+        except BaseException as error:
+            self.give_up()
+            if self._interruption.end(error):
+                raise self._broken(f"this process was cut off for {self._barrier.ttl:g} s") from None
+            raise
+        self._interruption.end(None)
+        return result
+
+    async def _begin(self) -> int:
+        barrier = self._barrier
+        result = await self._arrive()
+        if not _is_member(result):
+            result = await in_line(self._place, "barrier", f"{barrier.name}\1next", barrier.ttl, lambda line: self._join_next_round())
+        assert self._session is not None, self
+        round = Round(barrier, found_in(result))
+        self.round = round.id
+        number = round.count - 1 if result.succeeded else await self._find_number()
+        if await self._wait(result, BEGIN) and self._is_chained:
+            await self._session.write([], [self._unlinking(BEGIN)])
+        return number
+
+    async def _join_next_round(self) -> TxnResult:
+        while not _is_member(result := await self._arrive()):
+            await change(self._store, *prefix(self._barrier.prefix), result.revision, lambda event: event.current is None)
+        return result
+
+    async def _arrive(self) -> TxnResult:
+        """Join the current round unless it is full. The party is counted once, even if the transaction has to be repeated."""
+        barrier = self._barrier
+        while True:
+            session = await self._place.sessions.get(barrier.ttl)
+            if self._session is not None:
+                self._session.dependents.pop(self, None)
+            self._session = session
+            session.dependents[self] = None
+            try:
+                result = await self._count_in([version(barrier.prefix).below(barrier.parties), absent(self._key)], BEGIN)
+            except LeaseNotFound:
+                session.dependents.pop(self)
+                session.forget()
+                continue
+            round = Round(barrier, found_in(result))
+            if not round.is_over:
+                return result
+            await session.write(*self._removal(round.id))
+
+    async def _find_number(self) -> int:
+        """Work out this party's number from the order of the keys, because the reply to its arrival was lost."""
+        found = await self._store.range(prefix=self._barrier.prefix, keys_only=True)
+        revisions = {item.key: item.create_revision for item in found.items if item.key != self._barrier.prefix}
+        if self._key not in revisions or Round(self._barrier, found).is_broken:
+            raise self._broken("a party has died or given up")
+        return sum(revision < revisions[self._key] for revision in revisions.values())
+
+    async def _end(self) -> bool:
+        """Return whether this party has to remove the round."""
+        try:
+            result = await self._count_in([version(self._key).equals(1)], END)  # The key is deleted together with its round.
+        except LeaseNotFound:
+            raise self._broken(f"this process was cut off for {self._barrier.ttl:g} s") from None
+        return await self._wait(result, END)
+
+    async def _count_in(self, conditions: list[Comparison], phase: int) -> TxnResult:
+        """Raise the count and append this party to the chain. The conditions must fail if the transaction is repeated."""
+        assert self._session is not None, self
+        start, lease = self._barrier.prefix, self._session.lease.id
+        writes = [commands.put(start, b""), commands.put(self._key, this_process(), lease=lease)]
+        if self._is_chained:
+            chain = self._chain(phase)
+            writes += [commands.put(chain + self._id, b"", lease=lease), commands.put(chain, self._id, lease=lease, previous=True)]
+        reads = [commands.get(self._key), commands.range(prefix=start, limit=self._read_count)]
+        while True:
+            try:
+                return await self._store.transaction(conditions, [*writes, *reads], reads)
+            except Uncertain:
+                continue
+
+    async def _wait(self, counted: TxnResult, phase: int) -> bool:
+        """Wait until the phase is complete. Return whether this party has to clean up after it."""
+        round = Round(self._barrier, found_in(counted))
+        if self._is_complete(round, phase):
+            return True
+        last = counted.results[-3] if self._is_chained and counted.succeeded else None
+        if not isinstance(last, PutResult) or last.previous is None or last.previous.mod_revision < self.round:
+            await self._watch_round(round.revision, phase)
+            return self._is_chained
+        await self._watch_link(self._chain(phase) + last.previous.value, round.revision, phase)
+        # If a crash has deleted only the previous link, the waiters behind this one have not been woken yet.
+        return bool((await self._store.range(*single(self._chain(phase) + self._id))).items)
+
+    async def _watch_link(self, link: bytes, revision: int, phase: int) -> None:
+        with suppress(Compacted):
+            async with self._store.watch(start=link, end=link + b"\0", from_revision=revision + 1) as changes:
+                unlinked = (await anext(changes)).revision
+            # The round may be gone by now, so its history tells whether the phase was completed or broken. If an older client has
+            # removed the round before the links, only a replay of its changes tells.
+            if (before := await self._read(unlinked - 1)).id == self.round:
+                if self._is_complete(before, phase) or self._is_complete(await self._read(unlinked), phase):
+                    return
+                revision = unlinked
+        await self._watch_round(revision, phase)
+
+    async def _watch_round(self, revision: int, phase: int) -> None:
+        while not await change(self._store, *prefix(self._barrier.prefix), revision, lambda event: self._completes(event, phase)):
+            round = await self._read()
+            if self._is_complete(round, phase):
+                return
+            revision = round.revision
+
+    async def _read(self, revision: int = 0) -> Round:
+        return Round(self._barrier, await self._store.range(prefix=self._barrier.prefix, limit=self._read_count, revision=revision))
+
+    def _is_complete(self, round: Round, phase: int) -> bool:
+        if round.id != self.round or round.is_broken:
+            raise self._broken("a party has died or given up")
+        self._count = round.count
+        self._names.update(round.names)
+        return round.count >= phase * self._barrier.parties
+
+    def _completes(self, event: WatchEvent, phase: int) -> bool:
+        item = event.current
+        if item is None or (event.key == self._barrier.prefix and item.create_revision != self.round):
+            raise self._broken(f"{self._names.get(event.key, 'a party')} has died or given up")
+        if event.key != self._barrier.prefix:
+            self._names[event.key] = item.text
+            return False
+        self._count = item.version
+        return item.version >= phase * self._barrier.parties
+
+    def _chain(self, phase: int) -> bytes:
+        """The prefix of a phase's links. As a key, it names the last link."""
+        return self._links + b"%d/" % phase
+
+    def _unlinking(self, phase: int) -> Operation:
+        return commands.delete_range(prefix=self._chain(phase))
+
+    def _removal(self, round: int) -> tuple[list[Comparison], list[Operation]]:
+        start = self._barrier.prefix
+        return [create_revision(start).equals(round)], [commands.delete_range(prefix=start), commands.delete_range(prefix=self._links)]
+
+    def _broken(self, why: str) -> BarrierBroken:
+        return BarrierBroken(f"barrier {self._barrier.name}: {why}")
+
+    def _late(self) -> Busy:
+        parties = self._barrier.parties
+        done, doing = (self._count, "come") if self._count < parties else (self._count - parties, "ended")
+        bound = "at least " if self._is_chained else ""
+        return Busy(f"barrier {self._barrier.name}: {bound}{done} of {parties} have {doing} after {self._barrier.timeout:g} s")
+
+
+def _is_member(arrival: TxnResult) -> bool:
+    own = arrival.results[-2]
+    return isinstance(own, GetResult) and own.item is not None

@@ -1,0 +1,74 @@
+"""Waiting in line, so that a change wakes one waiter instead of all of them.
+
+A line only saves work. Nothing may rely on being alone at its head: a waiter whose lease expires keeps going beside the next one.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from quorate.cluster.client.scheduling import sleep
+from quorate.errors import QuorateError
+from quorate.primitives.backends.interface import Wanted, prefix_of
+from quorate.primitives.backends.keys.backend import KeyHold, KeyPlace, describe
+from quorate.primitives.errors import LockLost
+from quorate.primitives.interruption import Interruption
+
+STALL_MS = 100
+"""When a waiter first checks that its line is moving. The interval then at least doubles."""
+STALL_PER_WAITER_MS = 20
+"""The least interval for each waiter in the line, so that the reads of one waiter do not grow with the length of a moving line."""
+
+T = TypeVar("T")
+
+
+async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Callable[[KeyHold], Awaitable[T]]) -> T:
+    """Wait until all earlier waiters have left the line, run `work`, and leave the line.
+
+    `work` can save a log entry by adding the hold's `removal` to its last transaction and then calling the hold's `end`."""
+    while True:
+        try:
+            line = await place.enter(Wanted(kind, name, ttl, None, is_idle=True))
+        except LockLost:
+            continue  # The lease expired during the wait, so this waiter starts again at the back.
+        assert isinstance(line, KeyHold), line
+        try:
+            result = await work(line)
+        except GeneratorExit:
+            raise  # The event loop has gone, so no task can be started.
+        except BaseException:
+            place.store.background.start(line.release())
+            raise
+        place.store.background.start(line.release())
+        return result
+
+
+async def in_moving_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Callable[[KeyHold | None], Awaitable[T]]) -> T:
+    """Like `in_line`, for `work` that never waits. If the first waiter does not leave, as after a crash, run `work(None)` out of turn."""
+    interruption = Interruption()
+
+    async def interrupt_on_stall() -> None:
+        interval_ms, first_token = STALL_MS, -1
+        with suppress(QuorateError):
+            while True:
+                await sleep(place.store.timing, interval_ms)
+                state = await describe(place.store, prefix_of(kind, name))
+                if state.first_token == first_token:
+                    break
+                interval_ms, first_token = max(2 * interval_ms, STALL_PER_WAITER_MS * state.contender_count), state.first_token
+        interruption.interrupt()
+
+    async def work_at_head(line: KeyHold) -> T:
+        checking.cancel()
+        return await work(line)
+
+    checking = place.store.background.start(interrupt_on_stall())
+    try:
+        return await in_line(place, kind, name, ttl, work_at_head)
+    except BaseException as error:
+        if not interruption.end(error):
+            raise
+    finally:
+        if not checking.get_loop().is_closed():
+            checking.cancel()
+    return await work(None)

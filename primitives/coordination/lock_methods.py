@@ -1,0 +1,94 @@
+"""The RPC methods through which the leader reports the turns of lock waiters and describes their queues. See places/turns.py."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import LimitReached
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.needs import of_using_lease
+from quorate.cluster.node.services import HostingNode
+from quorate.cluster.wire.needs import ANY_USER, Need, Verb
+from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.errors import BadRequest
+from quorate.primitives.backends.interface import ANNOUNCE, DESCRIBE, SUBSCRIBE, UNSUBSCRIBE
+from quorate.primitives.backends.keys.turns import TurnTracker
+
+SUBSCRIPTIONS_MAX = 1_000
+"""The limit for one connection. A client needs one subscription for each group and TTL; beyond the limit its waiters use watches."""
+
+
+class LockMethods:
+    """The RPC methods for lock subscriptions, for all groups of a node."""
+
+    def __init__(self, node: HostingNode) -> None:
+        self._node = node
+        self._trackers: dict[str, TurnTracker] = {}
+        self._subscriptions: dict[ServerConnection, dict[int, Callable[[], None]]] = {}
+        """For each connection, the function that ends each subscription, by subscription number."""
+
+    def methods(self) -> Mapping[str, Method]:
+        return {
+            SUBSCRIBE: Method(self._subscribe, (int, str, int), lambda _, group, lease: of_using_lease(self._node.replica(group), lease)),
+            UNSUBSCRIBE: Method(self._unsubscribe, (int,), ANY_USER),
+            ANNOUNCE: Method(self._announce, (str, bytes), lambda group, key: (Need.of_key(Verb.WRITE, group, key),)),
+            DESCRIBE: Method(self._describe, (str, bytes, bytes), lambda group, name, _: (Need(Verb.READ, group, *commands.prefix(name)),)),
+        }
+
+    def _subscribe(self, connection: ServerConnection, id: int, number: int, group: str, lease: int) -> None:
+        tracker = self._tracker(group)
+        if connection not in self._subscriptions:
+            self._subscriptions[connection] = {}
+            connection.at_end.append(partial(self._on_closed, connection))
+        subscriptions = self._subscriptions[connection]
+        if number in subscriptions:
+            raise BadRequest(f"subscription {number} is in use on this connection")
+        if len(subscriptions) >= SUBSCRIPTIONS_MAX:
+            raise LimitReached(f"this connection has {SUBSCRIPTIONS_MAX} subscriptions to locks, the most there may be")
+
+        def may_read(key: object) -> bool:
+            """Other users can attach keys to the lease too."""
+            return connection.caller is None or (isinstance(key, bytes) and connection.caller.may_read(group, key))
+
+        def notify(*what: object) -> None:
+            if not what or may_read(what[0]):
+                connection.notify(SUBSCRIBE, [number, *what])
+
+        revision, present = tracker.subscribe(lease, notify)
+        subscriptions[number] = partial(tracker.unsubscribe, lease, notify)
+        connection.reply(id, (revision, list(filter(may_read, present))))
+
+    def _unsubscribe(self, connection: ServerConnection, id: int, number: int) -> None:
+        if (end := self._subscriptions.get(connection, {}).pop(number, None)) is not None:
+            end()
+        connection.reply(id, None)
+
+    def _on_closed(self, connection: ServerConnection) -> None:
+        for end in self._subscriptions.pop(connection).values():
+            end()
+
+    def _announce(self, connection: ServerConnection, id: int, group: str, key: bytes) -> None:
+        if group in self._trackers and not would_overtake(connection):
+            self._trackers[group].announce(key)
+        connection.reply(id, None)
+
+    def _describe(self, connection: ServerConnection, id: int, group: str, prefix: bytes, key: bytes) -> None:
+        connection.reply(id, self._tracker(group).describe(prefix, key))
+
+    def _tracker(self, group: str) -> TurnTracker:
+        """Raises NotLeader unless this node leads the group."""
+        replica = self._node.replica(group)
+        if not replica.serving:
+            raise replica.not_leader()
+        if group not in self._trackers:
+            if not isinstance(replica.machine, KeyValueMachine):
+                raise BadRequest(f"group {group!r} holds no keys, and so no locks")
+            tracker = self._trackers[group] = TurnTracker(replica.machine)
+            replica.on_applied.append(tracker.advance)
+            replica.on_leadership.append(tracker.end)
+        return self._trackers[group]
+
+
+def would_overtake(connection: ServerConnection) -> bool:
+    """Whether an earlier request is still unanswered. If it is a write, the next holder could acquire the lock without seeing it."""
+    return connection.in_flight > 1

@@ -1,0 +1,125 @@
+"""The dashboard's page of locks, semaphores and elections, and its line about locks on the overview.
+
+Names and holders are stored in keys, so a user sees only those whose keys it may read.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import NamedTuple
+
+from aiohttp import web
+
+from quorate.cluster.dashboard import layout
+from quorate.cluster.dashboard.reading import KeyReader
+from quorate.cluster.http.caller import HttpCaller
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import KeyValue
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.node.services import Fact, HostingNode
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.wire.needs import Need, Verb
+from quorate.primitives.backends.interface import PREFIX
+from quorate.primitives.coordination.survey import KINDS, Line, lines_of
+
+NAMES_MAX = 50
+CONTENDERS_MAX, BYTES_MAX = 5_000, 4 << 20
+"""What one page reads. A queue is ordered by revision and not by key, so all of it is needed to know its holder."""
+READ_MAX = 500
+GLANCED_MAX = 1_000
+"""The keys that the overview reads, which takes a few milliseconds."""
+
+
+class Listing(NamedTuple):
+    """One page of queues."""
+
+    lines: list[Line]
+    following: bytes | None = None
+    """The key at which the next page starts."""
+    is_cut: bool = False
+    """True if the only queue on the page was too long to be read completely."""
+
+
+def route(node: HostingNode) -> web.RouteDef:
+    return layout.route(layout.LOCKS, partial(_show, node), node=node.name)
+
+
+async def _show(node: HostingNode, query: layout.Query) -> web.Response:
+    """Lists the names that begin with the parameter `name`, from the key `start` on."""
+    reader, name, start = KeyReader(node, query), query.get("name", b""), query.get("start", b"")
+    wanted = [commands.prefix(f"{PREFIX}{kind}/".encode() + name) for kind in KINDS]
+    ranges = sorted(_intersections(wanted, reader.readable()))
+    for bounds in ranges or wanted[:1]:  # Without any readable range, this raises the refusal that names the missing right.
+        await reader.admit(*bounds)
+    listing = await _read(reader, ranges, start)
+    return layout.respond(
+        layout.render(
+            "locks.html",
+            package="quorate.primitives",
+            tab=layout.LOCKS,
+            node=node.name,
+            reader=reader,
+            name=name,
+            start=start,
+            listing=listing,
+            is_partial=ranges != sorted(wanted),
+            age=partial(_age, node.unix_ms()),
+        )
+    )
+
+
+def _intersections(wanted: list[tuple[bytes, bytes]], readable: list[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    for wanted_start, wanted_end in wanted:
+        for readable_start, readable_end in readable:
+            start, end = max(wanted_start, readable_start), min(wanted_end, readable_end or wanted_end)
+            if start < end:
+                yield start, end
+
+
+async def _read(reader: KeyReader, ranges: list[tuple[bytes, bytes]], start: bytes) -> Listing:
+    items: list[KeyValue] = []
+    names: set[bytes] = set()
+    byte_count, is_full = 0, False
+    for first, end in ranges:
+        position, has_more = max(first, start), True
+        while has_more and position < end and not is_full:
+            found = await reader.range(position, end, limit=READ_MAX)
+            items += found.items
+            names.update(map(_queue_prefix, found.items))
+            byte_count += sum(len(item.key) + len(item.value) for item in found.items)
+            is_full = len(names) > NAMES_MAX or len(items) > CONTENDERS_MAX or byte_count > BYTES_MAX
+            if has_more := found.more:
+                position = found.items[-1].key + b"\0"
+    if not is_full:
+        return Listing(lines_of(items))
+    if len(names) == 1:
+        return Listing(lines_of(items), commands.prefix(names.pop())[1], is_cut=True)
+    # The last queue that was read may be incomplete.
+    following = sorted(names)[: NAMES_MAX + 1][-1]
+    return Listing(lines_of([item for item in items if item.key < following]), following)
+
+
+def _queue_prefix(item: KeyValue) -> bytes:
+    return item.key[: item.key.rfind(b"\0") + 1] or item.key
+
+
+def _age(now_ms: int, since_ms: int) -> str:
+    """Formats the time since `since_ms` as a stopwatch does. The contender's own clock supplied it, so it may be absent or absurd."""
+    if since_ms <= 0:
+        return ""
+    minutes, seconds = divmod(max(0, now_ms - since_ms) // 1000, 60)
+    return f"{minutes // 60}:{minutes % 60:02}:{seconds:02}"
+
+
+def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> Fact:
+    """Counts the locks of the default group. The most contended one is named only to a caller that may read all of them."""
+    start, end = commands.prefix(f"{PREFIX}lock/".encode())
+    found = commands.decode_range(machine.query(commands.encode(commands.range(start, end, limit=GLANCED_MAX))))
+    lines = lines_of(found.items)
+    or_more = " or more" if found.more else ""
+    how = f"{len(lines):,}{or_more} held" if lines else "none is held"
+    if waiting_count := sum(len(line.waiting) for line in lines):
+        how += f", {waiting_count:,}{or_more} waiting"
+        if not found.more and caller is not None and caller.may(Need(Verb.READ, DEFAULT_GROUP, start, end)):
+            longest = max(lines, key=lambda line: len(line.waiting))
+            how += layout.visible(f", most for {longest.name:.200}, held by {longest.holders[0].who:.200}")
+    return Fact("Locks", how, path=layout.LOCKS)

@@ -1,0 +1,8 @@
+"""A work queue with delayed jobs, retries and dead letters. layout.py describes what is stored and the invariants."""
+
+from quorate.primitives.coordination.queue.dead_letters import DeadLetter
+from quorate.primitives.coordination.queue.job import Job
+from quorate.primitives.coordination.queue.layout import CLAIM, IDS_KEPT, JOB_BYTES_MAX, SEGMENT, TRIES
+from quorate.primitives.coordination.queue.queue import SIZE_MAX, Queue, QueueStats
+
+__all__ = ["CLAIM", "IDS_KEPT", "JOB_BYTES_MAX", "SEGMENT", "SIZE_MAX", "TRIES", "DeadLetter", "Job", "Queue", "QueueStats"]

@@ -1,0 +1,75 @@
+"""A worker's claim on a job, from the transaction that takes the job to the one that finishes, delays, buries or releases it.
+
+Every write that ends a claim is conditional on the claim's random value. It can be repeated, and it never touches another worker's claim.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from quorate.cluster.client.transaction import value
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import Operation, single
+from quorate.primitives.backends.keys.sessions import Session
+from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.coordination.queue.layout import CLAIM, Layout
+from quorate.primitives.coordination.waiting import found_in
+
+
+class Claim:
+    """Made before the transaction that takes the job, so that it can be released whatever becomes of that transaction."""
+
+    def __init__(self, store: Store, layout: Layout, job: bytes, session: Session) -> None:
+        self.job = job
+        self.key = layout.jobs + job + CLAIM
+        self.value = f"{store.rng.getrandbits(64):016x}".encode()
+        self.returned_count = 0
+        """The earlier attempts that were given back."""
+        self.last_error = ""
+        """The error of the previous attempt, if that attempt raised one."""
+        self.on_cut_off: Callable[[], None] | None = None
+        self._store = store
+        self._layout = layout
+        self._session = session
+        session.dependents[self] = None
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the lease has not run out by this process's clock. Its timer may not have fired yet if the event loop was blocked."""
+        return self._session.lease.left_ms > 0
+
+    @property
+    def writes(self) -> list[Operation]:
+        return [commands.put(key, self.value, lease=self._session.lease.id) for key in (self.key, self._layout.held + self.job)]
+
+    @property
+    def uncounting(self) -> Operation:
+        """The write that keeps this attempt from counting as a failure."""
+        return commands.put(self._layout.returned + self.job, b"")
+
+    def cut_off(self) -> None:
+        if self.on_cut_off is not None:
+            self.on_cut_off()
+
+    def forget(self) -> None:
+        self._session.dependents.pop(self, None)
+
+    async def end(self, writes: list[Operation]) -> bool:
+        """Delete the claim and make `writes`. Return False if another worker may have taken the job instead."""
+        deletes = [commands.delete(self.key), commands.delete(self._layout.held + self.job)]
+        look = commands.range(*single(self._layout.jobs + self.job), keys_only=True)
+        try:
+            result = await self._session.write([value(self.key).equals(self.value)], deletes + writes, [look])
+        finally:
+            self.forget()
+        if result is None or result.succeeded:
+            return result is not None
+        # Nobody else can have removed the job while the lease lives, so an earlier try has succeeded and its reply was lost.
+        return self.is_certain and not found_in(result).items
+
+    def release(self, *, is_failure: bool) -> "asyncio.Task[None]":
+        """Free the job at its old place in the queue, in the background."""
+
+        async def release() -> None:
+            await self.end([*self._layout.freeing(self.job), *([] if is_failure else [self.uncounting])])
+
+        return self._store.background.start(release())

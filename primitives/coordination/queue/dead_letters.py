@@ -1,0 +1,111 @@
+"""Dead letters: the jobs that have used up their attempts. They have left the queue, and stay until they are revived or dropped."""
+
+from collections.abc import AsyncIterator, Iterable
+from dataclasses import dataclass
+
+from msgpack import packb, unpackb
+
+from quorate.cluster.client.transaction import exists
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import DeleteResult, KeyValue, Operation, prefix
+from quorate.cluster.kv.limits import INTEGER_MAX, RANGE_BYTES_MAX
+from quorate.errors import BadRequest
+from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.coordination.queue.layout import Layout
+
+DEAD_MAX = 10_000
+"""The dead letters of one queue, which every node keeps in memory. Further jobs that have used up their attempts stay in the queue."""
+PAGE = 64
+"""The dead letters that one transaction revives or drops. Each takes up to five of its 512 operations."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """A job that has failed `max_attempts` times."""
+
+    number: int
+    """Identifies the dead letter within its queue. It is the token of the worker that held the job last."""
+    value: bytes
+    attempts: int
+    """The number of attempts that failed."""
+    error: str
+    """The type and message of the last attempt's exception, or a note that the worker crashed."""
+    died_ms: int
+    """The Unix time in milliseconds at which the job became a dead letter, by that worker's clock."""
+
+
+class DeadLetters:
+    """The dead letters of one queue."""
+
+    def __init__(self, store: Store, layout: Layout) -> None:
+        self._store = store
+        self._layout = layout
+        self._end = prefix(layout.letters)[1]
+
+    def insertion(self, letter: DeadLetter) -> Operation:
+        return commands.put(self._key(letter.number), packb((letter.value, letter.attempts, letter.error, letter.died_ms)))
+
+    async def count(self) -> int:
+        return (await self._store.range(prefix=self._layout.letters, limit=1, keys_only=True)).total
+
+    async def read(self, after: int, limit: int) -> list[DeadLetter]:
+        start = self._key(after) + b"\0"
+        letters: list[DeadLetter] = []
+        while len(letters) < limit:
+            page = await self._store.range(start, self._end, limit=limit - len(letters))
+            letters += map(self._letter_of, page.items)
+            if not page.more:
+                break
+            start = page.items[-1].key + b"\0"
+        return letters
+
+    async def revive(self, numbers: Iterable[int] | None) -> int:
+        revived_count = 0
+        async for items in self._pages(numbers, keys_only=False):
+            if await self._revive_together(items):
+                revived_count += len(items)
+            else:  # Somebody else has revived or dropped some of them.
+                revived_count += sum([await self._revive_together([item]) for item in items])
+        return revived_count
+
+    async def drop(self, numbers: Iterable[int] | None) -> int:
+        dropped_count = 0
+        async for items in self._pages(numbers, keys_only=True):
+            result = await self._store.transaction([], [commands.delete(item.key) for item in items])
+            dropped_count += sum(each.deleted for each in result.results if isinstance(each, DeleteResult))
+        return dropped_count
+
+    async def _revive_together(self, items: list[KeyValue]) -> bool:
+        overview = await self._layout.read_overview(self._store)
+        writes = [commands.delete(item.key) for item in items]
+        for position, item in enumerate(items, overview.put_count):
+            writes += self._layout.insertion(self._letter_of(item).value, position, self._store.rng)
+        return (await self._store.transaction([exists(item.key) for item in items], writes)).succeeded
+
+    async def _pages(self, numbers: Iterable[int] | None, *, keys_only: bool) -> AsyncIterator[list[KeyValue]]:
+        """Yield the named dead letters, or all, in pages that each fit into a transaction."""
+        if numbers is not None:
+            items: list[KeyValue] = []
+            for key in sorted({self._key(number) for number in numbers}):
+                for item in (await self._store.range(key, key + b"\0", keys_only=keys_only)).items:
+                    if len(items) == PAGE or sum(len(each.value) for each in (*items, item)) > RANGE_BYTES_MAX:
+                        yield items
+                        items = []
+                    items.append(item)
+            if items:
+                yield items
+            return
+        page = await self._store.range(self._layout.letters, self._end, limit=PAGE, keys_only=keys_only)
+        end = self._key(page.revision + 1)  # A revived job that dies again gets a larger number, and must not be revived forever.
+        while page.items:
+            yield list(page.items)
+            page = await self._store.range(page.items[-1].key + b"\0", end, limit=PAGE, keys_only=keys_only)
+
+    def _key(self, number: int) -> bytes:
+        if not isinstance(number, int) or not 0 <= number <= INTEGER_MAX:
+            raise BadRequest(f"the number of a dead letter must be a non-negative 64-bit integer, got {number!r:.80}")
+        return self._layout.letters + f"{number:016x}".encode()
+
+    def _letter_of(self, item: KeyValue) -> DeadLetter:
+        value, attempts, error, died_ms, *_ = unpackb(item.value)
+        return DeadLetter(int(item.key[len(self._layout.letters) :], 16), value, attempts, error, died_ms)

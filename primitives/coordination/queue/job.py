@@ -1,0 +1,156 @@
+"""A job in the hands of a worker, and what the outcome of its block means: done, retried after a backoff, given back, or dead."""
+
+import asyncio
+from contextlib import suppress
+from traceback import format_exception_only
+from types import TracebackType
+from typing import TYPE_CHECKING
+
+from quorate.cluster.kv.commands import KeyValue
+from quorate.errors import QuorateError
+from quorate.logs import program_logger
+from quorate.primitives.blocks import BlockCancellation
+from quorate.primitives.coordination.queue.claim import Claim
+from quorate.primitives.coordination.queue.dead_letters import DEAD_MAX, DeadLetter
+from quorate.primitives.coordination.queue.layout import due_ms_after, now_ms
+from quorate.primitives.errors import Busy, JobLost
+from quorate.primitives.interruption import time_limit
+
+if TYPE_CHECKING:
+    from quorate.primitives.coordination.queue.queue import Queue
+
+ERROR_LENGTH_MAX = 500
+"""The characters of an error that are stored."""
+RECORD_S_MAX = 1.0
+"""How long a block that has raised waits for its outcome to be stored before the exception propagates. The write then continues in the
+background. Without the wait, a program that closes its client next would look as if it had crashed."""
+DOUBLINGS_MAX = 64
+"""Keeps the backoff of a job with thousands of failures from overflowing a float."""
+DEAD_RECHECK_S = 60.0
+"""How long a job that has used up its attempts waits for room among the dead letters before a worker checks again."""
+CRASHED = "the worker crashed, lost its lease, or did not record an error"
+
+
+class Job:
+    """A job that this process has taken. Process it inside `async with job:`.
+
+    If the block ends normally, the job is done. If the block raises an exception, the job is retried after a backoff or becomes a dead
+    letter. If the block is cancelled, the job is given back at once. The exception or cancellation then propagates.
+
+    Entering or leaving the block raises JobLost if this process's lease has run out, because another worker may have taken the job."""
+
+    def __init__(self, queue: "Queue", claim: Claim, items: tuple[KeyValue, ...]) -> None:
+        job, claimed, tries = items
+        self.value = job.value
+        """The bytes that were put."""
+        self.attempt = tries.version
+        """1 when the job is taken for the first time, and one more each time that it is taken again."""
+        self._failure_count = self.attempt - 1 - claim.returned_count
+        """The earlier attempts that raised an exception or whose worker crashed."""
+        self._token = claimed.create_revision
+        self._queue = queue
+        self._store = queue._store
+        self._claim = claim
+        self._cancellation: BlockCancellation | None = None
+        self._is_given_back = False
+        claim.on_cut_off = self.cut_off
+
+    def __repr__(self) -> str:
+        return f"<Job of {self._queue.name} attempt={self.attempt} {self.value!r:.60}>"
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is larger than that of every earlier attempt. Raises JobLost if the lease has run out."""
+        if not self._claim.is_certain:
+            raise self._loss()
+        return self._token
+
+    async def __aenter__(self) -> "Job":
+        if self._is_given_back:
+            raise JobLost(f"queue {self._queue.name}: the job has failed or was given back, so another worker may have it")
+        _ = self.token  # Raises JobLost.
+        self._cancellation = BlockCancellation()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        assert self._cancellation is not None, self
+        if self._cancellation.end(error):
+            raise self._loss() from error
+        if self._is_given_back:
+            return
+        if error is None:
+            await self._finish()
+            return
+        self._is_given_back = True  # A retry loop around the block must not run the job without a claim.
+        if isinstance(error, GeneratorExit):  # A generator was closed, or the event loop has gone. Nothing may be awaited.
+            if asyncio._get_running_loop() is not None:
+                self.give_back()
+        elif isinstance(error, Exception):
+            await self._wait_briefly(self._store.background.start(self._fail(error)))
+        else:
+            await self._wait_briefly(self._claim.release(is_failure=False))
+
+    def cut_off(self) -> None:
+        """Cancel the block, which then raises JobLost. Called when this process could not renew its lease."""
+        if self._cancellation is not None:
+            self._cancellation.interrupt()
+
+    def give_back(self) -> None:
+        """Return the job to its old place in the queue without a backoff. The attempt does not count towards `max_attempts`."""
+        self._is_given_back = True
+        self._claim.on_cut_off = None
+        self._claim.release(is_failure=False)
+
+    async def _finish(self) -> None:
+        if not self._claim.is_certain:  # The block has blocked the event loop past the ttl, so no timer could cancel it.
+            self._claim.release(is_failure=True)
+            raise self._loss()
+        try:
+            is_done = await self._claim.end(self._queue._layout.removal(self._claim.job))
+        except asyncio.CancelledError:
+            self._claim.release(is_failure=False)  # This does nothing if the job has been removed.
+            raise
+        if not is_done:
+            raise self._loss()
+
+    async def _fail(self, error: Exception) -> None:
+        queue, claim = self._queue, self._claim
+        self._failure_count += 1
+        text = "".join(format_exception_only(error)).strip().encode(errors="backslashreplace").decode()[:ERROR_LENGTH_MAX]
+        if self._is_exhausted:
+            await self._bury(text, has_run=True)
+        elif queue.backoff:
+            longest_s = min(queue.backoff * 2.0 ** min(self._failure_count - 1, DOUBLINGS_MAX), queue.backoff_max)
+            due_ms = due_ms_after(self._store.timing, self._store.rng.uniform(longest_s / 2, longest_s))
+            await claim.end(queue._layout.delaying(claim.job, due_ms, text))
+        else:
+            await claim.end(queue._layout.freeing(claim.job))
+
+    @property
+    def _is_exhausted(self) -> bool:
+        return self._queue.max_attempts is not None and self._failure_count >= self._queue.max_attempts
+
+    async def _bury_unrun(self) -> None:
+        """Make a dead letter of a job whose attempts were already used up when it was taken."""
+        await self._wait_briefly(self._store.background.start(self._bury(self._claim.last_error or CRASHED, has_run=False)))
+
+    async def _bury(self, error: str, *, has_run: bool) -> None:
+        queue, claim, timing = self._queue, self._claim, self._store.timing
+        has_room = False
+        with suppress(QuorateError):
+            has_room = await queue._dead_letters.count() < DEAD_MAX
+        if not has_room:
+            delaying = queue._layout.delaying(claim.job, due_ms_after(timing, DEAD_RECHECK_S), error)
+            await claim.end(delaying if has_run else [*delaying, claim.uncounting])
+            return
+        letter = DeadLetter(self._token, self.value, self._failure_count, error, now_ms(timing))
+        if await claim.end([*queue._layout.removal(claim.job), queue._dead_letters.insertion(letter)]):
+            program_logger().warning("a job became a dead letter", queue=queue.name, number=letter.number, error=error)
+
+    async def _wait_briefly(self, recording: "asyncio.Task[None]") -> None:
+        with suppress(Busy):
+            async with time_limit(self._store.timing, RECORD_S_MAX, Busy):
+                await asyncio.wait([recording])
+
+    def _loss(self) -> JobLost:
+        return JobLost(f"queue {self._queue.name}: this process was cut off for {self._queue.ttl:g} s; another worker may have the job")

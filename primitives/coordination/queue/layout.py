@@ -1,0 +1,140 @@
+"""The keys of a queue, which clients of this release share with clients of the previous one ("older clients").
+
+All clients read and write these keys:
+
+    count/put, count/done   Their versions count the jobs that were added and removed. The difference is the size of the queue.
+    id/PERIOD/ID            The IDs of recent jobs.
+    job/JOB                 The value of a job. JOB has 33 bytes.
+    job/JOB NUL tries       Its version counts how often the job was taken.
+    job/JOB NUL claim       Exists while the job may not be taken: on its worker's lease, or without a lease while the job is delayed.
+
+Safety rests on those keys alone: a job is taken by the transaction that writes its claim. Older clients ignore the following keys:
+
+    free/JOB                Index entry of a job that can be taken.
+    future/DUE/JOB          Index entry of a delayed job, with the error of its last attempt.
+    held/JOB                Index entry of a job in progress, on its worker's lease.
+    count/delayed           Changes whenever a job is delayed, so that workers know when to read future/ again.
+    returned/JOB            Its version counts the attempts that were given back and so do not count as failures.
+    letter/NUMBER           A dead letter.
+
+Each job has exactly one index entry, unless its worker's lease has expired or an older client has added or taken it. The counts and the
+index are adjacent, so one small read returns the first free job and tells whether any job is missing from the index (see Overview).
+
+JOB is "n", the job's position and a random number. The position is the put count, read after the put was called. A put that begins after
+another has returned therefore sorts after it, and concurrent puts do not conflict (compare Herlihy and Wing, "Linearizability", 1990,
+section 4). Older clients write "SEGMENT/RANDOM" in hexadecimal, and order the jobs of one segment by revision.
+"""
+
+from random import Random
+from typing import NamedTuple
+
+from quorate.clock import unix_ms
+from quorate.cluster.client.scheduling import LoopTiming, Timing
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import KeyValue, Operation, RangeResult
+from quorate.cluster.kv.limits import VALUE_BYTES_MAX
+from quorate.primitives.backends.interface import prefix_of
+from quorate.primitives.backends.keys.store import Store
+
+JOB_BYTES_MAX = VALUE_BYTES_MAX - 16_384
+"""A job reaches its worker in one reply together with its other keys, and a dead letter holds it together with an error."""
+SEGMENT = 32
+"""The most jobs whose names may share their first SEGMENT_BYTES bytes. Older workers must be able to read them as one page."""
+SEGMENT_BYTES = 16
+NAME_BYTES = 33
+POSITIONED = b"n"
+"""Begins the name of each job that sorts by its position. It sorts after the hexadecimal names that older clients write."""
+IDS_KEPT = 8_192
+"""A job's ID is remembered for at least this many further puts, and at most twice as many."""
+OVERVIEW_ITEMS = 4
+"""The three counts and the first index entry."""
+
+CLAIM = b"\0claim"
+TRIES = b"\0tries"
+
+
+class Overview(NamedTuple):
+    """The counts and the beginning of the index at one revision."""
+
+    revision: int
+    put_count: int
+    size: int
+    indexed_count: int
+    delayed_revision: int
+    """The revision at which a job was last delayed, or 0 if none ever was."""
+    first_free: KeyValue | None
+
+
+class Layout:
+    """Names the keys of one queue and builds the writes that several modules need."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.prefix = start = prefix_of("queue", name)
+        self._counts = start + b"count/"
+        self.put = self._counts + b"put"
+        self.done = self._counts + b"done"
+        self._delayed = self._counts + b"delayed"
+        self.free = start + b"free/"
+        self.future = start + b"future/"
+        self.held = start + b"held/"
+        self.ids = start + b"id/"
+        self.jobs = start + b"job/"
+        self.letters = start + b"letter/"
+        self.returned = start + b"returned/"
+
+    @property
+    def overview_query(self) -> Operation:
+        return commands.range(self._counts, self.ids, limit=OVERVIEW_ITEMS)
+
+    async def read_overview(self, store: Store) -> Overview:
+        return self.overview_of(await store.range(self._counts, self.ids, limit=OVERVIEW_ITEMS))
+
+    def overview_of(self, found: RangeResult) -> Overview:
+        counts = {item.key: item for item in found.items if item.key.startswith(self._counts)}
+        put_count, done_count = (counts[key].version if key in counts else 0 for key in (self.put, self.done))
+        return Overview(
+            revision=found.revision,
+            put_count=put_count,
+            size=put_count - done_count,
+            indexed_count=found.total - len(counts),
+            delayed_revision=counts[self._delayed].mod_revision if self._delayed in counts else 0,
+            first_free=next((item for item in found.items if item.key.startswith(self.free)), None),
+        )
+
+    def insertion(self, value: bytes, position: int, rng: Random, due_ms: int | None = None) -> list[Operation]:
+        """The writes that add a job."""
+        job = POSITIONED + f"{position:012x}{rng.getrandbits(80):020x}".encode()
+        indexing = self.freeing(job) if due_ms is None else self.delaying(job, due_ms, "")
+        return [commands.put(self.put, b""), commands.put(self.jobs + job, value), *indexing]
+
+    def freeing(self, job: bytes) -> list[Operation]:
+        """The writes that index an unclaimed job. An older client's job stays out of the index, because its name does not give its turn."""
+        return [commands.put(self.free + job, b"")] if job.startswith(POSITIONED) else []
+
+    def delaying(self, job: bytes, due_ms: int, error: str) -> list[Operation]:
+        """The writes that delay an unclaimed job. The claim keeps older workers away from it."""
+        return [
+            commands.put(self.jobs + job + CLAIM, b"delayed"),
+            commands.put(self.future + f"{due_ms:016x}/".encode() + job, error),
+            commands.put(self._delayed, b""),
+        ]
+
+    def removal(self, job: bytes) -> list[Operation]:
+        """The writes that remove an unclaimed job."""
+        keys = (self.jobs + job, self.jobs + job + TRIES, self.returned + job)
+        return [commands.put(self.done, b""), *(commands.delete(key) for key in keys)]
+
+    def due_ms_of(self, entry: KeyValue) -> int:
+        """The time in an index entry under future/."""
+        return int(entry.key[len(self.future) : -NAME_BYTES - 1], 16)
+
+
+def now_ms(timing: Timing) -> int:
+    """The time that due times are compared with: Unix time, which all machines share, unless a test has supplied its own clock."""
+    return unix_ms() if isinstance(timing, LoopTiming) else timing.now_ms()
+
+
+def due_ms_after(timing: Timing, seconds: float) -> int:
+    """The due time that is `seconds` from now. Unix time is rounded down, which must not shorten the delay."""
+    return now_ms(timing) + round(seconds * 1000) + isinstance(timing, LoopTiming)

@@ -1,0 +1,238 @@
+"""Writes the jobs that one process puts into one queue, in the order of the calls.
+
+One background task writes them in batches, one batch at a time. Batches of different processes conflict only over the last free room.
+"""
+
+import asyncio
+from collections import OrderedDict
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass
+from itertools import islice
+from weakref import WeakValueDictionary
+
+from quorate.cluster.client.scheduling import to_ms
+from quorate.cluster.client.transaction import version
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import GetResult, Operation, absent, single
+from quorate.errors import QuorateError, Unavailable, Uncertain
+from quorate.primitives.backends.keys.backend import KeyHold, KeyPlace
+from quorate.primitives.coordination.line import in_line
+from quorate.primitives.coordination.queue.layout import IDS_KEPT, Layout, Overview
+from quorate.primitives.coordination.queue.repair import REPAIRED_MAX, sweep
+from quorate.primitives.coordination.waiting import change, found_in
+from quorate.primitives.errors import Busy
+from quorate.primitives.interruption import Interruption
+
+BATCH_JOBS_MAX = 32
+"""The jobs of one log entry. Each takes up to ten of a transaction's 512 operations."""
+BATCH_BYTES_MAX = 262_144
+"""A batch is closed before it exceeds this size, unless it has a single job."""
+IDS_FORGOTTEN = 2 * BATCH_JOBS_MAX
+"""The old IDs that one batch deletes: more than it adds, and few enough to be quick."""
+ALONE_BATCHES = 8
+"""After this many batches in a row without another producer's put, a batch is sent without reading the put count first. A wrong guess
+costs a log entry, so at most one batch in eight pays for one."""
+
+
+@dataclass(eq=False, slots=True)
+class Put:
+    """One call of `Queue.put`."""
+
+    number: int
+    value: bytes
+    id: str
+    due_ms: int | None
+    may_wait: bool
+    result: "asyncio.Future[None]"
+    is_sent: bool = False
+
+
+class Producer:
+    """Shared by all Queue objects of one client that have the same name, maxsize and ttl."""
+
+    def __init__(self, place: KeyPlace, layout: Layout, maxsize: int, ttl: float) -> None:
+        self._place = place
+        self._store = place.store
+        self._layout = layout
+        self._maxsize = maxsize
+        self._ttl = ttl
+        self._waiting: OrderedDict[Put, None] = OrderedDict()
+        self._call_count = 0
+        self._covered_count = 0
+        """The calls that were made before the latest request was sent. Only they may use the put count in its reply as their position."""
+        self._latest: Overview | None = None
+        self._alone_count = 0
+        self._task: asyncio.Task[None] | None = None
+        self._room_wait: Interruption | None = None
+        """Set while the task waits for room."""
+
+    @classmethod
+    def of(cls, place: KeyPlace, layout: Layout, maxsize: int, ttl: float) -> "Producer":
+        producers = place.kept.setdefault(cls, WeakValueDictionary())
+        assert isinstance(producers, WeakValueDictionary), producers
+        producer: Producer = producers.setdefault((layout.name, maxsize, ttl), cls(place, layout, maxsize, ttl))
+        return producer
+
+    async def put(self, value: bytes, id: str, due_ms: int | None, timeout: float | None) -> None:
+        loop = asyncio.get_running_loop()
+        if self._task is not None and self._task.get_loop() is not loop:  # A forked child must not repeat the puts of its parent.
+            self._waiting, self._task, self._room_wait = OrderedDict(), None, None
+        if timeout == 0 and self._room_wait is not None and self._waiting:
+            raise self._full()
+        put = Put(self._call_count, value, id, due_ms, timeout != 0, loop.create_future())
+        timer = self._store.timing.call_later(to_ms(timeout), lambda: self._on_timeout(put)) if timeout else None
+        self._call_count += 1
+        self._waiting[put] = None
+        if self._task is None or self._task.done():
+            self._task = self._store.background.start(self._run())
+            self._task.add_done_callback(self._on_ended)
+        try:
+            await put.result
+        except asyncio.CancelledError:
+            self._withdraw(put)
+            raise
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def _on_timeout(self, put: Put) -> None:
+        put.may_wait = False
+        if not put.is_sent:  # Busy promises that nothing was written, so a put that is under way waits for its reply.
+            self._withdraw(put)
+
+    def _withdraw(self, put: Put) -> None:
+        if put in self._waiting:
+            self._answer(put, self._full())
+            if not self._waiting and self._room_wait is not None:
+                self._room_wait.interrupt()
+
+    def _on_ended(self, task: "asyncio.Task[None]") -> None:
+        if task is self._task:
+            for put in list(self._waiting):
+                kind = Uncertain if put.is_sent else Unavailable
+                self._answer(put, kind(f"queue {self._layout.name}: the client was closed before the put was acknowledged"))
+
+    def _answer(self, put: Put, error: QuorateError | None = None) -> None:
+        self._waiting.pop(put, None)
+        if put.result.done():
+            return
+        if error is None:
+            put.result.set_result(None)
+        else:
+            put.result.set_exception(error)
+
+    def _full(self) -> Busy:
+        return Busy(f"queue {self._layout.name} is full: {self._maxsize} jobs are not done")
+
+    async def _run(self) -> None:
+        while self._waiting:
+            try:
+                if await self._write_batch(BATCH_JOBS_MAX) is None and self._waiting:
+                    await self._wait_for_room()
+            except QuorateError as error:
+                self._fail(error)
+
+    def _fail(self, error: QuorateError) -> None:
+        """Fail the puts that have waited for the whole failed request. Otherwise each batch would wait out an outage in its turn."""
+        self._alone_count = 0
+        for put in [put for put in self._waiting if put.is_sent or put.number < self._covered_count]:
+            if put.is_sent or error.definite:
+                self._answer(put, copy(error))
+            else:
+                self._answer(put, Unavailable(f"queue {self._layout.name}: the job was not sent, because an earlier put got no reply"))
+
+    async def _wait_for_room(self) -> None:
+        interruption = self._room_wait = Interruption()
+        try:
+            await in_line(self._place, "queue-put", self._layout.name, self._ttl, self._write_at_head)
+        except BaseException as error:
+            if not interruption.end(error):
+                raise
+        else:
+            interruption.end(None)
+        finally:
+            self._room_wait = None
+
+    async def _write_at_head(self, line: KeyHold) -> None:
+        """Write up to one batch's worth of jobs as room appears. Then it is the next process's turn."""
+        left_count = BATCH_JOBS_MAX
+        while left_count and self._waiting:
+            written_count = await self._write_batch(left_count, line)
+            if written_count is not None:
+                left_count -= written_count
+            elif self._waiting:
+                assert self._latest is not None, self
+                await change(self._store, *single(self._layout.done), self._latest.revision, lambda event: True)
+
+    async def _write_batch(self, most: int, line: KeyHold | None = None) -> int | None:
+        """Write the first waiting jobs and return their number. If the queue is full, refuse those that may not wait and return None."""
+        layout, previous = self._layout, self._latest
+        self._covered_count = self._call_count
+        is_guess = previous is not None and self._alone_count >= ALONE_BATCHES and previous.size < self._maxsize
+        before = previous if previous is not None and is_guess else await layout.read_overview(self._store)
+        while before.size < self._maxsize:
+            period = before.put_count // IDS_KEPT
+            end = before.put_count - before.size + self._maxsize
+            batch = self._next_batch(min(most, end - before.put_count, (period + 1) * IDS_KEPT - before.put_count))
+            if not batch:
+                return 0
+            id_keys = [(put, self._id_key(put.id, each)) for put in batch if put.id for each in (period, max(0, period - 1))]
+            if id_keys:
+                end = min(end, (period + 1) * IDS_KEPT)
+            leaving = line if len(batch) >= min(most, len(self._waiting)) else None
+            self._covered_count = self._call_count
+            for put in batch:
+                put.is_sent = True
+            result = await self._store.transaction(
+                [version(layout.put).below((before.put_count if is_guess else end - len(batch)) + 1), *(absent(key) for _, key in id_keys)],
+                [*self._writes(batch, before.put_count), *(leaving.removal if leaving else []), layout.overview_query],
+                [*(commands.get(key) for _, key in id_keys), layout.overview_query],
+            )
+            after = self._latest = layout.overview_of(found_in(result))
+            is_alone = previous is not None and after.put_count == previous.put_count + len(batch)
+            self._alone_count = self._alone_count + 1 if result.succeeded and is_alone else 0
+            if result.succeeded:
+                if leaving is not None:
+                    leaving.end()
+                for put in batch:
+                    self._answer(put)
+                if after.indexed_count - after.size >= REPAIRED_MAX:  # Only older workers are at work, and they leave the index behind.
+                    with suppress(QuorateError):
+                        await sweep(self._store, layout)
+                return most if leaving else len(batch)
+            for put in batch:
+                put.is_sent = False
+            for (put, _), found in zip(id_keys, result.results):
+                if isinstance(found, GetResult) and found.item is not None:
+                    self._answer(put)
+            before, is_guess = after, False
+        self._latest = before
+        for put in [put for put in (self._waiting if line is None else islice(self._waiting, BATCH_JOBS_MAX)) if not put.may_wait]:
+            self._answer(put, self._full())
+        return None
+
+    def _next_batch(self, most: int) -> list[Put]:
+        """A repeated ID closes the batch, so that the next batch finds the ID stored."""
+        batch: list[Put] = []
+        ids: set[str] = set()
+        size = 0
+        for put in islice(self._waiting, most):
+            size += len(put.value)
+            if put.number >= self._covered_count or (put.id and put.id in ids) or (batch and size > BATCH_BYTES_MAX):
+                break
+            batch.append(put)
+            ids.add(put.id)
+        return batch
+
+    def _writes(self, batch: list[Put], put_count: int) -> list[Operation]:
+        period = put_count // IDS_KEPT
+        writes: list[Operation] = []
+        for position, put in enumerate(batch, put_count):
+            writes += self._layout.insertion(put.value, position, self._store.rng, put.due_ms)
+        if noting := [commands.put(self._id_key(put.id, period), b"") for put in batch if put.id]:
+            writes += [*noting, commands.delete_range(self._layout.ids, self._id_key("", max(0, period - 1)), limit=IDS_FORGOTTEN)]
+        return writes
+
+    def _id_key(self, id: str, period: int) -> bytes:
+        return self._layout.ids + f"{period:016x}/{id}".encode()

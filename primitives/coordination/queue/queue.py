@@ -1,0 +1,148 @@
+"""The public interface of a work queue."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from quorate.cluster.client import Client
+from quorate.cluster.kv.commands import Text, to_bytes
+from quorate.cluster.kv.limits import KEY_BYTES_MAX
+from quorate.errors import BadRequest, TooLarge
+from quorate.primitives.backends.interface import Place
+from quorate.primitives.coordination.locks import TTL_S
+from quorate.primitives.coordination.queue.dead_letters import DeadLetter, DeadLetters
+from quorate.primitives.coordination.queue.job import Job
+from quorate.primitives.coordination.queue.layout import JOB_BYTES_MAX, Layout, due_ms_after
+from quorate.primitives.coordination.queue.producer import Producer
+from quorate.primitives.coordination.queue.worker import Worker
+from quorate.primitives.coordination.waiting import key_place, time_limit
+from quorate.primitives.counts import checked_count
+from quorate.primitives.errors import Busy
+
+SIZE_MAX = 10_000
+"""The default bound on the jobs of a queue. Every node keeps them in memory."""
+BACKOFF_S, BACKOFF_S_MAX = 0.5, 300.0
+"""The default backoff after the first failure, and its upper bound. Messages of topics use the same."""
+DELAY_S_MAX = 10 * 365 * 24 * 3600
+"""Ten years. A longer delay is probably a Unix time that was passed by mistake."""
+
+
+@dataclass(frozen=True, slots=True)
+class QueueStats:
+    """The number of jobs in each state. The numbers are read one after another, so they are approximate while jobs are moving."""
+
+    waiting: int
+    running: int
+    delayed: int
+    """Jobs that were put with a delay or wait for a retry, including those that are due but have not been taken yet."""
+    dead: int
+
+
+class Queue:
+    """A work queue. Add jobs with `put`, and process them with `async for job in queue: async with job: ...` in any number of processes.
+
+    `maxsize` bounds the jobs that are waiting, running or delayed; all producers should use the same value. The other arguments apply to
+    the jobs that this object takes. `ttl` is the time in seconds after which the job of a crashed worker is free again. A job whose block
+    raises is retried after up to `backoff` seconds, which double with each failure up to `backoff_max`. With `backoff=0` it returns to its
+    old place at once. After `max_attempts` failed attempts it becomes a dead letter; with None it is retried forever.
+
+    Raises BadRequest if an argument is out of range."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        on: Client | Place,
+        maxsize: int = SIZE_MAX,
+        ttl: float = TTL_S,
+        max_attempts: int | None = None,
+        backoff: float = BACKOFF_S,
+        backoff_max: float = BACKOFF_S_MAX,
+    ) -> None:
+        maxsize = checked_count("maxsize", maxsize, is_limit=True)
+        if max_attempts is not None:
+            max_attempts = checked_count("max_attempts", max_attempts, is_limit=True)
+        self.name = name
+        self.maxsize = maxsize
+        self.ttl = ttl
+        self.max_attempts = max_attempts
+        self.backoff = _checked_seconds("backoff", backoff)
+        self.backoff_max = _checked_seconds("backoff_max", backoff_max)
+        self._place = key_place(on)
+        self._store = self._place.store
+        self._layout = Layout(name)
+        self._producer = Producer.of(self._place, self._layout, maxsize, ttl)
+        self._worker = Worker(self._place, self._layout, ttl)
+        self._dead_letters = DeadLetters(self._store, self._layout)
+
+    def __repr__(self) -> str:
+        return f"<Queue {self.name} on {self._place!r}>"
+
+    async def put(self, job: Text, *, id: str = "", delay: float = 0, timeout: float | None = None) -> None:
+        """Add a job, given as bytes or text. No worker takes it until `delay` seconds after this call.
+
+        While the queue is full, wait for up to `timeout` seconds and then raise Busy; 0 does not wait and None waits forever. Raises
+        TooLarge for a job over 1,032,192 bytes, and Uncertain if the cluster did not reply in time. A put with an `id` can be repeated
+        safely: it adds nothing if one of the last 8,192 jobs had that ID."""
+        value = to_bytes(job)
+        if len(value) > JOB_BYTES_MAX:
+            raise TooLarge(f"a job of {len(value)} bytes; at most {JOB_BYTES_MAX}")
+        # Checked here because a refusal by the cluster would fail the other puts of the same batch.
+        if id and len(self._layout.ids + f"{0:016x}/{id!s:.{KEY_BYTES_MAX}}".encode()) > KEY_BYTES_MAX:
+            raise TooLarge(f"the id and the name of the queue must fit into a key of {KEY_BYTES_MAX} bytes, got id {id!r:.40}")
+        due_ms = due_ms_after(self._store.timing, delay) if _checked_seconds("delay", delay) else None
+        await self._producer.put(value, id, due_ms, timeout)
+
+    def __aiter__(self) -> "Queue":
+        return self
+
+    async def __anext__(self) -> Job:
+        return await self.get()
+
+    async def get(self, *, timeout: float | None = None) -> Job:
+        """Take the next job. It belongs to this process until its `async with` block ends or it is given back.
+
+        Wait for up to `timeout` seconds and then raise Busy; 0 does not wait for a job to arrive and None waits forever."""
+
+        def empty() -> Busy:
+            return Busy(f"queue {self.name} has no job that nobody works on")
+
+        async with time_limit(self._store.timing, timeout or None, empty):
+            while (taken := await self._worker.take(waits=timeout != 0)) is not None:
+                job = Job(self, taken.claim, taken.items)
+                if not job._is_exhausted:
+                    return job
+                await job._bury_unrun()
+        raise empty()
+
+    async def size(self) -> int:
+        """Return the number of jobs that are waiting, running or delayed. Dead letters do not count."""
+        return (await self._layout.read_overview(self._store)).size
+
+    async def stats(self) -> QueueStats:
+        """Return the number of waiting, running and delayed jobs and of dead letters."""
+        running, delayed = [(await self._store.range(prefix=index, limit=1)).total for index in (self._layout.held, self._layout.future)]
+        return QueueStats(max(0, await self.size() - running - delayed), running, delayed, await self._dead_letters.count())
+
+    async def dead_letters(self, *, after: int = 0, limit: int = 100) -> list[DeadLetter]:
+        """Return up to `limit` dead letters whose number is larger than `after`, in the order of their numbers.
+
+        For the next page, pass the last letter's number as `after`. Raises BadRequest if `limit` is below 1."""
+        if limit < 1:
+            raise BadRequest(f"limit must be at least 1, got {limit}")
+        return await self._dead_letters.read(after, limit)
+
+    async def revive(self, numbers: Iterable[int] | None = None) -> int:
+        """Requeue the dead letters with these numbers, or all if `numbers` is None, and return how many there were.
+
+        Each goes to the back of the queue as a new job with all its attempts, even if the queue is full."""
+        return await self._dead_letters.revive(numbers)
+
+    async def drop(self, numbers: Iterable[int] | None = None) -> int:
+        """Discard the dead letters with these numbers, or all if `numbers` is None, and return how many there were."""
+        return await self._dead_letters.drop(numbers)
+
+
+def _checked_seconds(argument: str, seconds: float) -> float:
+    if not isinstance(seconds, int | float) or not 0 <= seconds <= DELAY_S_MAX:
+        raise BadRequest(f"{argument} must be a number of seconds from 0 to {DELAY_S_MAX}, got {seconds!r}")
+    return seconds

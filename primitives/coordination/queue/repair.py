@@ -1,0 +1,84 @@
+"""Finds jobs without the index, and repairs the index. This is needed only after a worker has crashed and while older clients are at work.
+
+Nothing here affects safety: a job that a scan has found is still taken by the transaction that writes its claim.
+"""
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from itertools import groupby
+from operator import attrgetter
+from typing import NamedTuple
+
+from quorate.cluster.client.transaction import exists
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import absent, prefix
+from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, POSITIONED, SEGMENT, SEGMENT_BYTES, TRIES, Layout
+
+PAGE_MIN = 3 * SEGMENT + 4
+"""The keys in the first page of a scan: a whole segment with three keys for each job, and the beginning of the next."""
+PAGE_MAX = 3_200
+"""Each further page is twice as long, up to this many keys, so that a long scan needs few round trips."""
+REPAIRED_MAX = 160
+"""The index entries that one transaction adds or deletes. Each takes up to three of its 512 operations."""
+
+
+class Unclaimed(NamedTuple):
+    """A job that a scan has found free."""
+
+    name: bytes
+    revision: int
+    was_taken: bool
+
+
+async def scan(store: Store, layout: Layout, missing_count: int) -> Unclaimed | None:
+    """Return the oldest free job. If `missing_count` jobs have dropped out of the index, add them again so that one scan serves all."""
+    boundary = layout.jobs + POSITIONED
+    async with aclosing(_free_jobs(store, layout, layout.jobs, boundary)) as jobs:
+        of_older_client = await anext(jobs, None)
+    found: list[Unclaimed] = []
+    async with aclosing(_free_jobs(store, layout, *prefix(boundary))) as jobs:
+        async for job in jobs:
+            found.append(job)
+            if of_older_client is not None or not job.was_taken or len(found) >= missing_count:
+                break
+    orphans = [job.name for job in found[1:] if job.was_taken]
+    for start in range(0, len(orphans), REPAIRED_MAX):
+        names = orphans[start : start + REPAIRED_MAX]
+        are_free = [each for name in names for each in (exists(layout.jobs + name), absent(layout.jobs + name + CLAIM))]
+        await store.transaction(are_free, [each for name in names for each in layout.freeing(name)])
+    return min(filter(None, [of_older_client, *found[:1]]), key=attrgetter("revision"), default=None)
+
+
+async def sweep(store: Store, layout: Layout) -> None:
+    """Delete the first index entries of jobs that older workers have finished. Names are never reused, so no condition is needed."""
+    entries = await store.range(prefix=layout.free, limit=REPAIRED_MAX)
+    names = [entry.key[-NAME_BYTES:] for entry in entries.items]
+    if not names:
+        return
+    start, end, present = layout.jobs + names[0], layout.jobs + names[-1] + b"\0", set()
+    while True:
+        page = await store.range(start, end, keys_only=True)
+        present |= {item.key for item in page.items}
+        if not page.more:
+            break
+        start = page.items[-1].key + b"\0"
+    if finished := [name for name in names if layout.jobs + name not in present]:
+        await store.transaction([], [commands.delete(index + name) for name in finished for index in (layout.free, layout.returned)])
+
+
+async def _free_jobs(store: Store, layout: Layout, start: bytes, end: bytes) -> AsyncGenerator[Unclaimed, None]:
+    """Yield the jobs of a range that have no claim, oldest first."""
+    name_index, limit = len(layout.jobs), PAGE_MIN
+    while True:
+        page = await store.range(start, end, limit=limit, keys_only=True)
+        for start, of_segment in groupby(page.items, lambda item: item.key[: name_index + SEGMENT_BYTES]):
+            if page.more and page.items[-1].key.startswith(start):
+                break  # The next page begins with this segment, so that it is seen whole.
+            items = {item.key: item for item in of_segment}
+            for key, item in sorted(items.items(), key=lambda pair: pair[1].create_revision):
+                if len(key) == name_index + NAME_BYTES and key + CLAIM not in items:
+                    yield Unclaimed(key[name_index:], item.create_revision, key + TRIES in items)
+        if not page.more:
+            return
+        limit = min(2 * limit, PAGE_MAX)

@@ -1,0 +1,175 @@
+"""Chooses the next job and claims it.
+
+A worker tries once on its own. If there is no job, or another worker was faster, it joins a line in which only the first worker looks.
+The cost of a job therefore does not depend on how many workers are idle or compete for it.
+"""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from quorate.cluster.client.transaction import exists
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import GetResult, KeyValue, TxnResult, WatchEvent, absent, prefix
+from quorate.errors import LeaseNotFound, Uncertain
+from quorate.primitives.backends.keys.backend import KeyHold, KeyPlace
+from quorate.primitives.backends.per_loop import PerLoop
+from quorate.primitives.coordination.line import in_line, in_moving_line
+from quorate.primitives.coordination.queue.claim import Claim
+from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, TRIES, Layout, Overview, now_ms
+from quorate.primitives.coordination.queue.repair import scan, sweep
+from quorate.primitives.coordination.waiting import change, found_in, time_limit
+from quorate.primitives.errors import Busy
+
+CLOCK_CHECK_MS = 60_000
+"""A worker that waits for a delayed job reads the clock at least this often, because the clock may be set or the machine suspended."""
+WAITING_LINE, POLLING_LINE = "\1waiting", "\1polling"
+"""Suffixes of the queue's name. A worker that does not wait must not stand behind one that does, and neither may stand behind an older
+worker, which never takes a delayed job. As suffixes, they are covered by the access rights for the queue's name."""
+
+
+class Taken(NamedTuple):
+    claim: Claim
+    items: tuple[KeyValue, ...]
+    """The job's value, claim and tries."""
+
+
+class Candidate(NamedTuple):
+    """A job that could be taken when it was read."""
+
+    name: bytes
+    delayed: KeyValue | None = None
+    """Its index entry, if the job was delayed and is now due."""
+
+
+class Worker:
+    """Takes jobs for the tasks that share one Queue object."""
+
+    def __init__(self, place: KeyPlace, layout: Layout, ttl: float) -> None:
+        self._place = place
+        self._store = place.store
+        self._layout = layout
+        self._ttl = ttl
+        self._turn = PerLoop(asyncio.Lock)
+        self._first_delayed: KeyValue | None = None
+        self._delayed_revision = 0
+        """No job is due before `_first_delayed` as long as the overview reports this revision."""
+        self._stale_entry = b""
+        """An entry under free/ whose job an older worker has taken."""
+
+    async def take(self, *, waits: bool) -> Taken | None:
+        """Claim the next job. Return None if there is none and `waits` is false."""
+        if not waits:
+            return await self._take(waits=False)
+        async with self._turn.get():  # The tasks of one process do not compete.
+            return await self._take(waits=True)
+
+    async def _take(self, *, waits: bool) -> Taken | None:
+        candidate = await self._choose(await self._layout.read_overview(self._store))
+        if candidate is None and not waits:
+            return None
+        if candidate is not None and (taken := await self._claim(candidate, None)) is not None:
+            return taken
+        queue_up, suffix = (in_line, WAITING_LINE) if waits else (in_moving_line, POLLING_LINE)
+        return await queue_up(self._place, "queue-get", self._layout.name + suffix, self._ttl, partial(self._take_at_head, waits=waits))
+
+    async def _take_at_head(self, line: KeyHold | None, *, waits: bool) -> Taken | None:
+        while True:
+            overview = await self._layout.read_overview(self._store)
+            if (candidate := await self._choose(overview)) is not None:
+                if (taken := await self._claim(candidate, line)) is not None:
+                    return taken
+            elif waits:
+                await self._wait_for_job(overview.revision)
+            else:
+                return None
+
+    async def _wait_for_job(self, revision: int) -> None:
+        timing, timeout = self._store.timing, None
+        if self._first_delayed is not None:
+            left_ms = self._layout.due_ms_of(self._first_delayed) - now_ms(timing)
+            if left_ms <= 0:
+                return
+            timeout = min(left_ms, CLOCK_CHECK_MS) / 1000
+        with suppress(Busy):
+            async with time_limit(timing, timeout, Busy):
+                await change(self._store, *prefix(self._layout.prefix), revision, self._may_offer_job)
+
+    def _may_offer_job(self, event: WatchEvent) -> bool:
+        if event.current is None:
+            return event.key.endswith(CLAIM)
+        return event.key == self._layout.put or event.key.startswith(self._layout.future)
+
+    async def _choose(self, overview: Overview) -> Candidate | None:
+        """Of the first free job and the first due one, choose the one that was written first. A retry thus goes behind the jobs that were
+        waiting when it failed, and failing jobs cannot starve the others."""
+        first, missing_count = overview.first_free, overview.size - overview.indexed_count
+        is_stale = first is not None and first.key == self._stale_entry
+        free = None if first is None else (first.key[-NAME_BYTES:], first.create_revision)
+        if is_stale:
+            await sweep(self._store, self._layout)
+        if is_stale or missing_count > 0:
+            found = await scan(self._store, self._layout, missing_count)
+            free = None if found is None else (found.name, found.revision)
+        due = await self._first_due(overview)
+        if due is not None and (free is None or due.create_revision < free[1]):
+            return Candidate(due.key[-NAME_BYTES:], due)
+        return None if free is None else Candidate(free[0])
+
+    async def _first_due(self, overview: Overview) -> KeyValue | None:
+        if overview.delayed_revision != self._delayed_revision or self._is_due(self._first_delayed):
+            found = await self._store.range(prefix=self._layout.future, limit=1)
+            self._first_delayed, self._delayed_revision = next(iter(found.items), None), overview.delayed_revision
+        return self._first_delayed if self._is_due(self._first_delayed) else None
+
+    def _is_due(self, entry: KeyValue | None) -> bool:
+        return entry is not None and self._layout.due_ms_of(entry) <= now_ms(self._store.timing)
+
+    async def _claim(self, candidate: Candidate, line: KeyHold | None) -> Taken | None:
+        """Return None if another worker was faster."""
+        while True:
+            session = await self._place.sessions.get_with_room(self._ttl)
+            claim = Claim(self._store, self._layout, candidate.name, session)
+            try:
+                result = await self._write_claim(candidate, claim, line)
+                returned, entry = (each.item for each in result.results[-3:-1] if isinstance(each, GetResult))
+                items = found_in(result).items
+                if result.succeeded and line is not None:
+                    line.end()
+            except LeaseNotFound:
+                claim.forget()
+                session.forget()
+                continue
+            except GeneratorExit:
+                raise  # The event loop has gone, so no task can be started.
+            except BaseException:
+                claim.release(is_failure=False)
+                raise
+            # Unless this transaction wrote the claim, an earlier try whose reply was lost may have done so.
+            if any(item.key == claim.key and item.value == claim.value for item in items):
+                claim.returned_count = 0 if returned is None else returned.version
+                claim.last_error = "" if candidate.delayed is None else candidate.delayed.text
+                return Taken(claim, items)
+            claim.forget()
+            if entry is not None:
+                self._stale_entry = entry.key
+            return None
+
+    async def _write_claim(self, candidate: Candidate, claim: Claim, line: KeyHold | None) -> TxnResult:
+        """Both branches end by reading the job's returned/ key, its free/ entry and its keys under job/."""
+        layout, job = self._layout, self._layout.jobs + candidate.name
+        if candidate.delayed is None:
+            conditions, replaced = [exists(job), absent(claim.key)], [layout.free + candidate.name]
+        else:  # The placeholder claim is deleted first, so that the new claim's create revision can serve as the fencing token.
+            conditions, replaced = [exists(candidate.delayed.key)], [candidate.delayed.key, claim.key]
+        writes = [*map(commands.delete, replaced), commands.put(job + TRIES, b""), *claim.writes, *(line.removal if line else [])]
+        reads = [commands.get(layout.returned + candidate.name), commands.get(layout.free + candidate.name)]
+        whole = commands.range(job, job + TRIES + b"\0")
+        # A worker that loses the race does not need the value, which may be large.
+        otherwise = commands.range(claim.key, job + TRIES + b"\0")
+        while True:
+            try:
+                return await self._store.transaction(conditions, [*writes, *reads, whole], [*reads, otherwise])
+            except Uncertain:
+                otherwise = whole

@@ -1,0 +1,125 @@
+"""Who holds and who waits, in a whole cluster, and who waits in a circle."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+
+from quorate.cluster.client.transaction import create_revision
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import KeyValue, RangeResult
+from quorate.primitives.backends.interface import PREFIX, Contender
+from quorate.primitives.backends.keys.backend import ahead, queue_of
+from quorate.primitives.backends.keys.store import Store
+
+KINDS = ("lock", "semaphore", "election")
+LISTED_MAX = 20_000
+"""Contenders: more are not read."""
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """One name, and its queue, the oldest first."""
+
+    kind: str
+    name: str
+    queue: Sequence[tuple[bytes, Contender]]
+
+    holder_count: int
+
+    @property
+    def holders(self) -> list[Contender]:
+        return [each for _, each in self.queue[: self.holder_count]]
+
+    @property
+    def waiting(self) -> list[Contender]:
+        return [each for _, each in self.queue[self.holder_count :]]
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Part of a circle: who waits in this line, and for whom."""
+
+    line: Line
+    who: Contender
+    blocker: Contender
+
+
+async def survey(store: Store) -> tuple[list[Line], bool]:
+    """All lines, and whether there are more."""
+    items: list[KeyValue] = []
+    for kind in KINDS:
+        start, end = commands.prefix(f"{PREFIX}{kind}/".encode())
+        while len(items) < LISTED_MAX:
+            found = await store.range(start, end)
+            items += found.items
+            if not found.more:
+                break
+            start = found.items[-1].key + b"\0"
+        else:
+            return lines_of(items), True
+    return lines_of(items), False
+
+
+def lines_of(items: Sequence[KeyValue]) -> list[Line]:
+    found = []
+    for name, of_name in groupby(items, key=lambda item: item.key.rpartition(b"\0")[0]):
+        if queue := queue_of(RangeResult(0, 0, False, tuple(of_name))):
+            kind, _, rest = name.decode("utf-8", "backslashreplace").removeprefix(PREFIX).partition("/")
+            found.append(line(kind, rest, queue))
+    return found
+
+
+def line(kind: str, name: str, queue: Sequence[tuple[bytes, Contender]]) -> Line:
+    """Divides a queue into holders and waiters. Everybody behind the first waiter waits too."""
+    has_exclusive = False
+    for position, (_, each) in enumerate(queue):
+        if has_exclusive if each.is_shared else position >= max(1, each.permits):
+            return Line(kind, name, queue, position)
+        has_exclusive |= not each.is_shared
+    return Line(kind, name, queue, len(queue))
+
+
+async def take_away(store: Store, line: Line) -> None:
+    """From those that hold it. They are told, and the next ones get in."""
+    for key, holder in line.queue[: line.holder_count]:
+        await store.transaction([create_revision(key).equals(holder.token)], [commands.delete(key)])
+
+
+def circles(lines: Sequence[Line]) -> list[list[Wait]]:
+    """Each deadlock once: a task waits for one that waits for another, and so on, back to the first.
+
+    Whoever does not wait will let go some day. Then those can go on who only wait for such, and so on; the rest waits for ever."""
+    stuck = {each.task for line in lines for each in line.waiting if each.task}
+    count = -1
+    while count != len(stuck):
+        count = len(stuck)
+        for line in lines:
+            for each, older in _stuck(line, stuck):
+                if not ahead(older, each):
+                    stuck.discard(each.task)
+    following: dict[str, Wait] = {}
+    for line in lines:
+        for each, older in _stuck(line, stuck):
+            blocker = next(other for _, other in older if not (each.is_shared and other.is_shared))
+            following[each.task] = Wait(line, each, blocker)
+    found = []
+    seen: set[str] = set()
+    for task in following:
+        path: list[str] = []
+        while task not in seen:
+            seen.add(task)
+            path.append(task)
+            task = following[task].blocker.task
+        if task in path:
+            found.append([following[each] for each in path[path.index(task) :]])
+    return found
+
+
+def _stuck(line: Line, tasks: set[str]) -> Iterator[tuple[Contender, list[tuple[bytes, Contender]]]]:
+    """Those of these tasks that wait in this line, each with the older ones of these tasks. The caller may take tasks out meanwhile."""
+    older: list[tuple[bytes, Contender]] = []
+    for place, (key, each) in enumerate(line.queue):
+        if place >= line.holder_count and each.task in tasks:
+            yield each, older
+        if each.task in tasks:
+            older.append((key, each))

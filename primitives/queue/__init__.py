@@ -1,8 +1,0 @@
-"""A work queue with delayed jobs, retries and dead letters. layout.py describes what is stored and the invariants."""
-
-from quorate.primitives.queue.dead_letters import DeadLetter
-from quorate.primitives.queue.job import Job
-from quorate.primitives.queue.layout import CLAIM, IDS_KEPT, JOB_BYTES_MAX, SEGMENT, TRIES
-from quorate.primitives.queue.queue import SIZE_MAX, Queue, QueueStats
-
-__all__ = ["CLAIM", "IDS_KEPT", "JOB_BYTES_MAX", "SEGMENT", "SIZE_MAX", "TRIES", "DeadLetter", "Job", "Queue", "QueueStats"]

@@ -1,0 +1,146 @@
+"""Tells a cluster that is unreachable from one that is busy or that refuses, on behalf of a SharedLimiter.
+
+Only an outage justifies the fallback, which can exceed the limit. An outage is silence: for the whole timeout, the cluster has neither
+answered nor refused any request of the limiter. Time that a request spends behind others, or in a blocked event loop, is not silence.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
+from math import ceil
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+from quorate.cluster.client import Client
+from quorate.cluster.client.scheduling import Cancellable, Timing, to_ms
+from quorate.cluster.kv.commands import LimitReached
+from quorate.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
+from quorate.primitives.backends.per_loop import PerLoop
+from quorate.primitives.interruption import Interruption
+
+T = TypeVar("T")
+
+REFUSALS = Refused, LimitReached
+"""The errors of a cluster that is reachable."""
+IN_FLIGHT_MAX = 512
+"""Decisions that wait for the cluster at once. Others wait in this process, where they delay no keep-alive and reach no deadline."""
+PENDING_MAX = 100_000
+"""Decisions in flight or waiting to be. Each is a task of a few kilobytes."""
+BACKLOG_MS = 30_000
+"""The longest wait behind other decisions, unless the timeout is longer. Few callers still want an answer after that."""
+CHECKS = 4
+"""A timeout is counted in this many steps, so that a blocked event loop uses up one step and not the whole timeout."""
+
+
+class Locks:
+    """An asyncio lock for each key. It exists only while it is used, and so never outlives its event loop."""
+
+    def __init__(self) -> None:
+        self._locks: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Lock] = WeakValueDictionary()
+
+    def of(self, key: str = "") -> asyncio.Lock:
+        return self._locks.setdefault((asyncio.get_running_loop(), key), asyncio.Lock())
+
+
+class Contact:
+    """Records the cluster's answers to one limiter, and ends the attempts that wait in vain."""
+
+    def __init__(self, timing: Timing, timeout: float, clients: Sequence[Client]) -> None:
+        self.answer_count = 0
+        self._timing = timing
+        self._timeout = timeout
+        self._step_ms = ceil(to_ms(timeout) / CHECKS)
+        self._backlog_ms = max(BACKLOG_MS, to_ms(timeout))
+        self._clients = clients
+        self._in_flight = PerLoop(lambda: asyncio.Semaphore(IN_FLIGHT_MAX))
+        self._pending_count = 0
+        self._verdict: QuorateError | None = None
+        """The error of the last attempt that waited in vain, unless the cluster has answered since."""
+
+    async def answer(self, request: Awaitable[T]) -> T:
+        """Awaits a request to the cluster, and records that it was answered."""
+        answer = await request
+        self.answer_count += 1
+        self._verdict = None
+        return answer
+
+    async def attempt(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Runs the requests for one decision.
+
+        Raises Unavailable after silence, and Overloaded if there were only refusals or if the backlog has lasted too long."""
+        if self._pending_count >= PENDING_MAX:
+            raise Overloaded(f"{PENDING_MAX:,} decisions of this limiter already wait for the cluster")
+        in_flight, verdict, due_ms = self._in_flight.get(), self._verdict, self._timing.now_ms() + self._backlog_ms
+        self._pending_count += 1
+        try:
+            await in_flight.acquire()
+            try:
+                # A queued attempt needs no timer of its own, because all attempts ahead of it end before it would.
+                if self._verdict is not None and self._verdict is not verdict:
+                    raise copy(self._verdict)
+                if self._timing.now_ms() >= due_ms:
+                    raise self._overdue()
+                watchdog = Watchdog(self, due_ms)
+                try:
+                    result = await work()
+                except BaseException as error:
+                    if (failure := self._failure(watchdog, error)) is None:
+                        raise
+                    raise failure from None
+                watchdog.end(None)
+                return result
+            finally:
+                in_flight.release()
+        finally:
+            self._pending_count -= 1
+
+    def _failure(self, watchdog: "Watchdog", error: BaseException) -> QuorateError | None:
+        """The error to raise for an attempt that has waited in vain, or None if `error` is to propagate."""
+        if watchdog.end(error):
+            if watchdog.silent_count < CHECKS:
+                return self._overdue()
+            error = Unavailable(f"no answer within {self._timeout:g} s")
+        if not isinstance(error, Unavailable | Uncertain):
+            return None
+        self._verdict = next((now for before, now in zip(watchdog.overloads, self._overloads()) if now and now is not before), error)
+        return copy(self._verdict)
+
+    def _overdue(self) -> Overloaded:
+        return Overloaded(f"this decision has waited behind others of this limiter for {self._backlog_ms / 1000:g} s")
+
+    def _overloads(self) -> list[Overloaded | None]:
+        """A client retries a request that was refused as Overloaded, which from the outside looks like silence."""
+        return [client._last_overload for client in self._clients]
+
+
+class Watchdog(Interruption):
+    """Interrupts one attempt after a whole timeout of silence, or at `due_ms` if the cluster answers only other attempts."""
+
+    def __init__(self, contact: Contact, due_ms: int) -> None:
+        super().__init__()
+        self._contact = contact
+        self._due_ms = due_ms
+        self._answer_count = contact.answer_count
+        self.overloads = contact._overloads()
+        """The clients' last refusals when the silence began."""
+        self.silent_count = 0
+        self._timer: Cancellable | None = contact._timing.call_later(contact._step_ms, self._check)
+
+    def end(self, error: BaseException | None) -> bool:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        return super().end(error)
+
+    def _check(self) -> None:
+        contact = self._contact
+        if self._answer_count == contact.answer_count:
+            self.silent_count += 1
+            is_over = self.silent_count >= CHECKS
+        else:
+            self._answer_count, self.overloads, self.silent_count = contact.answer_count, contact._overloads(), 0
+            is_over = contact._timing.now_ms() >= self._due_ms
+        if is_over:
+            self.interrupt()
+        else:
+            self._timer = contact._timing.call_later(contact._step_ms, self._check)

@@ -1,0 +1,127 @@
+"""The processes that share a limit, and the share that each may use without asking the others.
+
+Each process has a key on its lease and counts the keys of all. A few processes watch for changes. Many processes poll the count instead,
+because with watches every join would cost one notification for each process.
+"""
+
+import asyncio
+from copy import copy
+
+from quorate.cluster.client.scheduling import Timing, sleep
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import WatchEvent
+from quorate.errors import Forbidden, LeaseNotFound, QuorateError
+from quorate.forks import call_in_forked_child
+from quorate.primitives.backends.interface import prefix_of
+from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.sessions import Session
+from quorate.primitives.coordination.waiting import change, found_in, is_running
+from quorate.primitives.ratelimit.algorithms import Gcra
+from quorate.primitives.ratelimit.contact import REFUSALS, Contact
+from quorate.primitives.ratelimit.limiter import Limiter
+from quorate.primitives.ratelimit.rate import Rate
+
+TTL_S = 10.0
+"""After that the part of a dead process goes to the others."""
+AGAIN_MS = 500
+"""After an error of the cluster."""
+WATCHING_MAX = 16
+"""Up to this many processes watch each other. Beyond it, one more process changes a share by less than 6%."""
+POLL_MS = 3_000
+"""About as often as a lease is renewed, so polling at most doubles the requests of an idle process."""
+
+
+class Share(Limiter):
+    """One part of `parts` equal ones."""
+
+    parts = 1
+
+    def __init__(self, name: str, rate: Rate, burst: int, clock: Timing) -> None:
+        super().__init__(name, rate=rate, burst=burst, clock=clock)
+        self._whole = Gcra(rate.count, rate.period_s * self._second, burst)
+
+    def divide(self, parts: int) -> None:
+        """Makes this one of `parts` equal shares. What was used stays used."""
+        with self._lock:
+            self.parts = parts
+            self._use(self._whole.divided(parts))
+
+
+class Members:
+    """Keeps a share in step with the number of processes."""
+
+    def __init__(self, place: KeyPlace, name: str, share: Share, contact: Contact) -> None:
+        self._place = place
+        self._share = share
+        self._contact = contact
+        self._prefix = prefix_of("limit", name) + b"member/"
+        self._following: asyncio.Task[None] | None = None
+        self._answered = asyncio.Event()
+        self._refusal: QuorateError | None = None
+        """Why the cluster does not let this process join."""
+        call_in_forked_child(self)
+
+    @property
+    def are_known(self) -> bool:
+        return self._following is not None and not self._following.done() and self._answered.is_set() and self._refusal is None
+
+    async def join(self) -> None:
+        """Returns once the number of processes is known. Raises the error with which the cluster refuses this one."""
+        if not is_running(self._following):
+            self._answered, self._refusal = asyncio.Event(), None
+            self._following = self._place.store.background.start(self._follow())
+        await self._answered.wait()
+        if self._refusal is not None:
+            raise copy(self._refusal)
+
+    def cut_off(self) -> None:
+        """Does nothing: `_count` notices that the lease is lost."""
+
+    def _on_forked(self) -> None:
+        """The child is another process, and has to join."""
+        self._following = None
+
+    async def _follow(self) -> None:
+        store = self._place.store
+        key = self._prefix + f"{store.rng.getrandbits(64):016x}".encode()  # drawn here, so that forked workers count separately
+        while True:
+            try:
+                session = await self._place.sessions.get(TTL_S)
+                session.dependents[self] = None
+                try:
+                    await self._count(session, key)
+                except LeaseNotFound:
+                    session.forget()
+                finally:
+                    session.dependents.pop(self, None)
+            except QuorateError as error:
+                if isinstance(error, Forbidden) or (isinstance(error, REFUSALS) and not self.are_known):
+                    self._refusal = error
+                    self._answered.set()
+                elif self._refusal is not None:  # an outage has followed the refusal
+                    self._refusal = None
+                    self._answered.clear()
+                await sleep(store.timing, AGAIN_MS)
+
+    async def _count(self, session: Session, key: bytes) -> None:
+        """Joins, and keeps the share up to date until this process has to join again."""
+        store = self._place.store
+        start, end = commands.prefix(self._prefix)
+        joining = [commands.put(key, self._place.id, lease=session.lease.id), commands.range(start, end, count_only=True)]
+        found = found_in(await self._contact.answer(store.transaction([], joining)))
+        is_member = True
+
+        def note(event: WatchEvent) -> bool:
+            nonlocal is_member
+            is_member = event.key != key or event.current is not None
+            return True
+
+        self._refusal = None
+        self._answered.set()
+        while is_member and found.total and not session.lease.lost.is_set():
+            self._share.divide(found.total)
+            if found.total <= WATCHING_MAX:
+                await change(store, start, end, found.revision, note)
+            else:
+                await sleep(store.timing, POLL_MS)
+            found = await store.range(start, end, limit=1, keys_only=True)

@@ -1,0 +1,123 @@
+"""Limits that one process decides about: the node that leads, in its memory, without the log.
+
+The rule: only a node that has just confirmed that it leads lets anything through. A new leader begins with nothing used. A node
+that has no room for another key refuses it, and never forgets usage to make room.
+"""
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING, NamedTuple
+
+from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.errors import ProtocolError
+from quorate.logs import logger
+from quorate.primitives.backends.interface import prefix_of
+from quorate.primitives.ratelimit.limiter import Decision, Limiter, short_key
+from quorate.primitives.ratelimit.rate import Rate
+from quorate.timing import LoopTiming
+
+if TYPE_CHECKING:
+    from quorate.cluster.client import Client
+
+METHOD = "limit_take"
+LIMITS_MAX = 10_000
+"""Limits that a node tracks at once. A limit is dropped once the usage of all its keys has expired."""
+KEYS_MAX = 1_000_000
+"""Keys of all limits on one node: about 130 MB with short keys."""
+FULL_RETRY_S = 1.0
+"""The `retry_after` of a request that the node has no room for."""
+WARNING_MS = 60_000
+"""The time between two log lines about such requests."""
+
+
+class Definition(NamedTuple):
+    """Identifies a limit. It includes the term, because other leaders may have admitted requests since an earlier one."""
+
+    group: str
+    term: int
+    name: str
+    rate: Rate
+    burst: int
+
+
+class OwnedLimits:
+    """The limits that this node decides while it leads."""
+
+    def __init__(self, node: HostingNode) -> None:
+        self._node = node
+        self._timing = LoopTiming(node.clock)
+        self._limiters: OrderedDict[Definition, Limiter] = OrderedDict()
+        self._terms: dict[str, int] = {}
+        self._key_count = 0
+        self._warning_due_ms = 0
+
+    def method(self) -> Method:
+        return Method(self._take, (str, str, int, int, int, str, int), _needs)
+
+    def _take(
+        self, connection: ServerConnection, id: int, group: str, name: str, count: int, period_s: int, burst: int, key: str, cost: int
+    ) -> None:
+        replica = self._node.replica(group)
+
+        def decide() -> object:
+            if not replica.serving:
+                raise replica.not_leader()
+            return list(self._decide(Definition(group, replica.applier.term, name, Rate(count, period_s), burst), key, cost))
+
+        if not replica.serving:
+            raise replica.not_leader()
+        replica.read_for(connection, id, decide, Consistency.LINEARIZABLE)
+
+    def _decide(self, limit: Definition, key: str, cost: int) -> Decision:
+        self._terms[limit.group] = limit.term
+        self._sweep_one()
+        key = short_key(key)
+        limiter = self._limiters.get(limit)
+        if limiter is None and len(self._limiters) >= LIMITS_MAX:
+            return self._refuse(limit, f"this node tracks {LIMITS_MAX:,} limits already: use keys of one limit instead of many names")
+        if self._key_count >= KEYS_MAX and (limiter is None or limiter._state(key) is None):
+            return self._refuse(limit, f"this node tracks {KEYS_MAX:,} keys already: spread them over groups, or shorten the period")
+        if limiter is None:
+            limiter = Limiter(limit.name, rate=limit.rate, burst=limit.burst, max_keys=KEYS_MAX, clock=self._timing)
+            self._limiters[limit] = limiter
+        before = limiter._key_count
+        try:
+            return limiter.take(key, cost=cost)
+        finally:
+            self._key_count += limiter._key_count - before
+
+    def _sweep_one(self) -> None:
+        """Frees the expired keys of one limit, each in turn, so that limits which nobody uses any more make room."""
+        if not self._limiters:
+            return
+        limit, limiter = self._limiters.popitem(last=False)
+        self._key_count -= limiter._key_count
+        limiter._forget_expired()
+        if limiter._key_count and limit.term == self._terms[limit.group]:
+            self._limiters[limit] = limiter
+            self._key_count += limiter._key_count
+
+    def _refuse(self, limit: Definition, reason: str) -> Decision:
+        """Answers with a decision and not an error, which older clients would take for an outage."""
+        if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
+            self._warning_due_ms = now_ms + WARNING_MS
+            logger().warning("rate limit refuses new keys", name=limit.name, reason=reason)
+        return Decision(False, 0, FULL_RETRY_S, limit.rate.period_s)
+
+
+def _needs(group: str, name: str, *_: object) -> tuple[Need, ...]:
+    """As if it were kept in keys, like the limits of the other modes."""
+    return (Need.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
+
+
+async def ask(client: "Client", name: str, rate: Rate, burst: int, key: str, cost: int) -> Decision:
+    """The leader, whoever that is."""
+    answer = await client.call(
+        METHOD, client.group_name, name, rate.count, rate.period_s, burst, key, cost, repeatable=True
+    )  # repeated, it is at worst counted twice
+    match answer:
+        case [bool(allowed), int(remaining), int() | float() | None as retry_after, int() | float() as reset]:
+            return Decision(allowed, remaining, retry_after, reset)
+    raise ProtocolError(f"the answer of a limit is [allowed, remaining, retry_after, reset], not {answer!r:.100}")

@@ -1,0 +1,91 @@
+"""Rates, and the parser for their usual notations: "100/min", "100 per minute", "30r/m".
+
+The parser accepts what limits (and with it slowapi and Flask-Limiter), Django REST framework, Celery and nginx agree on. It never guesses:
+a notation with several meanings is refused, and the error says what to write instead.
+"""
+
+import re
+from dataclasses import dataclass
+from fractions import Fraction
+
+from quorate.errors import BadRequest
+from quorate.inputs.values import SECONDS
+
+PERIODS_S = {"day": 86_400, "h": 3_600, "min": 60, "s": 1}
+WORDS = {"h": "hour", "min": "minute", "s": "second"}
+CALENDAR_DAYS = {**dict.fromkeys(("mo", "mon", "month", "months"), 30), **dict.fromkeys(("y", "yr", "yrs", "year", "years"), 365)}
+"""Units without a fixed length. Django REST framework even reads "month" as a minute."""
+NOTATION = re.compile(
+    r"""(?P<count> \d{1,3}(?:[,_]\d{3}){1,3} | \d{1,10} | \d{0,10}\.\d{1,9} )
+    (?: (?:r|reqs?|requests?|calls?|times)? (?:/|per|every) (?P<multiple> \d{1,10} | \d{0,10}\.\d{1,9} )? | rp(?=[smhd]$) )
+    (?P<unit> [a-z]+ )""",
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches a rate from which all white space has been removed."""
+COUNT_MAX = 1_000_000_000
+"""What is above it is a mistake, or no limit."""
+PERIOD_S_MAX = 300 * 86_400
+"""Uses that processes share are on leases, which live for a tenth longer than a period, and for a year at most."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rate:
+    """So many in each period."""
+
+    count: int
+    period_s: int
+
+    def __post_init__(self) -> None:
+        is_whole = isinstance(self.count, int) and isinstance(self.period_s, int)
+        if not (is_whole and 0 < self.count <= COUNT_MAX and 0 < self.period_s <= PERIOD_S_MAX):
+            most = f"{COUNT_MAX:,} in a period of 1 s to {PERIOD_S_MAX // 86_400} days"
+            raise BadRequest(f"a rate is 1 to {most}, in whole numbers, not {self.count} in {self.period_s} s")
+
+    def __str__(self) -> str:
+        number, unit = self._period()
+        return f"{self.count}/{'' if number == 1 else number}{unit}"
+
+    @property
+    def period(self) -> str:
+        """ "minute" or "15 min"."""
+        number, unit = self._period()
+        return WORDS.get(unit, unit) if number == 1 else f"{number} {unit}"
+
+    def _period(self) -> tuple[int, str]:
+        unit = next(unit for unit, seconds in PERIODS_S.items() if not self.period_s % seconds)
+        return self.period_s // PERIODS_S[unit], unit
+
+
+def parse_rate(text: str | Rate) -> Rate:
+    """Returns the rate that `text` describes. A fractional count lengthens the period: "0.5/s" is 1 in 2 seconds.
+
+    Raises BadRequest if the text is not a rate, is ambiguous, or is out of range."""
+    if isinstance(text, Rate):
+        return text
+    compact = "".join(str(text).split())
+    match = NOTATION.fullmatch(compact)
+    if match is None or compact.startswith("0,"):
+        if sum(bool(NOTATION.fullmatch(part)) for part in re.split("[;,|]", compact)) > 1:
+            raise _not_a_rate(text, "use one limiter for each of these rates")
+        raise _not_a_rate(text, 'write a count and a period, such as "100/min", "5 per second" or "1000/15min"')
+    count, multiple = Fraction(match["count"].replace(",", "")), Fraction(match["multiple"] or 1)
+    unit = match["unit"].lower()
+    if match["unit"] == "M" and not compact.endswith("RPM"):
+        raise _not_a_rate(text, f'M can mean minutes or months, so write "{count}/min" or "{count}/30days"')
+    if unit in CALENDAR_DAYS:
+        days = multiple * CALENDAR_DAYS[unit]
+        advice = f'write "{count}/{days}days"' if days * 86_400 <= PERIOD_S_MAX else f"give up to {PERIOD_S_MAX // 86_400} days"
+        raise _not_a_rate(text, f"months and years vary in length, so {advice}")
+    if unit not in SECONDS:
+        raise _not_a_rate(text, "the unit must be second, minute, hour, day or week")
+    period_s = multiple * SECONDS[unit]
+    if period_s.denominator != 1:
+        # Converting it silently would let a whole second's requests through at once.
+        per_s = count / period_s
+        same = f"{per_s.numerator}/{per_s.denominator if per_s.denominator > 1 else ''}s"
+        raise _not_a_rate(text, f'the period must be whole seconds, so write "{same}", with a burst of {count}')
+    return Rate(count.numerator, int(period_s) * count.denominator)
+
+
+def _not_a_rate(text: object, advice: str) -> BadRequest:
+    return BadRequest(f"a rate is expected, got {text!r:.80}: {advice}")

@@ -1,0 +1,186 @@
+"""The uses of a limit by all processes in the last period, stored in the cluster as one key for each use.
+
+A key exists from before its use until a period after it, whatever happens to the process, so a period never has more uses than there may
+be keys. The process that made a use measures that time, and if it dies, the lease of the key does. Keys that are written close together
+form a batch, which shares a lease and expires with it.
+"""
+
+import asyncio
+from collections import OrderedDict, deque
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import blake2b
+from itertools import count
+
+from quorate.cluster.client.scheduling import sleep
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import RangeResult
+from quorate.errors import LeaseNotFound, Overloaded, QuorateError
+from quorate.primitives.backends.keys.store import Store, StoreLease
+from quorate.primitives.coordination.waiting import found_in, is_running
+from quorate.primitives.ratelimit.contact import Contact, Locks
+
+BATCHES = 20
+"""Of one period. By half a batch, a fortieth of the period, a key is there for longer than it need be."""
+BATCH_KEYS_MAX = 5_000
+"""Half of what a lease may hold. Every node deletes these keys in one step, in about 15 ms."""
+USES_MAX = 1_000_000
+"""Keys of one limit in the cluster. It is checked once for each batch, so each process may exceed it by one batch."""
+SPARE_MS = 2_000
+"""A lease lives for so much longer than a period, so that a use may take a while, and a failover does not end it."""
+WRITES_MAX = 3
+"""Attempts at one use. A write is repeated if its lease has ended, or is too close to its end when the answer arrives."""
+FULL_MAX = 10_000
+"""Exhausted keys that a process remembers. Forgetting one loses no usage: its next refusal merely costs a write."""
+LOOKS = 4
+"""In the time of a batch, while nothing is left: however many ask, the cluster is not asked more often."""
+KEY_BYTES_MAX = 200
+"""Of a longer key its hash is kept: it may be whatever a caller has sent."""
+
+
+@dataclass(slots=True)
+class Batch:
+    lease: StoreLease
+    open_until_ms: int
+    last_ms: int = 0
+    """The last use on it."""
+    key_count: int = 0
+    pending_count: int = 0
+    """Keys that are being written."""
+
+
+class Uses:
+    """One process's access to the uses of one limit."""
+
+    def __init__(self, store: Store, prefix: bytes, period_ms: int, contact: Contact) -> None:
+        self._store = store
+        self._timing = store.timing
+        self._prefix = prefix
+        self._period_ms = period_ms
+        self._contact = contact
+        self.batch_ms = max(1, period_ms // BATCHES)
+        self._batches: deque[Batch] = deque()
+        """Oldest first. New keys go into the last."""
+        self._granting = Locks()
+        self._expiring: asyncio.Task[None] | None = None
+        self._numbers = count()
+        self._full: OrderedDict[bytes, int] = OrderedDict()
+        """The prefixes that had no room, each with the time to look again. Looking is a read, which is cheaper than a refused write."""
+        self._crowded_until_ms: int | None = None
+        """Set while the limit has USES_MAX keys: the time to count them again."""
+
+    async def add(self, key: str, number: int, most: int) -> int | None:
+        """Records `number` uses if the key then has at most `most`. Returns how many more fit, or None if these did not.
+
+        Raises Overloaded if the cluster cannot store them."""
+        if self._batches and not is_running(self._expiring):  # the client was restarted, or this is a forked child
+            self._expiring = self._store.background.start(self._keep_expiring())
+            await self._expire()
+        prefix = self._prefix + name_of(key) + b"\0"
+        if prefix in self._full:
+            if self._timing.now_ms() < self._full[prefix]:
+                return None
+            if await self._count(prefix) + number > most:
+                self._look_later(prefix)
+                return None
+            self._full.pop(prefix, None)
+        await self._require_room()
+        for _ in range(WRITES_MAX):
+            left = await self._write(prefix, number, most)
+            if left is not None and left < 0:
+                self._look_later(prefix)
+                return None
+            if left is not None:
+                return left
+        raise Overloaded(f"the cluster answered {WRITES_MAX} writes too late for their leases")
+
+    async def _count(self, prefix: bytes) -> int:
+        return (await self._contact.answer(self._store.range(prefix=prefix, limit=1, keys_only=True))).total
+
+    def _look_later(self, prefix: bytes) -> None:
+        self._full[prefix] = self._timing.now_ms() + self.batch_ms // LOOKS
+        if len(self._full) > FULL_MAX:
+            self._full.popitem(last=False)
+
+    async def _require_room(self) -> None:
+        if self._crowded_until_ms is not None and self._crowded_until_ms <= self._timing.now_ms():
+            self._note_total(await self._count(self._prefix))
+        if self._crowded_until_ms is not None:
+            raise Overloaded(f"the cluster stores {USES_MAX:,} uses of this limit, which is the maximum: shorten the period")
+
+    def _note_total(self, total: int) -> None:
+        self._crowded_until_ms = self._timing.now_ms() + self.batch_ms // LOOKS if total >= USES_MAX else None
+
+    async def _write(self, prefix: bytes, number: int, most: int) -> int | None:
+        """Returns how many more uses fit, which is negative if these did not, or None if the write has to be repeated."""
+        batch = await self._open_batch(number)
+        own = [prefix + f"{batch.lease.id:x}/{next(self._numbers)}".encode() for _ in range(number)]
+        operations = [commands.range(prefix=prefix, count_only=True), *(commands.put(each, b"", lease=batch.lease.id) for each in own)]
+        is_first = not batch.key_count
+        if is_first:
+            operations.append(commands.range(prefix=self._prefix, count_only=True))
+        batch.key_count += number
+        batch.pending_count += 1
+        try:
+            result = await self._contact.answer(self._store.transaction([], operations))
+        except LeaseNotFound:
+            batch.open_until_ms = 0
+            return None
+        finally:
+            batch.pending_count -= 1
+            batch.last_ms = self._timing.now_ms()
+        if is_first:
+            self._note_total(found_in(result).total)
+        before = result.results[0]
+        assert isinstance(before, RangeResult), before
+        left = most - before.total - number
+        if left < 0:
+            self._store.background.start(self._take_back(own))
+        elif batch.lease.left_ms < self._period_ms:  # if this process died now, the others would forget the use too early
+            await self._take_back(own)
+            return None
+        return left
+
+    async def _take_back(self, keys: list[bytes]) -> None:
+        with suppress(QuorateError):  # they end with their lease
+            await self._store.transaction([], [commands.delete(key) for key in keys])
+
+    def _has_open_batch(self, number: int) -> bool:
+        if not self._batches:
+            return False
+        batch = self._batches[-1]
+        is_fresh = batch.open_until_ms > self._timing.now_ms() and batch.lease.left_ms >= self._period_ms
+        return is_fresh and batch.key_count + number <= BATCH_KEYS_MAX
+
+    async def _open_batch(self, number: int) -> Batch:
+        """Returns a batch that has room for `number` more keys."""
+        if not self._has_open_batch(number):
+            async with self._granting.of():
+                if not self._has_open_batch(number):
+                    lease = await self._contact.answer(self._store.lease(ttl=(self._period_ms + 2 * self.batch_ms + SPARE_MS) / 1000))
+                    now_ms = self._timing.now_ms()
+                    self._batches.append(Batch(lease, open_until_ms=now_ms + self.batch_ms, last_ms=now_ms))
+                    if not is_running(self._expiring):
+                        self._expiring = self._store.background.start(self._keep_expiring())
+        return self._batches[-1]
+
+    async def _keep_expiring(self) -> None:
+        while self._batches:
+            due_in_ms = self._batches[0].last_ms + self._period_ms - self._timing.now_ms()
+            await sleep(self._timing, due_in_ms if due_in_ms > 0 else self.batch_ms)
+            await self._expire()
+
+    async def _expire(self) -> None:
+        """Revokes the leases of the batches whose last use was a period ago."""
+        batches = self._batches
+        while batches and not batches[0].pending_count and batches[0].last_ms + self._period_ms <= self._timing.now_ms():
+            lease = batches.popleft().lease
+            if not lease.lost.is_set():  # in a forked child it is lost, and may hold later uses of the parent
+                with suppress(QuorateError):  # the lease is no longer renewed, and expires by itself
+                    await lease.revoke()
+
+
+def name_of(key: str) -> bytes:
+    """As a part of a key in the cluster, of which none is the beginning of another."""
+    name = key.encode("utf-8", "surrogatepass")
+    return name if len(name) <= KEY_BYTES_MAX and b"\0" not in name else blake2b(name, digest_size=16).hexdigest().encode()

@@ -1,0 +1,404 @@
+"""A circuit breaker: while most calls fail, no more are made, and now and then one is let through to see whether that is over.
+
+    breaker = Breaker("billing")
+
+    @breaker
+    async def price(item: str) -> int: ...
+
+The rules:
+- The window is judged when a call fails or is slow. A success is only counted, and never opens the breaker.
+- Half-open, exactly `trials` calls are let through, the one that found it half-open among them. A trial without an outcome (its caller
+  cancelled it, or this process refused it) frees its slot for another trial.
+- The timeout of a Guard or a Service is a failure. Any other cancellation is a slow call if the call had run for `slow` seconds.
+- A call counts in the state in which it began. One that ends in a later one changes nothing.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from types import TracebackType
+from typing import Literal, ParamSpec, Protocol, TypeVar, get_args
+
+from quorate.errors import BadRequest
+from quorate.primitives.blocks import Blocks
+from quorate.primitives.clock import reader
+from quorate.primitives.decorators import BlockProtection, Function, check_name
+from quorate.primitives.errors import BreakerOpen
+from quorate.primitives.events import Events
+from quorate.primitives.resilience.timeouts import has_failed, is_timeout, was_never_sent
+from quorate.primitives.resilience.windows import CallWindow, TimeWindow, Window
+from quorate.primitives.threads import STATE_LOCK, drained
+from quorate.protocols.core import Clock
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+State = Literal["closed", "open", "half-open", "forced-open", "disabled", "metrics-only"]
+IMPOSSIBLE = {("closed", "half-open"), ("metrics-only", "open"), ("metrics-only", "half-open")}
+"""Trials follow a time of being open; who only watches never opens."""
+LETTING_THROUGH = ("closed", "disabled", "metrics-only")
+OPEN_S_MIN = 0.001
+"""With no time at all each call would be a trial."""
+Begun = tuple[Window, int]
+"""What a call that has begun needs at its end: the window in which it counts, and since when it runs, if that matters."""
+LOG = logging.getLogger("quorate")
+
+
+@dataclass(frozen=True, slots=True)
+class BreakerChanged:
+    """A breaker went from one state to another."""
+
+    name: str
+    before: State
+    after: State
+    reason: str
+
+
+class Observer(Protocol):
+    """See metrics.py."""
+
+    def refused(self, name: str) -> None: ...
+
+    def changed(self, name: str, state: State) -> None: ...
+
+
+observer: Observer | None = None
+"""Told of all breakers of this process."""
+
+
+class Breaker(BlockProtection):
+    """Opens when half of the last 100 calls have failed, and tries again after 30 s; a decorator, or `async with breaker`.
+
+    `failure_rate`, of `window` calls, or of those in `period` seconds, once there are `minimum`.
+    `slow`: a call of so many seconds is a slow one; the breaker opens by `slow_rate` too, which is `failure_rate` unless given.
+    `open_for`: seconds, or a function that gives them for the first time in a row, the second, and so on.
+    `trials`: calls that decide whether it closes. If they hang, it opens again after `half_open_for`, which is as long as it was open.
+    `failures`: the exceptions that count as failures; any other counts as a success. `ignored`: exceptions that do not count at all.
+    The timeout of a Guard or a Service is always a failure, unless `ignored` includes TimeoutError.
+
+    Raises BreakerOpen in place of a call that it refuses. Threads and event loops may share it."""
+
+    def __init__(
+        self,
+        name: str = "",
+        *,
+        failure_rate: float = 0.5,
+        window: int = 100,
+        period: float | None = None,
+        minimum: int = 20,
+        slow: float | None = None,
+        slow_rate: float | None = None,
+        open_for: float | Callable[[int], float] = 30,
+        trials: int = 1,
+        half_open_for: float | None = None,
+        failures: type[Exception] | tuple[type[Exception], ...] = Exception,
+        ignored: type[Exception] | tuple[type[Exception], ...] = (),
+        clock: Clock | None = None,
+    ) -> None:
+        check_name(name)
+        slow_rate = failure_rate if slow_rate is None else slow_rate
+        for what, rate in (("failure_rate", failure_rate), ("slow_rate", slow_rate)):
+            if not 0 < rate <= 1:
+                raise BadRequest(f"{what} is a part of all calls, above 0 and up to 1, not {rate!r}")
+        for what, seconds in (("period", period), ("slow", slow), ("half_open_for", half_open_for)):
+            if seconds is not None and seconds <= 0:
+                raise BadRequest(f"{what} is in seconds, above 0, not {seconds!r}")
+        if trials < 1 or minimum < 1 or (period is None and window < minimum):
+            raise BadRequest(f"there is at least one trial, and a window holds the minimum of {minimum} calls, not {window}")
+        self.name = name
+        self._failure_rate, self._slow_rate = failure_rate, slow_rate
+        self._size, self._period, self._minimum = window, period, minimum
+        self._slow_ns = 0 if slow is None else max(1, round(slow * 1e9))
+        self._open_for = open_for
+        self._trials = trials
+        self._half_open_for = half_open_for
+        self._failures, self._ignored = failures, ignored
+        self._now = reader(clock)
+        self._state: State = "closed"
+        self._reason = ""
+        """Why it is open."""
+        self._open_count = 0
+        """Since it was closed."""
+        self._open_s = self._open_time(1)
+        self._until_ns = 0
+        """Open: of the next trial. Half-open: when trials are given up on."""
+        self._free_trials = 0
+        self._events: Events[BreakerChanged] = Events()
+        self._unreported = deque[BreakerChanged]()
+        """Changes that are logged once the state lock is released."""
+        self._blocks: Blocks[Begun] = Blocks()
+        self._begin("closed")
+
+    def _begin(self, state: State) -> None:
+        """Each state has a window of its own, by which a call knows that it is a late one."""
+        self._state = state
+        self._window: Window = CallWindow(self._trials if state == "half-open" else self._size)
+        if self._period is not None and state != "half-open":
+            self._window = TimeWindow(round(self._period * 1e9), self._now)
+        self._counting = self._window if state in ("closed", "metrics-only") else None
+        """The window, while all calls are let through and a success only has to be counted."""
+
+    def __repr__(self) -> str:
+        calls, failed, slow = self._window.count()
+        what = f" ({self._reason})" if self._state == "open" else f", {failed} of {calls} calls failed"
+        return f"<Breaker {self.name} {self._state}{what}{f', {slow} slow' if slow else ''}>"
+
+    @property
+    def state(self) -> State:
+        """An open breaker whose time is over stays open until the next call, which is the trial."""
+        return self._state
+
+    @property
+    def retry_after(self) -> float | None:
+        """Seconds until a call is let through: 0 if it would be now, None if nobody knows."""
+        with STATE_LOCK:
+            return self._retry_after()
+
+    def _retry_after(self) -> float | None:
+        left_s = (self._until_ns - self._now()) / 1e9
+        match self._state:
+            case "open":
+                return max(0.0, left_s)
+            case "half-open" if not self._free_trials:
+                # Trials that hang for too long open it again, since the time when they were given up on.
+                return None if left_s > 0 else max(0.0, left_s + self._open_time(self._open_count + 1))
+            case "forced-open":
+                return None
+        return 0.0
+
+    def events(self) -> AsyncIterator[BreakerChanged]:
+        return self._events.read()
+
+    def switch(self, state: State) -> None:
+        """By hand. "forced-open" lets nothing through and "disabled" everything, until the next switch; "metrics-only" counts besides.
+        "closed" begins anew."""
+        if state not in get_args(State):
+            raise BadRequest(f"a breaker is {', '.join(get_args(State))}, not {state!r}")
+        with STATE_LOCK:
+            if (self._state, state) in IMPOSSIBLE:
+                raise BadRequest(f"a breaker that is {self._state} does not become {state}")
+            if state == "open":
+                self._open("was opened by hand", self._now())
+            else:
+                self._reason = f"was switched to {state} by hand"
+                self._change(state, self._reason)
+        self._report()
+
+    def call(self) -> "Call":
+        """The block of one call, `async with` or `with`. BreakerOpen if it is not to be made."""
+        return Call(self)
+
+    def __enter__(self) -> "Breaker":
+        self._blocks.begin(self._begin_call())
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._end_call(self._blocks.end(), error)
+
+    async def __aenter__(self) -> "Breaker":
+        self._blocks.begin(self._begin_call())
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._end_call(self._blocks.end(), error)
+
+    def _block(self) -> "Call":
+        return self.call()
+
+    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
+        """Counts a success without the lock and without a block object, because nearly every call takes this path."""
+        slow_ns, now = self._slow_ns, self._now
+
+        async def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
+            window = self._counting
+            if window is None:
+                with Call(self):
+                    return await function(*args, **kwargs)
+            began_ns = now() if slow_ns else 0
+            try:
+                result = await function(*args, **kwargs)
+            except BaseException as error:
+                self._end_call((window, began_ns), error)
+                raise
+            if slow_ns and now() - began_ns >= slow_ns:
+                self._end_call((window, began_ns), None)
+            elif isinstance(window, CallWindow):
+                window.made += 1
+            else:
+                window.add()
+            return result
+
+        return guarded
+
+    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+        def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
+            begun = self._begin_call()
+            try:
+                result = function(*args, **kwargs)
+            except BaseException as error:
+                self._end_call(begun, error)
+                raise
+            self._end_call(begun, None)
+            return result
+
+        return guarded
+
+    def _sync_blocks(self, function: Function) -> Callable[[], "Call"]:
+        return self.call
+
+    def _begin_call(self) -> Begun:
+        window = self._counting
+        if window is None:
+            try:
+                with STATE_LOCK:
+                    self._admit_trial()
+                    window = self._window
+            except BreakerOpen:
+                if observer is not None:
+                    observer.refused(self.name)
+                raise
+            finally:
+                self._report()
+        return window, self._now() if self._slow_ns else 0
+
+    def _admit_trial(self) -> None:
+        now = self._now()
+        if self._state == "half-open" and not self._free_trials and now >= self._until_ns:
+            self._open("did not answer in time when it was tried", self._until_ns)
+        if self._state == "open" and now >= self._until_ns:
+            self._change("half-open", "its time is over")
+        if self._state == "half-open" and self._free_trials:
+            self._free_trials -= 1
+            self._until_ns = now + round((self._half_open_for or self._open_s) * 1e9)
+        elif self._state not in LETTING_THROUGH:
+            raise self._refusal(now)
+
+    def _refusal(self, now: int) -> BreakerOpen:
+        if self._state == "forced-open":
+            return BreakerOpen(f"{self.name} {self._reason}")
+        if self._state == "half-open":
+            return BreakerOpen(f"{self.name} {self._reason}; it is being tried")
+        wait = (self._until_ns - now) / 1e9
+        return BreakerOpen(f"{self.name} {self._reason}; it is tried again in {round(wait, 1):g} s", retry_after=wait)
+
+    def _end_call(self, begun: Begun, error: BaseException | None) -> None:
+        window, began_ns = begun
+        if error is None and window is self._counting and not self._slow_ns:
+            window.add()
+            return
+        failed, slow = self._outcome(began_ns, error)
+        with STATE_LOCK:
+            self._record(window, error, failed=failed, slow=slow)
+        self._report()
+
+    def _outcome(self, began_ns: int, error: BaseException | None) -> tuple[bool | None, bool]:
+        """Whether the call failed (None if it does not count), and whether it was slow."""
+        if isinstance(error, GeneratorExit):  # The stream was delivering, and its consumer stopped reading at some unknown time.
+            return False, False
+        if issubclass(TimeoutError if is_timeout(error) else type(error), self._ignored):
+            return None, False
+        failed = has_failed(error, self._failures)
+        slow = self._slow_ns > 0 and self._now() - began_ns >= self._slow_ns
+        if failed is None and slow and isinstance(error, asyncio.CancelledError) and not was_never_sent(error):
+            return False, True
+        return failed, slow
+
+    def _record(self, window: Window, error: BaseException | None, *, failed: bool | None, slow: bool) -> None:
+        is_late = window is not self._window
+        if failed is None:
+            if self._state == "half-open" and not is_late:
+                self._free_trials += 1
+            return
+        if self._state == "disabled":
+            return
+        window.add(failed=failed, slow=slow)
+        if is_late:
+            return
+        if self._state == "half-open":
+            self._judge_trials(error)
+        elif self._state == "closed" and (failed or slow):
+            self._judge(error)
+
+    def _judge(self, error: BaseException | None) -> None:
+        calls, failed, slow = self._window.count()
+        if calls >= self._minimum and self._is_too_much(calls, failed, slow):
+            self._open(self._explain(error), self._now())
+
+    def _judge_trials(self, error: BaseException | None) -> None:
+        """As soon as those that have not ended cannot change it."""
+        ended, failed, slow = self._window.count()
+        missing = self._trials - ended
+        if self._is_too_much(self._trials, failed, slow):
+            self._open(self._explain(error), self._now())
+        elif not self._is_too_much(self._trials, failed + missing, slow + missing):
+            self._change("closed", "it works again")
+
+    def _is_too_much(self, calls: int, failed: int, slow: int) -> bool:
+        return failed / calls >= self._failure_rate or slow / calls >= self._slow_rate
+
+    def _explain(self, error: BaseException | None) -> str:
+        _, failed, slow = self._window.count()
+        if failed >= slow:
+            last = f" (last: {'TimeoutError' if is_timeout(error) else type(error).__name__})" if error is not None else ""
+            return f"failed {failed} of {self._window}{last}"
+        return f"took {self._slow_ns / 1e9:g} s or more in {slow} of {self._window}"
+
+    def _open(self, reason: str, since_ns: int) -> None:
+        self._open_count += 1
+        self._open_s = self._open_time(self._open_count)
+        self._until_ns = since_ns + round(self._open_s * 1e9)
+        self._reason = reason
+        self._change("open", reason)
+
+    def _open_time(self, count: int) -> float:
+        return max(OPEN_S_MIN, self._open_for(count) if callable(self._open_for) else self._open_for)
+
+    def _change(self, state: State, reason: str) -> None:
+        before = self._state
+        if state == "closed":
+            self._open_count = 0
+        self._begin(state)
+        self._free_trials = self._trials
+        if state == before:
+            return
+        event = BreakerChanged(self.name, before, state, reason)
+        self._events.tell(event)
+        self._unreported.append(event)
+
+    def _report(self) -> None:
+        for event in drained(self._unreported) if self._unreported else ():
+            level = logging.WARNING if event.after == "open" else logging.INFO
+            LOG.log(level, "breaker %s is %s: %s", self.name, event.after, event.reason)
+            if observer is not None:
+                observer.changed(self.name, event.after)
+
+
+class Call:
+    """One call under a breaker."""
+
+    __slots__ = ("_begun", "_breaker", "_failure")
+
+    def __init__(self, breaker: Breaker) -> None:
+        self._breaker = breaker
+        self._failure: Exception | None = None
+
+    def fail(self, error: Exception) -> None:
+        """The other side has failed though the block raises nothing: it answered with an error, such as HTTP 503."""
+        self._failure = error
+
+    def __enter__(self) -> "Call":
+        self._begun = self._breaker._begin_call()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        if error is None or isinstance(error, GeneratorExit):
+            error = self._failure or error
+        self._breaker._end_call(self._begun, error)
+
+    async def __aenter__(self) -> "Call":
+        return self.__enter__()
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.__exit__(kind, error, trace)

@@ -1,0 +1,138 @@
+"""A bulkhead limits the number of concurrent calls, so that one slow peer does not take all connections, tasks and memory.
+
+Invariant: whenever the state lock is free, a call waits only if every slot is taken. A new call therefore never overtakes a waiter.
+"""
+
+import asyncio
+import gc
+from collections import OrderedDict
+from dataclasses import dataclass
+from types import TracebackType
+
+from quorate.clock import boot_ns
+from quorate.errors import BadRequest
+from quorate.forks import call_in_forked_child
+from quorate.primitives.blocks import is_entered_by_generator
+from quorate.primitives.decorators import BlockProtection
+from quorate.primitives.errors import BulkheadFull
+from quorate.primitives.events import call_in_loop
+from quorate.primitives.resilience.timeouts import mark_never_sent
+from quorate.primitives.threads import STATE_LOCK
+
+COLLECTION_SHARE_MAX = 0.02
+"""The share of the time that all bulkheads and concurrency limiters together may spend in garbage collections."""
+CLOSING_TURN_COUNT = 3
+"""The turns of the event loop that asyncio needs to close a collected async generator: to schedule a task, to start it and to run it."""
+
+_collect_at_ns = 0
+
+
+def collect_abandoned_streams() -> bool:
+    """Runs the garbage collector if that is due, and returns whether it ran.
+
+    When a client disconnects, Starlette leaves the generator of its response suspended in a reference cycle. The generator holds its slot
+    until the next full collection, which a large process may not run for hours."""
+    global _collect_at_ns
+    began_ns = boot_ns()
+    if began_ns < _collect_at_ns or not gc.isenabled():
+        return False
+    gc.collect()
+    _collect_at_ns = began_ns + round((boot_ns() - began_ns) / COLLECTION_SHARE_MAX)
+    return True
+
+
+@dataclass(slots=True, eq=False)
+class Waiter:
+    """A call in the queue."""
+
+    woken: asyncio.Future[None]
+    has_slot: bool = False
+
+    def wake(self) -> None:
+        if not self.woken.done():
+            self.woken.set_result(None)
+
+
+class Bulkhead(BlockProtection):
+    """Admits `concurrency` calls at once, as a decorator, with `async with` or with `with`. Threads and event loops may share it.
+
+    Up to `queue` further calls (by default `concurrency`) wait in arrival order, and the others raise BulkheadFull. Synchronous callers
+    never wait: they raise BulkheadFull if no slot is free."""
+
+    def __init__(self, name: str = "", *, concurrency: int, queue: int | None = None) -> None:
+        if concurrency < 1 or (queue or 0) < 0:
+            raise BadRequest(f"concurrency must be at least 1 and queue at least 0, got {concurrency} and {queue}")
+        self.name = name
+        self._concurrency = concurrency
+        self._queue = concurrency if queue is None else queue
+        self._in_flight = 0
+        self._waiting: OrderedDict[Waiter, None] = OrderedDict()
+        self._has_streams = False
+        """True once a generator has entered."""
+        call_in_forked_child(self)
+
+    def __repr__(self) -> str:
+        return f"<Bulkhead {self.name} {self._in_flight} of {self._concurrency} calls, {len(self._waiting)} of {self._queue} wait>"
+
+    def __enter__(self) -> "Bulkhead":
+        if not self._has_streams:
+            self._has_streams |= is_entered_by_generator()
+        elif self._in_flight >= self._concurrency:
+            collect_abandoned_streams()
+        with STATE_LOCK:
+            if self._in_flight >= self._concurrency:
+                raise self._full()
+            self._in_flight += 1
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        with STATE_LOCK:
+            if self._in_flight:  # A block that began before a fork holds no slot in the child.
+                self._in_flight -= 1
+            if self._waiting:
+                self._admit_waiters()
+
+    async def __aenter__(self) -> "Bulkhead":
+        if not self._has_streams:
+            self._has_streams |= is_entered_by_generator()
+        elif self._in_flight >= self._concurrency and collect_abandoned_streams() and not self._queue:
+            for _ in range(CLOSING_TURN_COUNT):
+                await asyncio.sleep(0)
+        with STATE_LOCK:
+            if self._in_flight < self._concurrency:
+                self._in_flight += 1
+                return self
+            if len(self._waiting) >= self._queue:
+                raise self._full()
+            waiter = Waiter(asyncio.get_running_loop().create_future())
+            self._waiting[waiter] = None
+            self._admit_waiters()  # The allocations above may have run the garbage collector, and that may have freed a slot.
+        try:
+            await waiter.woken
+        except BaseException as error:  # The task was cancelled, or destroyed together with its event loop.
+            with STATE_LOCK:
+                self._waiting.pop(waiter, None)
+                if waiter.has_slot:
+                    self.__exit__(None, None, None)
+            mark_never_sent(error)
+            raise
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.__exit__(kind, error, trace)
+
+    def _admit_waiters(self) -> None:
+        while self._waiting and self._in_flight < self._concurrency:
+            self._in_flight += 1
+            waiter, _ = self._waiting.popitem(last=False)
+            waiter.has_slot = not waiter.woken.done() and call_in_loop(waiter.woken.get_loop(), waiter.wake)
+            if not waiter.has_slot:
+                self._in_flight -= 1
+
+    def _full(self) -> BulkheadFull:
+        return BulkheadFull(f"{self.name} has {self._in_flight} calls under way, and {len(self._waiting)} wait")
+
+    def _on_forked(self) -> None:
+        """The parent's calls never end in the child."""
+        self._in_flight = 0
+        self._waiting.clear()

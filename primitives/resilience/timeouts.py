@@ -1,0 +1,112 @@
+"""The timeouts of Guard and Service, and how the protections inside them tell such a timeout from any other cancellation.
+
+Invariant: a call that one of these timeouts ends is a failure for every circuit breaker, throttle, load balancer and concurrency limiter
+inside the timeout, although they see only a CancelledError.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from types import TracebackType
+
+from quorate.errors import BadRequest
+from quorate.primitives.blocks import BlockCancellation
+from quorate.primitives.decorators import BlockProtection, Function, name_of
+from quorate.primitives.errors import OWN_REFUSALS
+from quorate.timing import Timing, to_ms
+
+_innermost: ContextVar["TimedBlock | None"] = ContextVar("quorate_innermost_timeout", default=None)
+"""Lets child tasks find the timeout: TaskGroup and wait_for cancel them without passing the message on."""
+
+
+class Expired(str):
+    """The message of a timeout. Its type marks the CancelledError and the TimeoutError that carry it."""
+
+
+def is_timeout(error: BaseException | None) -> bool:
+    """Whether a timeout of a Guard or a Service ended the call, after the call was made."""
+    if not isinstance(error, asyncio.CancelledError | TimeoutError) or was_never_sent(error):
+        return False
+    if error.args and isinstance(error.args[0], Expired):
+        return True
+    block = _innermost.get() if isinstance(error, asyncio.CancelledError) else None
+    while block is not None:
+        if block.cancellation is not None and block.cancellation.is_unwinding:
+            return True
+        block = block.enclosing
+    return False
+
+
+def mark_never_sent(error: BaseException) -> None:
+    """Records that the error ended a call that was still queued in this process. Its `args` belong to whoever raised it."""
+    vars(error)["_quorate_never_sent"] = True
+
+
+def was_never_sent(error: BaseException) -> bool:
+    return "_quorate_never_sent" in vars(error)
+
+
+def has_failed(error: BaseException | None, failures: type[Exception] | tuple[type[Exception], ...]) -> bool | None:
+    """Whether a call that ended with `error` is a failure of the callee. None if the error says nothing about the callee."""
+    if error is None:
+        return False
+    if is_timeout(error):
+        return True
+    if not isinstance(error, Exception) or isinstance(error, OWN_REFUSALS) or was_never_sent(error):
+        return None
+    return isinstance(error, failures)
+
+
+class TimeLimit(BlockProtection):
+    """Cancels a call after `seconds` and raises TimeoutError."""
+
+    def __init__(self, what: str, seconds: float, timing: Timing) -> None:
+        self._timeout_ms = to_ms(seconds)
+        self._message = Expired(f"{what} took longer than {seconds:g} s")
+        self._timing = timing
+
+    def __repr__(self) -> str:
+        return f"<TimeLimit {self._timeout_ms / 1000:g} s>"
+
+    def _block(self) -> "TimedBlock":
+        return TimedBlock(self._timing, self._timeout_ms, self._message)
+
+    def _sync_blocks(self, function: Function) -> Callable[[], AbstractContextManager[object]]:
+        raise BadRequest(f"{name_of(function)} is no `async def`, so nothing can interrupt it: a timeout is not possible")
+
+
+class TimedBlock:
+    """One block under a timeout."""
+
+    def __init__(self, timing: Timing, timeout_ms: int, message: Expired) -> None:
+        self._timing = timing
+        self._timeout_ms = timeout_ms
+        self._message = message
+        self.cancellation: BlockCancellation | None = None
+        """Set while the block is open."""
+        self.enclosing: TimedBlock | None = None
+
+    async def __aenter__(self) -> None:
+        cancellation = self.cancellation = BlockCancellation()
+        self._timer = self._timing.call_later(self._timeout_ms, lambda: cancellation.interrupt(self._message))
+        self.enclosing = _innermost.get()
+        # A generator that ended in another task has left its block in this context.
+        while self.enclosing is not None and self.enclosing.cancellation is None:
+            self.enclosing = self.enclosing.enclosing
+        _innermost.set(self)
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        cancellation, self.cancellation = self.cancellation, None
+        assert cancellation is not None, "the block is open"
+        self._timer.cancel()
+        if _innermost.get() is self:
+            _innermost.set(self.enclosing)
+        if cancellation.end(error) and error is not None:
+            raise self._expired(error) from None
+
+    def _expired(self, cancellation: BaseException) -> TimeoutError:
+        error = TimeoutError(self._message)
+        if was_never_sent(cancellation):
+            mark_never_sent(error)
+        return error

@@ -1,0 +1,264 @@
+"""The part of a core that does not depend on who moves the entries: elections, requests, snapshots, the turn.
+
+Raft and KRaft build on it; what they write themselves is how entries, and the word that somebody leads, come to the followers.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Generic
+
+from quorate.protocols.core import Effects, Entry, Message, NodeId, Reason, Snapshot, Status, Token
+from quorate.protocols.shared.leader_based import LeaderBasedCore
+from quorate.protocols.shared.membership import LogMembership
+from quorate.protocols.shared.outcomes import Outcomes, take_removed
+from quorate.protocols.shared.quorum import reached
+from quorate.protocols.shared.reads import ReadIndex, ReadIndexReply, Reads, Rounds
+from quorate.protocols.shared.snapshots import Snapshots
+from quorate.protocols.shared.state import check_term
+from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, Vote, VoteReply
+from quorate.protocols.shared.voting.commit_tracker import CommitTracker
+from quorate.protocols.shared.voting.election import Elections
+from quorate.protocols.shared.voting.handover import Handover
+from quorate.protocols.shared.voting.roles import Candidate, Follower, Leader, Peer, PreCandidate
+from quorate.protocols.shared.voting.state import TermState
+from quorate.protocols.shared.voting.succession import Succession
+
+
+class Leading(Rounds[Leader[Peer]], Generic[Peer]):
+    """An engine's leader at work: how it brings entries to its followers."""
+
+    def __init__(self, commits: CommitTracker[Peer]) -> None:
+        self.commits = commits
+
+    def has_lease(self, me: Leader[Peer]) -> bool:
+        return self.commits.has_lease(me)
+
+    def count_rounds(self, me: Leader[Peer]) -> None:
+        self.commits.count_rounds(me)
+
+    @abstractmethod
+    def replicate(self, me: Leader[Peer], batch: list[Entry], packed: bytes) -> None:
+        """The turn's messages. `batch` is what the log is about to be given, `packed` its bytes."""
+
+    @abstractmethod
+    def dismiss(self, me: Leader[Peer], name: NodeId, peer: Peer) -> None:
+        """The peer's removal is committed: the last message to it."""
+
+    @abstractmethod
+    def resign(self, me: Leader[Peer]) -> None:
+        """Our own removal is committed: let one of the voters take over without waiting for a timeout (3.10, 4.2.2)."""
+
+    @abstractmethod
+    def on_unreachable(self, me: Leader[Peer], peer_name: NodeId) -> None:
+        """The connection to that peer broke."""
+
+    @abstractmethod
+    def on_transferred(self, me: Leader[Peer], to: NodeId, index: int, *, ok: bool) -> None:
+        """The transfer of the snapshot that ends at `index` is over."""
+
+
+class Following(ABC):
+    """An engine's follower at work: how it takes in entries."""
+
+    @abstractmethod
+    def flush(self) -> None:
+        """The turn's message to the leader."""
+
+    @abstractmethod
+    def installed(self) -> None:
+        """A snapshot was taken in, or refused because it came late."""
+
+
+class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
+    """One node; its engine says how it leads and how it follows."""
+
+    from_leader: tuple[type[Message], ...]
+    """What only the leader of its term says."""
+
+    def __init__(
+        self,
+        state: TermState[Peer],
+        commits: CommitTracker[Peer],
+        snapshots: Snapshots,
+        handover: Handover[Peer],
+        leading: Leading[Peer],
+        following: Following,
+        follower: Callable[[NodeId | None], Follower],
+    ) -> None:
+        """`follower` makes the engine's follower of a leader, or of nobody."""
+        self.state: TermState[Peer] = state
+        self.commits = commits
+        self.snapshots = snapshots
+        self.handover: Handover[Peer] = handover
+        self.leading = leading
+        self.following = following
+        self.elections = Elections(state)
+        self.reads = Reads(state, leading)
+        self.membership = LogMembership(state, commits)
+        self.succession = Succession(state, self.elections, commits, handover, self.reads, follower)
+        self.outcomes = Outcomes(state, self.membership, snapshots)
+
+    @property
+    def status(self) -> Status:
+        return self.state.status
+
+    # Elections and reads
+
+    def hear(self, sender: NodeId, message: Message) -> None:
+        """A message that every engine with terms knows."""
+        state = self.state
+        match message:
+            case ReadIndex():
+                self.reads.on_read_index(sender, message)
+            case ReadIndexReply():
+                self.reads.on_read_index_reply(message)
+            case Vote():
+                self._on_vote(sender, message)
+            case VoteReply():
+                if self.is_of_our_term(sender, message.term, message) and isinstance(state.role, Candidate):
+                    self.elections.count(state.role, sender, granted=message.granted)
+                    self.succession.on_votes(state.role)
+            case PreVote():
+                if self.elections.on_pre_vote(sender, message):
+                    self.succession.stand_back()
+            case PreVoteReply():
+                if message.asked == state.term and isinstance(state.role, PreCandidate):
+                    self.succession.on_pre_vote_reply(state.role, sender, message)
+                else:
+                    self.is_of_our_term(sender, message.term, message)
+            case _:
+                state.note("message_unknown", sender=sender, type=type(message).__name__)
+
+    def _on_vote(self, sender: NodeId, message: Vote) -> None:
+        state = self.state
+        if message.term > state.term and self.elections.ignores(message):
+            return
+        voted = self.is_of_our_term(sender, message.term, message) and self.elections.on_vote(sender, message)
+        if voted and isinstance(state.role, PreCandidate):
+            self.succession.become_follower(state.term, None)
+
+    def is_of_our_term(self, sender: NodeId, term: int, message: Message) -> bool:
+        """Follow a higher term. Tell of ours whoever speaks in a lower one: a leader would else be kept waiting for ever by pre-vote."""
+        state = self.state
+        if term > state.term:
+            check_term(term, state.term)
+            self.succession.become_follower(term, sender if isinstance(message, self.from_leader) else None)
+        elif state.rules.is_stale(term, state.term):
+            if isinstance(message, Vote):
+                state.send_after_sync(sender, VoteReply(state.term, False))
+            else:
+                self.tell_term(sender, message)
+            return False
+        return True
+
+    @abstractmethod
+    def tell_term(self, sender: NodeId, message: Message) -> None:
+        """This message is of a lower term: let its sender know of ours, if it must."""
+
+    def unreachable(self, peer: NodeId) -> None:
+        role, following = self.state.role, self.state.following
+        if isinstance(role, Leader):
+            self.leading.on_unreachable(role, peer)
+        elif following is not None and following.leader == peer:
+            self.elections.leader_lost()
+
+    def synced(self, serial: int) -> None:
+        self.succession.on_synced(serial)
+
+    # Proposals
+
+    def propose(self, data: bytes, token: Token) -> None:
+        state = self.state
+        me = state.role
+        if me.__class__ is not Leader or self.handover.running is not None:
+            state.refuse(token, Reason.NOT_LEADER, None if me.__class__ is Leader else state.leader)
+            return
+        assert isinstance(me, Leader)
+        state.take_in(me, state.term, data, token)
+
+    # Snapshots
+
+    def compact(self, snapshot: Snapshot) -> None:
+        self.snapshots.compact(snapshot)
+
+    def received(self, sender: NodeId, snapshot: Snapshot) -> None:
+        state = self.state
+        if snapshot.term > state.term:
+            # Begun for a node that has lost its disk since: a log is never ahead of the term that is durable with it.
+            self.succession.become_follower(snapshot.term, None)
+        if isinstance(state.role, Leader):
+            return  # a leader lacks nothing
+        if state.rules.may_install(snapshot.index, state.commit):
+            self.snapshots.install(snapshot)
+        self.following.installed()
+
+    def transferred(self, to: NodeId, snapshot: Snapshot, ok: bool) -> None:
+        if isinstance(self.state.role, Leader):
+            self.leading.on_transferred(self.state.role, to, snapshot.index, ok=ok)
+
+    # The end of a turn: everything that arrived in it shares one batch in the log and one message per follower
+
+    def take(self) -> Effects | None:
+        role = self.state.role
+        if isinstance(role, Leader):
+            if self._lead(role):
+                self.state.note("removed")
+                self.succession.become_follower(self.state.term, None)
+        else:
+            self._follow()
+        return self.state.close()
+
+    def _lead(self, me: Leader[Peer]) -> bool:
+        """Whether this leader's removal is committed: it led until now."""
+        state = self.state
+        self.commits.count_commits(me)
+        removed = self.outcomes.report()
+        if len(me.peers) >= len(state.configurations[-1].members):
+            for name, peer in take_removed(state, me.peers):
+                self.leading.dismiss(me, name, peer)
+        if removed:
+            self.leading.resign(me)
+        elif self.handover.running is not None:
+            self.handover.advance(me)
+        else:
+            self.membership.promote_caught_up(me)
+        self.reads.serve(me)
+        state.write_own(me)
+        self.leading.replicate(me, state.out.entries, state.out.packed)
+        return removed
+
+    def _follow(self) -> None:
+        """Everybody else's turn."""
+        state = self.state
+        if state.following is not None:
+            self.following.flush()
+            self.reads.ask()
+        self.outcomes.report()
+        state.write_received(self.snapshots.blobs)
+
+    # How long this node may be left alone, so that whoever hosts a thousand idle groups need not tick each of them a hundred times a second
+
+    def idle_ticks(self) -> int:
+        """The first tick that may do something if nothing arrives before it, but for what the engine's leader does for its peers. Never
+        later than the tick at which a node that is ticked all along would act; sooner does no harm."""
+        state, elections = self.state, self.elections
+        if elections.promises.fresh or self.reads.waiting_count or self.handover.running is not None:
+            return 1
+        role = state.role
+        if isinstance(role, Leader):
+            return max(1, min(role.heartbeat_at - state.now, self._quorum_ticks(role)))
+        return max(1, elections.timeout - (state.timer - elections.since))
+
+    def _quorum_ticks(self, me: Leader[Peer]) -> int:
+        """Until check-quorum would end this leadership. A learner that is to vote is looked at with every tick."""
+        state = self.state
+        timer, peers = state.timer, me.peers
+        heard: list[int] = []
+        for member in state.configuration.members:
+            if member.voter:
+                heard.append(timer if member.name == state.node else peers[member.name].heard)
+            elif member.promote:
+                return 1
+        if not heard:
+            return 1
+        return state.options.election_ticks - (timer - reached(heard))

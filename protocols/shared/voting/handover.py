@@ -1,0 +1,37 @@
+"""Leadership transfer between terms: bring the target up to date, drop the lease, dismiss it (TimeoutNow, or EndQuorumEpoch in KRaft)."""
+
+from collections.abc import Callable
+from typing import Generic
+
+from quorate.protocols.core import NodeId
+from quorate.protocols.shared.handover import LeadershipTransfer
+from quorate.protocols.shared.voting.roles import Leader, Peer
+from quorate.protocols.shared.voting.state import TermState
+
+
+class Handover(LeadershipTransfer, Generic[Peer]):
+    """How the target comes to lead."""
+
+    def __init__(self, state: TermState[Peer], send: Callable[[NodeId], None]) -> None:
+        super().__init__(state)
+        self.state: TermState[Peer] = state
+        self.send = send
+        """Tells a voter to start an election at once."""
+
+    def advance(self, me: Leader[Peer]) -> None:
+        """Once a turn: the target is told when it holds the whole log; again with each heartbeat interval."""
+        running, state = self.running, self.state
+        if running is None:
+            return
+        peer = me.peers.get(running.to)
+        if peer is None or peer.match < state.log.last:
+            return
+        if running.told is None or state.timer - running.told >= state.options.heartbeat_ticks:
+            running.told = state.timer
+            self.dismiss(me, running.to)
+
+    def dismiss(self, me: Leader[Peer], to: NodeId) -> None:
+        """Let `to` start an election now, which no promise to our lease will delay: so there is no lease any more."""
+        if self.state.rules.drops_lease_before_hand_over():
+            me.lease_forfeited = True
+        self.send(to)

@@ -1,0 +1,1 @@
+"""Classic algorithms in their published form, for reading and comparison. No node runs them."""

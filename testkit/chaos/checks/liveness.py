@@ -1,0 +1,125 @@
+"""Checks that the service answered when it had to: the unavailability caused by each fault, and periods in which the service should have
+worked and did not.
+
+Liveness is asserted only while a majority of healthy nodes reach one another and clients reach them. The deadline counts from the beginning
+of that state, and a fault that leaves such a majority does not restart it: frequent faults excuse no service that never answers."""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import combinations, islice, pairwise
+
+from quorate.testkit.chaos.record import CLIENT, FaultBand, Gap, Span
+from quorate.testkit.chaos.workloads.meter import MeasuredOperation
+from quorate.testkit.checkers.histories.history import Outcome
+
+Stretch = tuple[float, float]
+"""From, to: ms since the run's start."""
+
+
+def has_sound_majority(nodes: Sequence[str], faulty: Iterable[str], impaired: Iterable[str]) -> bool:
+    """Whether a majority of the nodes is not faulty and has no impaired link among its members."""
+    sound = [name for name in nodes if name not in set(faulty)]
+    cut = {frozenset(link.split(">")) for link in impaired}
+    return any(not any(frozenset(pair) in cut for pair in combinations(chosen, 2)) for chosen in combinations(sound, len(nodes) // 2 + 1))
+
+
+def stretches(nodes: Sequence[str], bands: Sequence[FaultBand], within: Stretch) -> Iterator[tuple[Stretch, bool, bool]]:
+    """The period `within`, split at every beginning and end of a fault: (from, to), whether a fault is active, whether a majority is
+    healthy and reachable."""
+    start, end = within
+    ends = {band.id: end if band.end_ms is None else band.end_ms for band in bands}
+    edges = sorted({start, end} | {edge for band in bands for edge in (band.start_ms, ends[band.id]) if start < edge < end})
+    for low, high in pairwise(edges):
+        active = [band for band in bands if band.start_ms <= low and ends[band.id] >= high]
+        faulty = [name for band in active for name in band.nodes]
+        impaired = [link for band in active for link in band.links]
+        is_asked = not any(CLIENT in link.split(">") for link in impaired)
+        yield (low, high), bool(active), is_asked and has_sound_majority(nodes, faulty, impaired)
+
+
+def sound(nodes: Sequence[str], bands: Sequence[FaultBand], within: Stretch) -> list[Stretch]:
+    """All periods in which a majority was healthy; adjacent ones are joined."""
+    found: list[Stretch] = []
+    for (low, high), _, is_sound in stretches(nodes, bands, within):
+        if is_sound and found and found[-1][1] == low:
+            found[-1] = (found[-1][0], high)
+        elif is_sound:
+            found.append((low, high))
+    return found
+
+
+def asserted(nodes: Sequence[str], bands: Sequence[FaultBand], phases: Mapping[str, Stretch]) -> list[Stretch]:
+    """When writes had to be acknowledged: while there was load, from the first on through the faults as long as a majority was sound, and
+    all the time after the healing."""
+    nothing = (0.0, 0.0)
+    before, faults, after = (phases.get(name, nothing) for name in ("before", "faults", "after"))
+    return [*sound(nodes, bands, (before[0], max(before[1], faults[1]))), after]
+
+
+def trying(nodes: Sequence[str], bands: Sequence[FaultBand], severing: Collection[str], within: Stretch) -> list[Stretch]:
+    """The time in which a fault was on and a majority could answer, if perhaps slowly: of links, only the faults named by `severing` keep
+    everything back. Otherwise nothing would be required while frames are late, lost or damaged on all links."""
+    passing = [band if band.id in severing else replace(band, links=()) for band in bands]
+    return [stretch for stretch, is_faulty, is_sound in stretches(nodes, passing, within) if is_faulty and is_sound]
+
+
+def single(nodes: Sequence[str], bands: Sequence[FaultBand], costs: Sequence[Gap], within: Stretch) -> set[str]:
+    """The ids of the faults that left a sound majority, and that no other fault overlapped before the service had recovered."""
+    until = {gap.fault: gap.heal_to_first_success_ms or 0.0 for gap in costs}
+    spans = {band.id: (band.start_ms, (within[1] if band.end_ms is None else band.end_ms) + until.get(band.id, 0.0)) for band in bands}
+    unsound = [stretch for stretch, _, is_sound in stretches(nodes, bands, within) if not is_sound]
+    others = {id: [*unsound, *(span for other, span in spans.items() if other != id)] for id in spans}
+    return {id for id, (start, end) in spans.items() if not any(low < end and high > start for low, high in others[id])}
+
+
+def stalls(asked_ms: Sequence[float], acknowledged_ms: Sequence[float], expecting: Iterable[Stretch], deadline_ms: float) -> list[Stretch]:
+    """The stretches, each within one of `expecting`, without an acknowledged write for longer than the deadline. They begin with the first
+    request for a write: idle clients do not count. Both series of times are sorted."""
+    found: list[Stretch] = []
+    for low, high in expecting:
+        times = acknowledged_ms[bisect_left(acknowledged_ms, low) : bisect_right(acknowledged_ms, high)]
+        for one, other in pairwise([low, *times, high]):
+            since = next(islice(asked_ms, bisect_left(asked_ms, one), None), other)
+            if other - since > deadline_ms:
+                found.append((since, other))
+    return found
+
+
+def gaps(
+    bands: Sequence[FaultBand], seen: Sequence[MeasuredOperation], timelines: Mapping[str, Sequence[Span]], end_ms: float
+) -> tuple[Gap, ...]:
+    """The unavailability caused by each fault. `seen` is in the order of returns. `end_ms`: when the load during the faults stopped; for a
+    fault that lasted longer, the unavailability is known until then, and the recovery time is not."""
+    answered = [each for each in seen if each.outcome is Outcome.OK]
+    answers = [each.returned_ms for each in answered]
+    errors = [each.returned_ms for each in seen if each.outcome is not Outcome.OK]
+    leading = sorted((span.start_ms, span.term) for spans in timelines.values() for span in spans if span.state == "leader")
+    found = []
+    for band in bands:
+        healed = band.end_ms if band.end_ms is not None else end_ms
+        start, end = band.start_ms, min(healed, end_ms)
+        first_error = _first(errors, start, end)
+        later = islice(answered, bisect_left(answers, end), None)
+        success = next((each.returned_ms for each in later if end <= each.called_ms < end_ms), None)
+        back = end_ms if success is None else success
+        times = answers[bisect_left(answers, start) : bisect_right(answers, back)]
+        silent = max((other - one for one, other in pairwise([start, *times, back])), default=0.0)
+        elected = _elected(leading, start, max(back, healed))
+        found.append(Gap(band.id, _since(start, first_error), _since(end, success), _since(start, elected), round(silent, 1)))
+    return tuple(found)
+
+
+def _first(times: Sequence[float], start: float, end: float) -> float | None:
+    at = bisect_left(times, start)
+    return times[at] if at < len(times) and times[at] <= end else None
+
+
+def _since(start: float, time: float | None) -> float | None:
+    return None if time is None else round(time - start, 1)
+
+
+def _elected(leading: Sequence[tuple[float, int]], start: float, end: float) -> float | None:
+    """When a leader of a higher term than any before the fault was seen."""
+    before = max((term for at, term in leading if at <= start), default=0)
+    return next((at for at, term in leading if start < at <= end and term > before), None)

@@ -1,0 +1,46 @@
+"""Checks that nodes that were down or cut off caught up by another's snapshot, which a scenario may expect (`expect: {snapshots: true}`).
+
+The evidence is the node's own log: it contains RESTORED when the node has restored a snapshot that it received, not one that it took itself
+or loaded at its start. Every absence of a node is checked separately: an earlier snapshot proves nothing."""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from math import inf
+from pathlib import Path
+
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.testkit.chaos.record import FaultBand, Ms
+
+RESTORED = "snapshot restored"
+
+
+def restored_ms(log: Path, began: datetime) -> list[Ms]:
+    """When the node with this log restored received snapshots, in ms since `began`; nothing if there is no log."""
+    try:
+        with log.open(encoding="utf-8", errors="replace") as lines:
+            times = [_time(line) for line in lines if RESTORED in line]
+    except OSError:
+        return []
+    return [(at - began).total_seconds() * 1_000 for at in times if at is not None and at >= began]
+
+
+def _time(line: str) -> datetime | None:
+    try:
+        fields = json.loads(line)
+    except ValueError:
+        return None  # an incomplete line: the node was killed while it wrote
+    if (fields.get("event"), fields.get("group")) != (RESTORED, DEFAULT_GROUP):
+        return None
+    return datetime.fromisoformat(fields["timestamp"])
+
+
+def missing(bands: Sequence[FaultBand], restored: Mapping[str, Sequence[Ms]]) -> Iterator[str]:
+    """A sentence for each node that restored no snapshot between a fault that hit it and the next fault of the same node."""
+    hits = [(band, name) for band in bands for name in band.nodes]
+    if not hits:
+        yield "No fault took a node away that a snapshot could have reached afterwards."
+    for band, name in hits:
+        until_ms = min((other.start_ms for other, hit in hits if hit == name and other.start_ms > band.start_ms), default=inf)
+        if not any(band.start_ms <= at_ms < until_ms for at_ms in restored.get(name, ())):
+            yield f"No snapshot reached {name} after `{band.text}`, so the run does not show that it can catch up by one."

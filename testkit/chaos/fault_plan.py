@@ -1,0 +1,174 @@
+"""The faults of a run as they are carried out: begins and ends each at its time, and records its effect as a band.
+
+The rules:
+- A fault of a node lasts until the node is ready again: a node that is still starting is not healthy.
+- Faults that follow one another in the plan never overlap: on a slow machine the later one waits for the end of the earlier.
+- A fault that lasts to the end of the plan is not ended here: the load stops before it does, and healing everything ends it.
+- It is never skipped, and neither is a step of the scenario: if they had to wait, the plan ends later. Random faults and repetitions of
+  steps are skipped when their time is over, and reported.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from quorate.errors import QuorateError
+from quorate.testkit.chaos.faults.injection import Injection
+from quorate.testkit.chaos.faults.kinds import Fault, blocks_links
+from quorate.testkit.chaos.record import FaultBand
+from quorate.testkit.chaos.schedule import PlannedFault
+
+TTL_SPARE_S = 60.0
+"""If the run dies, its faults last this much longer; then the proxy and the nodes end them by themselves."""
+END_S = 30.0
+"""How long to retry the end of a fault: a lost disk is replaced only while the others form a quorum, and another fault may have hit
+them."""
+RETRY_S = 0.5
+READY_S = 20.0
+"""A Python process on a busy machine, and a log to read; while another fault leaves no majority, no node becomes ready."""
+
+
+EXACT_S = 0.002
+"""Plans are rounded to a millisecond."""
+
+
+class Acting(Protocol):
+    """What is needed of FaultInjector."""
+
+    async def begin(self, fault: Fault, *, ttl_s: float, seed: int) -> Injection: ...
+
+    async def end(self, injection: Injection) -> Injection: ...
+
+    async def take_over(self, injection: Injection) -> None: ...
+
+
+class Watching(Protocol):
+    """What is needed of an Observer."""
+
+    async def wait_ready(self, name: str, within_s: float) -> None: ...
+
+
+class FaultPlan:
+    """Carries out a plan, and records its bands."""
+
+    def __init__(
+        self,
+        injector: Acting,
+        observer: Watching,
+        names: tuple[str, ...],
+        now_ms: Callable[[], float],
+        report_progress: Callable[[str], None],
+    ) -> None:
+        self._injector = injector
+        self._names = names
+        self._observer = observer
+        self._now_ms = now_ms
+        self._report_progress = report_progress
+        self._begun: dict[int, tuple[PlannedFault, Injection, float]] = {}
+        self._bands: dict[int, FaultBand] = {}
+        self.troubles: list[str] = []
+        """Sentences about faults that could not be begun or ended."""
+        self.left_out: list[str] = []
+        """Sentences about optional faults that were skipped: because it was too late, or because a random fault was impossible at its time,
+        without a leader for instance."""
+        self.drawn: set[str] = set()
+        """The ids of bands that the seed chose."""
+        self.severing: set[str] = set()
+        """The ids of bands on whose links nothing got through."""
+        self.idle: set[str] = set()
+        """The ids of bands that had no effect, or whose mix has a part without effect."""
+
+    async def carry_out(self, plan: Sequence[PlannedFault], duration_s: float) -> None:
+        """Run the plan from now on, for this duration."""
+        until_s = asyncio.get_running_loop().time() + duration_s
+        done = {planned.number: asyncio.Event() for planned in plan}
+        async with asyncio.TaskGroup() as tasks:
+            for planned in plan:
+                before = [done[other.number] for other in plan if other.until_s <= planned.at_s]
+                tasks.create_task(self._one(planned, until_s - duration_s, until_s, before, done[planned.number]))
+            await _until(until_s)
+
+    async def _one(
+        self, planned: PlannedFault, began_s: float, until_s: float, before: Sequence[asyncio.Event], done: asyncio.Event
+    ) -> None:
+        await _until(began_s + planned.at_s)
+        for other in before:
+            await other.wait()
+        is_last = began_s + planned.until_s > until_s - EXACT_S
+        has_time = asyncio.get_running_loop().time() < until_s
+        if not (planned.is_needed or is_last or has_time):
+            self.left_out.append(f"`{planned.text}` was planned for {planned.at_s:g} s, and earlier faults took until the end.")
+        elif await self._begin(planned):
+            await asyncio.sleep(planned.for_s)
+            if not is_last:
+                await self._end(planned.number)
+        done.set()
+
+    async def _begin(self, planned: PlannedFault) -> bool:
+        start_ms = self._now_ms()
+        try:
+            injection = await self._injector.begin(planned.fault, ttl_s=planned.for_s + TTL_SPARE_S, seed=planned.seed)
+        except QuorateError as error:
+            self._report_progress(f"{planned.text}: {error.message}")
+            if not error.definite:
+                self._note_attempt(planned, start_ms)
+            (self.left_out if planned.drawn else self.troubles).append(f"`{planned.text}` could not begin: {error.message}.")
+            return False
+        self._begun[planned.number] = planned, injection, start_ms
+        self._report_progress(f"{injection.text}, for {planned.for_s:g} s")
+        return True
+
+    def _note_attempt(self, planned: PlannedFault, start_ms: float) -> None:
+        """It may have had an effect before it was undone, on unknown nodes: until now no node counts as healthy."""
+        if planned.drawn:
+            self.drawn.add(str(planned.number))
+        text = f"{planned.text}, which failed half-way"
+        self._bands[planned.number] = FaultBand(
+            str(planned.number), planned.fault.verb, text, self._names, (), start_ms, self._now_ms(), {"attempts": 1}
+        )
+
+    async def _end(self, number: int) -> None:
+        planned, injection, _ = self._begun[number]
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + END_S
+        while True:
+            try:
+                await self._injector.end(injection)
+                break
+            except QuorateError as error:
+                if loop.time() >= until_s:
+                    self.troubles.append(f"`{planned.text}` could not be ended: {error.message}.")
+                    return
+            await asyncio.sleep(RETRY_S)
+            await self._injector.take_over(injection)
+        for name in injection.nodes:
+            await self._observer.wait_ready(name, READY_S)
+        self._close(number)
+
+    def _close(self, number: int) -> None:
+        planned, injection, start_ms = self._begun.pop(number)
+        if planned.drawn:
+            self.drawn.add(str(number))
+        if injection.links and blocks_links(planned.fault):
+            self.severing.add(str(number))
+        if injection.had_no_effect:
+            self.idle.add(str(number))
+        nodes = () if injection.links else injection.nodes
+        touched = dict(injection.touched)
+        self._bands[number] = FaultBand(
+            str(number), planned.fault.verb, injection.text, nodes, injection.links, start_ms, self._now_ms(), touched
+        )
+
+    def close(self) -> None:
+        """Everything is healed: close the bands that were still open."""
+        for number in list(self._begun):
+            self._close(number)
+
+    @property
+    def bands(self) -> tuple[FaultBand, ...]:
+        """In the order of the plan."""
+        return tuple(self._bands[number] for number in sorted(self._bands))
+
+
+async def _until(at_s: float) -> None:
+    await asyncio.sleep(at_s - asyncio.get_running_loop().time())

@@ -1,0 +1,1 @@
+"""The faults of a live cluster: their syntax, their injection and their repair."""

@@ -1,0 +1,216 @@
+"""Membership changes as faults, and lost disks, after which a member is replaced.
+
+A disk is lost only while the other nodes are a quorum without it, because nothing restores what a majority lost (the simulator has the same
+rule). A damaged disk is set aside, never deleted; one that is to be wiped is deleted. A membership change is made in every group, in the
+default one last, because that decides which nodes belong to the cluster.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from itertools import count
+from random import Random
+
+from quorate.cluster.client import Client, connect
+from quorate.cluster.local import LocalCluster
+from quorate.cluster.local.logs import readable, tail
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
+from quorate.protocols.core import PromoteByHand as Promotion
+from quorate.testkit.chaos.faults.devices import flip_bit
+from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
+from quorate.testkit.chaos.faults.kinds import FlipBit, Learner, PromoteByHand, Remove, Transfer, WipeDisk
+from quorate.testkit.chaos.faults.units import NotAFault
+
+CHANGE_S = 30.0
+"""A membership change waits for a majority, a promotion for the learner to catch up."""
+REQUEST_S = 5.0
+RETRY_S = 0.2
+REFUSE_S = 20.0
+"""A node reads its log before it can refuse to run with it."""
+REFUSED = "quorate member replace"
+"""In the last lines of the log of a node that refuses its disk."""
+LAST_LINES = 3
+
+
+class MemberInjector(Injector):
+    def __init__(self, cluster: LocalCluster) -> None:
+        self._cluster = cluster
+
+    async def begin(self, injection: Injection) -> None:
+        match injection.fault:
+            case Transfer():
+                async with self._client() as client:
+                    await client.transfer_leadership(to=injection.nodes[0] if injection.nodes else "")
+                    status = await client.status()
+                injection.nodes = (status.groups[DEFAULT_GROUP].leader,)
+                injection.add("leaderships handed over", 1)
+            case PromoteByHand():
+                await self._promote_by_hand(injection)
+            case Remove() | Learner():
+                await self._remove(injection, is_learner=isinstance(injection.fault, Learner))
+            case WipeDisk() | FlipBit():
+                await self._lose_disks(injection)
+
+    async def _promote_by_hand(self, injection: Injection) -> None:
+        async with self._client() as client:
+            for name in injection.nodes:
+                *others, default = await self._groups(client)
+                for group in others:
+                    try:
+                        await group.reconfigure(Promotion(name), timeout=CHANGE_S)
+                    except ChangeRefused as error:  # a group in which nothing was ever written: the others still need their primary
+                        injection.notes.append(f"{name} is not the primary of every group: {error.message}")
+                await default.reconfigure(Promotion(name), timeout=CHANGE_S)
+                injection.add("primaries made by hand", 1)
+
+    async def _remove(self, injection: Injection, *, is_learner: bool) -> None:
+        async with self._client() as client:
+            for name in injection.nodes:
+                if name not in {member.name for member in await client.members()}:
+                    raise ChangeRefused(f"{name} is not a member, so it cannot be removed; `quorate chaos heal` adds it again")
+                injection.restore.append(name)
+                for group in await self._groups(client):
+                    if name in {member.name for member in await group.members()}:
+                        await group.remove_member(name)
+                    if is_learner:
+                        await self._add(group, name, promote=False)
+                injection.add("members changed", 1)
+
+    async def _lose_disks(self, injection: Injection) -> None:
+        await self._check_quorum_without(injection.nodes)
+        for name in injection.nodes:
+            injection.restore.append(name)
+            await finish_in_thread(self._cluster.kill, name)
+            if isinstance(injection.fault, WipeDisk):
+                await finish_in_thread(self._cluster.wipe, name)
+                injection.add("disks lost", 1)
+                await finish_in_thread(self._cluster.start, name)
+            else:
+                await self._flip_bit(injection, name)
+
+    async def _flip_bit(self, injection: Injection, name: str) -> None:
+        where = await finish_in_thread(flip_bit, self._cluster.data_path(name), Random(injection.seed))
+        injection.add("bits flipped", 1)
+        injection.notes.append(f"{name}: a bit of {where}")
+        await finish_in_thread(self._cluster.start, name)
+        if not await self._refuses_to_run(name):
+            injection.notes.append(f"{name} runs although its log is damaged")
+            return
+        last = " ".join(readable(name, line) for line in tail(self._cluster.log_path(name), 1))
+        injection.notes.append(f"{name} refuses to start: {last}")
+
+    async def _refuses_to_run(self, name: str) -> bool:
+        """Whether a node that was just started exits, and does not become ready."""
+        deadline = time.monotonic() + REFUSE_S
+        while self._cluster.is_running(name):
+            status = (await finish_in_thread(self._cluster.statuses))[name]
+            if (status is not None and status.ready) or time.monotonic() >= deadline:
+                return False
+            await asyncio.sleep(RETRY_S)
+        return True
+
+    async def end(self, injection: Injection) -> None:
+        for name in injection.restore:
+            match injection.fault:
+                case Remove() | WipeDisk():
+                    await self.make_member(name)
+                case FlipBit():
+                    # If `begin` was cut short, the node was not started with the damaged log yet, and has to refuse it first.
+                    if not await self.start(name) and await self._refuses_to_run(name):
+                        await self.start(name)
+                case Learner():
+                    # If `begin` was cut short, the node may be removed and not added yet.
+                    await self.make_member(name)
+                    await self.make_voter(name)
+
+    async def start(self, name: str) -> bool:
+        """Start a node that does not run. If it refuses its disk, replace the member, with an empty disk; whether that was so."""
+        if self._cluster.is_running(name):
+            return False
+        if not any(REFUSED in line for line in tail(self._cluster.log_path(name), LAST_LINES)):
+            await finish_in_thread(self._cluster.start, name)
+            return False
+        await self._check_quorum_without((name,))
+        await finish_in_thread(self._set_disk_aside, name)
+        await self.make_member(name)
+        return True
+
+    async def make_member(self, name: str) -> None:
+        """With the disk that the node has now. It votes as soon as it has caught up."""
+        await finish_in_thread(self._cluster.start, name)
+        await self._in_every_group(lambda group: self._add_or_replace(group, name))
+
+    async def _add_or_replace(self, group: Client, name: str) -> None:
+        members = {member.name: member for member in await group.members()}
+        identity = await group.identity(self._cluster.client_address(name))
+        if name not in members:
+            await self._add(group, name, promote=True)
+        elif members[name].storage != identity.storage:
+            await group.replace_member(name)
+
+    async def make_voter(self, name: str) -> None:
+        """A learner votes as soon as it has caught up. No change for a voter."""
+        await self._in_every_group(lambda group: self._promote(group, name))
+
+    async def _promote(self, group: Client, name: str) -> None:
+        if any(member.name == name and not member.voter for member in await group.members()):
+            await group.promote_member(name)
+
+    async def _in_every_group(self, change: Callable[[Client], Awaitable[None]]) -> None:
+        """Retry until it is done: a learner may have to catch up first, and an election may come in between."""
+        deadline = time.monotonic() + CHANGE_S
+        async with self._client() as client:
+            while True:
+                try:
+                    for group in await self._groups(client):
+                        await change(group)
+                    return
+                except QuorateError as error:
+                    # Each change begins with a look at the members, so that an uncertain one may be repeated.
+                    if isinstance(error, BadRequest) or time.monotonic() >= deadline:
+                        raise
+                await asyncio.sleep(RETRY_S)
+
+    async def _groups(self, client: Client) -> list[Client]:
+        """One client for each group, the default one last."""
+        others = sorted(set((await client.status()).groups) - {DEFAULT_GROUP})
+        return [*map(client.group, others), client]
+
+    async def _add(self, group: Client, name: str, *, promote: bool) -> None:
+        address = self._cluster.client_address(name)
+        identity = await group.identity(address)
+        await group.add_member(
+            name,
+            storage=identity.storage,
+            peer_address=identity.peer_address,
+            client_address=identity.client_address or address,
+            promote=promote,
+        )
+
+    async def _check_quorum_without(self, names: tuple[str, ...]) -> None:
+        """NotAFault unless the other nodes are a quorum of every group."""
+        statuses = await finish_in_thread(self._cluster.statuses)
+        ready = {status.node: status.groups for status in statuses.values() if status is not None and status.ready}
+        groups = {group: status for hosted in ready.values() for group, status in hosted.items()}
+        if DEFAULT_GROUP not in groups:
+            raise Unavailable("no node knows the members now: a disk may be lost only while the other nodes are a quorum")
+        for group, status in groups.items():
+            voters = [member.name for member in status.members if member.voter]
+            others = [name for name in voters if name not in names and name in ready]
+            if len(others) <= len(voters) // 2:
+                where = "" if group == DEFAULT_GROUP else f" of group {group}"
+                raise NotAFault(
+                    f"the disk of {', '.join(names)} must not be lost now: of the voters {', '.join(voters)}{where} only "
+                    f"{', '.join(others) or 'none'} would be left, and that is no quorum: acknowledged writes would be lost"
+                )
+
+    def _set_disk_aside(self, name: str) -> None:
+        data = self._cluster.data_path(name)
+        if data.exists():
+            candidates = (data.with_name(f"data.damaged.{number}") for number in count(1))
+            data.rename(next(path for path in candidates if not path.exists()))
+
+    def _client(self) -> AbstractAsyncContextManager[Client]:
+        return connect(self._cluster.endpoints, timeout=REQUEST_S, credentials=self._cluster.credentials)

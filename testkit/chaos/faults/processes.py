@@ -1,0 +1,132 @@
+"""Faults of processes: kill, stop, restart, pause.
+
+A paused process continues when its time is over even if the process that paused it was killed (see `watchdogs`); one that was ended is
+started again by `end`. A power failure hits all its nodes in one moment: no disk takes anything any more when the first node dies, or what
+one node kept would hide that it was acknowledged too early.
+"""
+
+import asyncio
+import time
+from collections.abc import Coroutine, Iterable
+from contextlib import suppress
+from typing import TypeVar
+
+from quorate.cluster.local import LocalCluster, LocalError
+from quorate.errors import Unavailable
+from quorate.testkit.chaos.faults.devices import NodeFaults
+from quorate.testkit.chaos.faults.injection import Injection, Injector, finish, finish_in_thread
+from quorate.testkit.chaos.faults.kinds import Kill, Pause, Restart, Stop
+from quorate.testkit.chaos.faults.units import NotAFault
+from quorate.testkit.chaos.faults.watchdogs import PauseWatchdog
+
+T = TypeVar("T")
+STALL_S = 0.2
+"""How long the disks stall before a crash that is to lose data: a node under load writes every few milliseconds."""
+STALL_TTL_S = 10.0
+"""After this the disks continue by themselves, if the crash never comes."""
+EXIT_S = 5.0
+"""For a process to exit after it was told to crash; then it is killed."""
+POLL_S = 0.005
+
+
+class ProcessInjector(Injector):
+    def __init__(self, cluster: LocalCluster, node_faults: NodeFaults) -> None:
+        self._cluster = cluster
+        self._node_faults = node_faults
+        self._watchdogs: dict[str, PauseWatchdog] = {}
+        """By the id of a pause."""
+
+    async def begin(self, injection: Injection) -> None:
+        fault, names = injection.fault, injection.nodes
+        for name in names:
+            if not self._cluster.is_running(name):
+                raise NotAFault(f"{fault.verb}: {name} is not running; start it with `quorate start {name}`, or heal")
+        injection.restore += names
+        match fault:
+            case Kill(lose_unsynced=True) | Kill(torn_tail=True):
+                await self._fail_power(injection, torn=fault.torn_tail)
+            case Kill():
+                await finish_in_thread(self._cluster.kill, *names)
+            case Stop():
+                await finish_in_thread(self._cluster.stop, *names)
+            case Restart():
+                await finish_in_thread(self._cluster.restart, *names)
+            case Pause():
+                await self._pause(injection)
+        injection.add("processes", len(names))
+
+    async def _fail_power(self, injection: Injection, *, torn: bool) -> None:
+        """What was written in the last moment is not on the disks, or only a part of it is."""
+        await _all(
+            _unless_unavailable(self._node_faults.set_disk(name, {"stall": True}, ttl_s=STALL_TTL_S, by=injection.id))
+            for name in injection.nodes
+        )
+        await asyncio.sleep(STALL_S)
+        # Not cancelled half-way: it would be unknown which nodes are about to exit and have to be started again.
+        await finish(self._crash(injection, torn=torn))
+
+    async def _crash(self, injection: Injection, *, torn: bool) -> None:
+        names = injection.nodes
+        for name in names:
+            self._cluster.endings.expected(name, self._cluster.record.nodes[name].identity)
+        lost = await _all(_unless_unavailable(self._node_faults.crash(name, torn=torn, seed=injection.seed, stall_ms=0)) for name in names)
+        # A node exits right after its answer, and not before it has torn its last write.
+        await finish_in_thread(self._wait_exit, [name for name, count in zip(names, lost, strict=True) if count is not None])
+        await finish_in_thread(self._cluster.kill, *names)
+        injection.add("bytes not synced", sum(count or 0 for count in lost))
+        injection.notes += [
+            f"{name} had written nothing in its last {STALL_S * 1_000:g} ms: nothing was lost; is there any load?"
+            for name, count in zip(names, lost, strict=True)
+            if not count
+        ]
+
+    def _wait_exit(self, names: Iterable[str]) -> None:
+        deadline = time.monotonic() + EXIT_S
+        while any(map(self._cluster.is_running, names)) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+
+    async def _pause(self, injection: Injection) -> None:
+        nodes = self._cluster.record.nodes
+        identities = [identity for name in injection.nodes if (identity := nodes[name].identity) is not None]
+        # The watchdog first: from here on the nodes continue whatever happens to this process.
+        self._watchdogs[injection.id] = await finish_in_thread(PauseWatchdog, identities, injection.ttl_s)
+        for name in injection.nodes:
+            await finish_in_thread(self._cluster.pause, name)
+
+    async def end(self, injection: Injection) -> None:
+        match injection.fault:
+            case Kill() | Stop():
+                if injection.restore:
+                    await finish_in_thread(self._cluster.start, *injection.restore)
+            case Pause():
+                if (watchdog := self._watchdogs.pop(injection.id, None)) is not None:
+                    await finish_in_thread(watchdog.resume)
+
+    async def heal(self) -> tuple[str, ...]:
+        """Resume every paused node; their names."""
+        for watchdog in self._watchdogs.values():
+            await finish_in_thread(watchdog.resume)
+        self._watchdogs.clear()
+        paused = tuple(name for name, node in self._cluster.record.nodes.items() if node.paused)
+        for name in paused:
+            with suppress(LocalError, Unavailable):  # it has ended meanwhile
+                await finish_in_thread(self._cluster.resume, name)
+        return paused
+
+
+async def _unless_unavailable(work: Coroutine[object, object, T]) -> T | None:
+    """None if the node does not answer, because it is still starting or another fault has hit it. It is killed all the same."""
+    try:
+        return await work
+    except Unavailable:
+        return None
+
+
+async def _all(works: Iterable[Coroutine[object, object, T]]) -> list[T]:
+    """Run all at once, each to its end; then raise the first error, if there is one."""
+    results: list[T] = []
+    for result in await asyncio.gather(*works, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results

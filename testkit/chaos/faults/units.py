@@ -1,0 +1,182 @@
+"""Units in the text of faults and scenarios: durations, shares, sizes, bandwidths, clock drifts.
+
+Every parser takes (field, text), and its error names the field and what is accepted. What a `format_` function writes is parsed as the
+same value.
+"""
+
+from collections.abc import Callable, Mapping
+from fractions import Fraction
+
+from quorate.errors import BadRequest
+from quorate.inputs import values
+
+MS = {unit: float(seconds * 1_000) for unit, seconds in values.SECONDS.items()}
+BITS = {f"{prefix}bit": Fraction(1_000**power, 8) for power, prefix in enumerate(("", "k", "m", "g"))}
+"""The bytes in each unit that counts bits."""
+DELAY_MS_MAX = 600_000.0
+"""The limit of the fault proxy: a frame that would be later is lost."""
+DAY_MS = 86_400_000.0
+OFFSET_MS_MAX = DAY_MS
+DRIFT_PPM_MAX = 500_000
+"""A clock that runs at 1.5 times the speed, or at half of it. More drift shows nothing else."""
+RATE_MAX = 1 << 40
+COUNT_MAX = 10_000
+
+DURATION = "a duration: 250us, 50ms, 3s, 1.5m or 1h, or a number of seconds"
+SHARE = "a share: 10% or 0.1, from 0 to 100%"
+DELAY_AND_JITTER = "a delay and its jitter: 50ms±30ms or 50ms+-30ms; a delay alone is `delay 50ms`"
+SIZE = "a size: 64B, 10kB, 1MB or 1MiB"
+RATE = "a bandwidth: 800B/s, 500kB/s, 1MB/s, 1MiB/s or 8Mbit/s"
+OFFSET = f"a clock offset: +5s, -300ms, at most {OFFSET_MS_MAX / MS['h']:g}h"
+DRIFT = f"a drift: 200ppm or -200ppm, at most {DRIFT_PPM_MAX}ppm"
+
+
+class NotAFault(BadRequest):
+    """The text is not a fault, or this cluster cannot have it. Nothing was broken."""
+
+
+def invalid(field: str, accepted: str, text: str) -> NotAFault:
+    return NotAFault(f"{field}: {accepted}; not {text!r:.100}")
+
+
+def _parse(text: str, units: Mapping[str, Fraction], *, signed: bool = False) -> float | None:
+    """Returns the value in the base unit, or None if the text is not a number with one of the units."""
+    try:
+        return float(values.quantity(text, units, expected="", signed=signed))
+    except (ValueError, OverflowError):
+        return None
+
+
+def _parse_ms(text: str, *, signed: bool = False) -> float | None:
+    """Returns a duration in milliseconds, or None if the text is none. A plain number counts seconds."""
+    try:
+        return round(values.duration(text, signed=signed) * MS["s"], 9)
+    except ValueError:
+        return None
+
+
+def duration_ms(field: str, text: str) -> float:
+    value = _parse_ms(text)
+    if value is None or value > DELAY_MS_MAX:
+        raise invalid(field, f"{DURATION}, at most {DELAY_MS_MAX / MS['min']:g}m", text)
+    return value
+
+
+def long_duration_ms(field: str, text: str) -> float:
+    """The duration of a run, up to a day."""
+    value = _parse_ms(text)
+    if value is None or not MS["s"] <= value <= DAY_MS:
+        raise invalid(field, f"{DURATION}, from 1s to 24h", text)
+    return value
+
+
+def positive_duration_ms(field: str, text: str) -> float:
+    """At least a microsecond."""
+    value = duration_ms(field, text)
+    if value < MS["us"]:
+        raise invalid(field, f"{DURATION}, more than 0", text)
+    return value
+
+
+def ttl_s(field: str, text: str) -> float:
+    """How long a fault may last, in seconds."""
+    value = _parse_ms(text)
+    if value is None or not MS["ms"] <= value <= MS["h"]:
+        raise invalid(field, f"{DURATION}, at least 1ms and at most 1h", text)
+    return value / MS["s"]
+
+
+def share(field: str, text: str) -> float:
+    value = _parse(text, {"%": Fraction(1, 100), "": Fraction(1)})
+    if value is None or value > 1:
+        raise invalid(field, SHARE, text)
+    return value
+
+
+def positive_share(field: str, text: str) -> float:
+    value = share(field, text)
+    # The proxy draws from a million values.
+    if value < 1e-6:
+        raise invalid(field, f"{SHARE}, at least 0.0001%", text)
+    return value
+
+
+def delay_and_jitter_ms(field: str, text: str) -> tuple[float, float]:
+    """(delay, jitter)."""
+    delay, sign, jitter = text.replace("+-", "±").replace("+/-", "±").partition("±")
+    if not sign:
+        raise invalid(field, DELAY_AND_JITTER, text)
+    return duration_ms(field, delay), positive_duration_ms(field, jitter)
+
+
+def bytes_per_s(field: str, text: str) -> int:
+    size, slash, second = text.replace(" ", "").partition("/")
+    value = _parse(size, values.BYTES | BITS)
+    # Network tools write Mb for megabits, and others for megabytes.
+    if value is None or size.endswith("b") or second.lower() != "s" or not slash or not 1 <= value <= RATE_MAX:
+        raise invalid(field, RATE, text)
+    return round(value)
+
+
+def size_bytes(field: str, text: str) -> int:
+    value = _parse(text, values.BYTES)
+    if value is None or not 1 <= value <= RATE_MAX:
+        raise invalid(field, SIZE, text)
+    return round(value)
+
+
+def offset_ms(field: str, text: str) -> int:
+    value = _parse_ms(text, signed=True)
+    if value is None or abs(value) > OFFSET_MS_MAX or not round(value):
+        raise invalid(field, f"{OFFSET}, and at least 1ms", text)
+    return round(value)
+
+
+def drift_ppm(field: str, text: str) -> int:
+    value = _parse(text, {"ppm": Fraction(1)}, signed=True)
+    if value is None or abs(value) > DRIFT_PPM_MAX or not round(value):
+        raise invalid(field, f"{DRIFT}, and not 0", text)
+    return round(value)
+
+
+def count(field: str, text: str) -> int:
+    if not text.isdecimal() or len(text) > values.LENGTH_MAX or not 1 <= int(text) <= COUNT_MAX:
+        raise invalid(field, f"a number from 1 to {COUNT_MAX}", text)
+    return int(text)
+
+
+def one_of(*words: str) -> Callable[[str, str], str]:
+    """A parser that accepts only these words."""
+
+    def parse(field: str, text: str) -> str:
+        try:
+            return values.choice(text, words)
+        except ValueError:
+            raise invalid(field, f"one of {', '.join(words)}", text) from None
+
+    return parse
+
+
+def format_ms(ms: float) -> str:
+    """ "50ms", "1.5s" """
+    return f"{format_number(ms / 1_000)}s" if ms and ms % 100 == 0 and abs(ms) >= 1_000 else f"{format_number(ms)}ms"
+
+
+def format_share(value: float) -> str:
+    return f"{format_number(value * 100)}%"
+
+
+def format_size(value: int) -> str:
+    for unit in ("GB", "MB", "kB"):
+        if value % values.BYTES[unit.lower()] == 0:
+            return f"{value // values.BYTES[unit.lower()]}{unit}"
+    return f"{value}B"
+
+
+def format_rate(value: int) -> str:
+    return f"{format_size(value)}/s"
+
+
+def format_number(value: float) -> str:
+    """Without an exponent or trailing zeros, exact to a millionth."""
+    return f"{value:.6f}".rstrip("0").rstrip(".")

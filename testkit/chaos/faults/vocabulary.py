@@ -1,0 +1,256 @@
+"""The text of faults, as typed after `quorate chaos` and written in scenario files, and its parser.
+
+    partition n1,n2 / n3        isolate leader         jitter 50ms±30ms --link "n1>n2" --dist pareto
+    drop 10%                    reorder 10% 20ms       delay 5ms + drop 1%        (several at once, joined by +)
+    kill leader                 pause n2               clock n3 +5s               slow-disk n2 20ms
+
+Nodes: names separated by commas, or words that select nodes: `leader`, `follower` (all that do not lead), `one-follower`, `random`,
+`minority`, `majority`, `*` or `all`. They are resolved when the fault begins, by the seed and by who leads then. Links: `n1>n2`, or
+`n1:n2`, which needs no quotes in a shell; `*` is all. The simulator's names of faults are accepted too (with - for _); docs/chaos.md lists
+the exceptions. A mistake is a NotAFault that names the field and what is accepted.
+"""
+
+import shlex
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from quorate.inputs.values import folded
+from quorate.testkit.chaos.faults import kinds as faults
+from quorate.testkit.chaos.faults import units
+from quorate.testkit.chaos.faults.arguments import Arguments
+from quorate.testkit.chaos.faults.kinds import FORGED, Fault, Mix, Names, NodeFault, PerLinkFault
+from quorate.testkit.chaos.faults.units import NotAFault, format_ms, format_share
+
+NODE_SELECTORS = ("leader", "follower", "one-follower", "random", "minority", "majority", "*")
+"""Words that stand for nodes; `all` is parsed as *."""
+CLIENT = "client"
+"""All clients together, as one end of a link."""
+DISTRIBUTIONS = ("uniform", "normal", "exponential", "pareto")
+
+
+@dataclass(frozen=True, slots=True)
+class Verb:
+    """The syntax of one fault."""
+
+    usage: str
+    parse: Callable[[Arguments], Fault]
+    example: str
+
+
+def _partition(given: Arguments) -> Fault:
+    groups = tuple(given.names("groups", group) for group in given.text().replace("|", "/").split("/"))
+    if len(groups) < 2:
+        raise NotAFault("partition: groups of nodes separated by /, for instance partition n1,n2 / n3")
+    names = [name for group in groups for name in group]
+    if repeated := next((name for name in names if names.count(name) > 1), ""):
+        raise NotAFault(f"partition: {repeated} is in two groups")
+    return faults.Partition(groups)
+
+
+def _one_way(given: Arguments) -> Fault:
+    ends = given.text().replace(">", "/").split("/")
+    if len(ends) != 2:
+        raise NotAFault("one-way: from / to, for instance one-way n1 / n2,n3: nothing from n1 arrives at the others")
+    return faults.OneWay(given.names("from", ends[0]), given.names("to", ends[1]))
+
+
+def _jitter(given: Arguments) -> Fault:
+    delay_ms, jitter_ms = given.value("jitter", units.delay_and_jitter_ms)
+    distribution = given.option("dist", units.one_of(*DISTRIBUTIONS), "uniform")
+    if distribution == "uniform" and jitter_ms > delay_ms:
+        raise NotAFault(
+            "jitter: uniform goes from delay - jitter to delay + jitter, and no delay is negative; take a larger delay or another --dist"
+        )
+    return faults.Jitter(delay_ms, jitter_ms, distribution, links=given.links())
+
+
+def _drop(given: Arguments) -> Fault:
+    share = given.value("share", units.positive_share)
+    return faults.Drop(share, given.options("only"), given.option("first", units.count, 0), links=given.links())
+
+
+def _reorder(given: Arguments) -> Fault:
+    share = given.value("share", units.positive_share, REORDER)
+    return faults.Reorder(share, given.value("delay", units.positive_duration_ms, REORDER_MS), links=given.links())
+
+
+def _corrupt(given: Arguments) -> Fault:
+    part = given.option("part", units.one_of("payload", "header", FORGED), "payload")
+    return faults.Corrupt(given.value("share", units.positive_share, CORRUPT), part, links=given.links())
+
+
+def _slicer(given: Arguments) -> Fault:
+    size = given.value("size", units.size_bytes)
+    return faults.Slicer(size, given.value("pause", units.duration_ms, 0.0), links=given.links())
+
+
+def _kill(given: Arguments) -> Fault:
+    lose, torn = given.flag("lose-unsynced"), given.flag("torn-tail")
+    if lose and torn:
+        raise NotAFault("kill: either --lose-unsynced (all of it) or --torn-tail (the end of it)")
+    return faults.Kill(given.nodes(), lose, torn)
+
+
+def _clock(given: Arguments) -> Fault:
+    nodes = given.nodes()
+    if given.keyword("drift"):
+        return faults.Clock(nodes, drift_ppm=given.value("drift", units.drift_ppm))
+    offset_ms = given.value("offset", units.offset_ms)
+    return faults.Clock(nodes, offset_ms, given.value("drift", units.drift_ppm) if given.keyword("drift") else 0)
+
+
+def _on_links(fault: Callable[..., PerLinkFault]) -> Callable[[Arguments], Fault]:
+    """Of a fault that takes links only."""
+    return lambda given: fault(links=given.links())
+
+
+def _for_ms(fault: Callable[..., Fault], field: str = "delay") -> Callable[[Arguments], Fault]:
+    """Of a fault that takes one duration, and links."""
+    return lambda given: fault(given.value(field, units.positive_duration_ms), links=given.links())
+
+
+def _on_nodes(fault: Callable[[Names], NodeFault]) -> Callable[[Arguments], Fault]:
+    """Of a fault that takes nodes only."""
+    return lambda given: fault(given.nodes())
+
+
+LINK, NODES = "[--link A>B]...", "NODE,..."
+DUPLICATE, REORDER, REORDER_MS, CORRUPT = 0.1, 0.1, 20.0, 0.01
+"""Defaults that any load meets within a second, and that stop no engine."""
+
+VERBS: dict[str, Verb] = {
+    "partition": Verb("NODE,... / NODE,... [/ ...]", _partition, "partition n1,n2 / n3"),
+    "isolate": Verb("NODE", lambda given: faults.Isolate(given.node()), "isolate leader"),
+    "minority": Verb("[NODE]", lambda given: faults.Minority(given.node("")), "minority leader"),
+    "one-way": Verb("NODE,... / NODE,...", _one_way, "one-way leader / follower"),
+    "bridge": Verb("[NODE,...]", lambda given: faults.Bridge(given.nodes(())), "bridge n1,n2,n3"),
+    "ring": Verb("[NODE,...]", lambda given: faults.Ring(given.nodes(())), "ring"),
+    "flapping": Verb(f"DURATION {LINK}", _for_ms(faults.Flapping, "period"), "flapping 300ms --link leader>*"),
+    "swizzle": Verb(f"DURATION {LINK}", _for_ms(faults.Swizzle, "step"), "swizzle 200ms"),
+    "cut": Verb(LINK, _on_links(faults.Cut), "cut --link n1>n2"),
+    "delay": Verb(f"DURATION {LINK}", _for_ms(faults.Delay), "delay 50ms"),
+    "jitter": Verb(f"DELAY±JITTER [--dist {'|'.join(DISTRIBUTIONS)}] {LINK}", _jitter, "jitter 50ms±30ms"),
+    "drop": Verb(f"SHARE [--only TYPE]... [--first N] {LINK}", _drop, "drop 10%"),
+    "duplicate": Verb(
+        f"[SHARE={format_share(DUPLICATE)}] {LINK}",
+        lambda given: faults.Duplicate(given.value("share", units.positive_share, DUPLICATE), links=given.links()),
+        "duplicate 5%",
+    ),
+    "reorder": Verb(f"[SHARE={format_share(REORDER)}] [DURATION={format_ms(REORDER_MS)}] {LINK}", _reorder, "reorder 10% 20ms"),
+    "corrupt": Verb(f"[SHARE={format_share(CORRUPT)}] [--part payload|header|{FORGED}] {LINK}", _corrupt, "corrupt 1%"),
+    "bandwidth": Verb(
+        f"RATE {LINK}",
+        lambda given: faults.Bandwidth(given.value("bandwidth", units.bytes_per_s), links=given.links()),
+        "bandwidth 1MB/s",
+    ),
+    "refuse": Verb(LINK, _on_links(faults.Refuse), "refuse --link n1>n2"),
+    "black-hole": Verb(LINK, _on_links(faults.BlackHole), "black-hole --link n1>n2"),
+    "reset": Verb(
+        f"[--after DURATION] {LINK}",
+        lambda given: faults.Reset(given.option("after", units.duration_ms, 0.0), links=given.links()),
+        "reset --after 500ms --link leader>*",
+    ),
+    "half-open": Verb(LINK, _on_links(faults.HalfOpen), "half-open --link n1>n2"),
+    "tear": Verb(f"SHARE {LINK}", lambda given: faults.Tear(given.value("share", units.positive_share), links=given.links()), "tear 1%"),
+    "slicer": Verb(f"SIZE [DURATION] {LINK}", _slicer, "slicer 64B 1ms --link n1>n2"),
+    "slow-close": Verb(f"DURATION {LINK}", _for_ms(faults.SlowClose), "slow-close 5s"),
+    "limit-data": Verb(
+        f"SIZE {LINK}", lambda given: faults.LimitData(given.value("size", units.size_bytes), links=given.links()), "limit-data 100kB"
+    ),
+    "kill": Verb(f"{NODES} [--lose-unsynced | --torn-tail]", _kill, "kill leader"),
+    "stop": Verb(NODES, _on_nodes(faults.Stop), "stop n2"),
+    "restart": Verb(NODES, _on_nodes(faults.Restart), "restart n2"),
+    "pause": Verb(NODES, _on_nodes(faults.Pause), "pause n2"),
+    "clock": Verb(f"{NODES} OFFSET | {NODES} drift DRIFT", _clock, "clock n3 +5s"),
+    "slow-disk": Verb(
+        f"{NODES} DURATION",
+        lambda given: faults.SlowDisk(given.nodes(), given.value("delay", units.positive_duration_ms)),
+        "slow-disk n2 20ms",
+    ),
+    "stall-disk": Verb(NODES, _on_nodes(faults.StallDisk), "stall-disk n2"),
+    "full-disk": Verb(NODES, _on_nodes(faults.FullDisk), "full-disk n2"),
+    "fail-disk": Verb(NODES, _on_nodes(faults.FailDisk), "fail-disk n2"),
+    "lying-disk": Verb(NODES, _on_nodes(faults.LyingDisk), "lying-disk all"),
+    "flip-bit": Verb(NODES, _on_nodes(faults.FlipBit), "flip-bit n2"),
+    "wipe-disk": Verb(NODES, _on_nodes(faults.WipeDisk), "wipe-disk n2"),
+    "remove": Verb(NODES, _on_nodes(faults.Remove), "remove n3"),
+    "learner": Verb(NODES, _on_nodes(faults.Learner), "learner n3"),
+    "transfer": Verb("[NODE]", lambda given: faults.Transfer(given.nodes(())), "transfer n2"),
+    "promote-by-hand": Verb("NODE", lambda given: faults.PromoteByHand((given.node(),)), "promote-by-hand n2"),
+}
+SYNONYMS = {
+    "halves": "partition",
+    "latency": "delay",
+    "slow-link": "delay",
+    "thin-link": "bandwidth",
+    "corrupt-link": "corrupt",
+    "blackhole": "black-hole",
+    "crash": "kill",
+    "failing-disk": "fail-disk",
+    "bit-flip": "flip-bit",
+}
+"""Other names of faults, among them those of the simulator."""
+
+
+TEXT_LENGTH_MAX = 10_000
+"""Far more than any fault needs. shlex takes quadratic time in the length of a word."""
+
+
+def parse(text: str | Sequence[str]) -> Fault:
+    """The fault in a text, or in the words of a command line."""
+    if isinstance(text, str) and len(text) > TEXT_LENGTH_MAX:
+        raise NotAFault(f"a fault has at most {TEXT_LENGTH_MAX:,} characters, got {len(text):,}")
+    try:
+        words = shlex.split(text) if isinstance(text, str) else list(text)
+    except ValueError as error:
+        raise NotAFault(f"{error} in {text!r}") from None
+    parts: list[list[str]] = [[]]
+    for word in words:
+        if word == "+":
+            parts.append([])
+        else:
+            parts[-1].append(word)
+    found = [_parse_one(part) for part in parts]
+    return found[0] if len(found) == 1 else Mix.of(found)
+
+
+def _parse_one(words: list[str]) -> Fault:
+    if not words:
+        raise NotAFault(f"a fault begins with one of {', '.join(VERBS)}")
+    name = folded(words[0])
+    name = SYNONYMS.get(name, name)
+    if name not in VERBS:
+        raise NotAFault(f"no fault {words[0]!r}; there are {', '.join(VERBS)}")
+    verb = VERBS[name]
+    arguments = Arguments(name, verb.usage, verb.example, words[1:])
+    fault = verb.parse(arguments)
+    arguments.check_all_used()
+    return fault
+
+
+def usage(verb: str) -> str:
+    return f"{verb} {VERBS[verb].usage}"
+
+
+def nodes_in(fault: Fault) -> Names:
+    """All names of nodes and node selectors in a fault."""
+    match fault:
+        case faults.Partition(groups=groups):
+            return tuple(name for group in groups for name in group)
+        case faults.Isolate(node=node) | faults.Minority(node=node):
+            return (node,) if node else ()
+        case faults.OneWay(sources=sources, destinations=destinations):
+            return sources + destinations
+        case faults.Bridge(nodes=nodes) | faults.Ring(nodes=nodes) | NodeFault(nodes=nodes):
+            return nodes
+        case PerLinkFault(links=links) | Mix(links=links) | faults.Flapping(links=links) | faults.Swizzle(links=links):
+            return tuple(name for link in links if link != "*" for end in link.split(">") for name in end.split(","))
+    raise AssertionError(fault)
+
+
+def check_nodes(fault: Fault, names: Sequence[str]) -> None:
+    """NotAFault if it names a node that is not among these."""
+    takes_links = isinstance(fault, PerLinkFault | Mix | faults.Flapping | faults.Swizzle)
+    for name in nodes_in(fault):
+        if name not in names and name not in NODE_SELECTORS and not (name == CLIENT and takes_links):
+            raise NotAFault(f"{fault.verb}: no node {name!r}; there are {', '.join(names)}, and the words {', '.join(NODE_SELECTORS)}")

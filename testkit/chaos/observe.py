@@ -1,0 +1,248 @@
+"""Observes a running cluster from outside: each node's role and progress, each link's state, and whether the proxy runs.
+
+Nothing is guessed. A node that does not answer is `unreachable`, `paused` or `down`, depending on its process."""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+import aiohttp
+
+from quorate.cluster.client.connection import Connection
+from quorate.cluster.client.status import GroupStatus, NodeStatus, decode_status
+from quorate.cluster.local import LocalCluster
+from quorate.cluster.local.probe import has_stopped
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.security.tls.credentials import Credentials, connector_to
+from quorate.cluster.wire.tcp import connect, resolve, split_address
+from quorate.errors import QuorateError, Unavailable
+from quorate.testkit.chaos.record import Held, LinkState, Progress, Reachability, Role, Span
+from quorate.testkit.chaos.source_facts import held
+
+POLL_S = 0.1
+"""Between two requests to a node: a tenth of the default election timeout."""
+ANSWER_MS = 300
+"""A node on this machine that takes longer counts as unreachable."""
+NO_DEADLINE_MS = 1 << 62
+"""For the connection: callers set their own deadlines."""
+READY_POLL_S = 0.02
+LINKS_POLL_S = 0.2
+"""The report shows it beside the matrix of links."""
+HELD_POLL_S = 1.0
+PROXY_S = 2.0
+"""The proxy is a busy process: only after this time it counts as dead."""
+COUNTERS = ("delivered", "dropped", "duplicated", "inverted", "corrupted", "torn", "carried_over", "resets")
+ROLES: Mapping[str, Role] = {"leader": "leader", "follower": "follower", "learner": "learner", "observer": "learner", "failed": "down"}
+CUTS = ("cut", "black_hole", "half_open", "refuse")
+SLOWS = {"delay_ns", "jitter_ns", "jitter", "bytes_per_s", "slicer", "slow_close_ns"}
+NO_EFFECTS = {"mode", "only", "first"}
+
+
+class NodeConnection:
+    """A connection to one node, opened when it is needed. Over TLS it is the user of the certificate in `credentials`, which are those
+    of the environment if left out."""
+
+    def __init__(self, address: str, credentials: Credentials | None = None) -> None:
+        self._address = address
+        self._credentials = credentials or Credentials.from_environment()
+        self._connection: Connection | None = None
+        self._opening = asyncio.Lock()
+
+    async def ask(self, method: str, *params: object, within_ms: int = ANSWER_MS) -> object:
+        """Its answer. QuorateError, also if there is none in time."""
+        try:
+            async with asyncio.timeout(within_ms / 1_000):
+                async with self._opening:
+                    if self._connection is None or not self._connection.is_open:
+                        self._connection = await self._open()
+                return await self._connection.call(method, params, NO_DEADLINE_MS)
+        except (OSError, TimeoutError) as error:
+            raise Unavailable(f"{self._address} gave no answer: {error or 'too slow'}") from None
+
+    async def _open(self) -> Connection:
+        made = Connection(on_notification=lambda *_: None, on_closed=lambda *_: None)
+        host, port = split_address(self._address)
+        connector = connector_to(host, self._credentials)
+        await (connector.connect if connector else connect)(lambda: made, await resolve(host, port))
+        return made
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.abort("seen enough")
+
+
+@dataclass(slots=True)
+class NodeTimeline:
+    """One node over time."""
+
+    spans: list[Span] = field(default_factory=list)
+    progress: list[Progress] = field(default_factory=list)
+
+    @property
+    def answers(self) -> bool:
+        return bool(self.spans) and self.spans[-1].state not in ("down", "unreachable")
+
+    def see(self, at_ms: float, state: Role, term: int) -> None:
+        """Spans are joined while nothing changes; an unreachable node keeps its last known term."""
+        last = self.spans[-1] if self.spans else None
+        term = term or (last.term if last is not None else 0)
+        if last is None:
+            self.spans.append(Span(at_ms, at_ms, state, term))
+        else:
+            self.spans[-1] = replace(last, end_ms=at_ms)
+            if (last.state, last.term) != (state, term):
+                self.spans.append(Span(at_ms, at_ms, state, term))
+
+
+class Observer:
+    """Observes the cluster from `start` to `stop`."""
+
+    def __init__(self, cluster: LocalCluster, now_ms: Callable[[], float]) -> None:
+        self._cluster = cluster
+        self._now_ms = now_ms
+        record = cluster.record
+        self._connections = {name: NodeConnection(node.client, record.credentials) for name, node in record.nodes.items()}
+        self._control = record.proxy.control if record.proxy is not None else ""
+        self.timelines = {name: NodeTimeline() for name in record.nodes}
+        self.held: dict[str, list[Held]] = {}
+        """By process, the proxy and the clients too."""
+        self.reachability: list[Reachability] = []
+        self.links: dict[str, Mapping[str, object]] = {}
+        """The last state of each link that the proxy reported."""
+        self.modes: dict[str, str] = {}
+        self.proxy_died_ms: float | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self) -> None:
+        self._cluster.endings.check_all(self._cluster.record.nodes)
+        self._tasks = [asyncio.create_task(self._watch(name)) for name in self._connections]
+        self._tasks.append(asyncio.create_task(self._sample_resources()))
+        if self._control:
+            self._tasks.append(asyncio.create_task(self._watch_links()))
+
+    async def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        for task in self._tasks:
+            with suppress(asyncio.CancelledError):
+                await task
+        for line in self._connections.values():
+            line.close()
+        self._cluster.endings.check_all(self._cluster.record.nodes)
+
+    def check(self) -> None:
+        """Raises the error that ended the observation, if there was one."""
+        for task in self._tasks:
+            if task.done() and not task.cancelled():
+                task.result()
+
+    async def status(self, name: str) -> NodeStatus | None:
+        """A node's status now; None if it does not answer."""
+        try:
+            return decode_status(await self._connections[name].ask("status"))
+        except QuorateError:
+            return None
+
+    async def group(self, name: str) -> GroupStatus | None:
+        status = await self.status(name)
+        return None if status is None else status.groups.get(DEFAULT_GROUP)
+
+    async def wait_ready(self, name: str, within_s: float) -> None:
+        """Until that node is ready and has applied what the others had committed when it came back, or until the timeout. Its own status is
+        not enough: it reports itself ready as soon as it has all entries that it knows of. Entries of nodes in older terms are not waited
+        for: a primary that was replaced by hand may hold entries that no other node will ever have."""
+        goal = 0
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                while True:
+                    status = await self.status(name)
+                    if status is not None and status.ready:
+                        mine = status.groups[DEFAULT_GROUP]
+                        if not goal:
+                            groups = [group for each in self._connections if (group := await self.group(each)) is not None]
+                            goal = max([group.commit for group in groups if group.term >= mine.term], default=0)
+                        if mine.applied >= goal:
+                            return
+                    await asyncio.sleep(READY_POLL_S)
+
+    async def ask(self, name: str, method: str, *params: object, within_ms: int) -> object:
+        return await self._connections[name].ask(method, *params, within_ms=within_ms)
+
+    async def _watch(self, name: str) -> None:
+        timeline = self.timelines[name]
+        while True:
+            asked = self._now_ms()
+            status = await self.status(name)
+            group = None if status is None else status.groups.get(DEFAULT_GROUP)
+            now = self._now_ms()
+            if status is None:
+                self._cluster.endings.check(name, self._cluster.record.nodes[name].identity)
+            elif has_stopped(status):
+                await self._check_stopped(name)
+            if group is None:
+                timeline.see(asked, self._process_state(name), 0)
+            else:
+                timeline.see(now, ROLES.get(group.role, "candidate"), group.term)
+                timeline.progress.append(Progress(now, group.commit, group.applied))
+            await asyncio.sleep(POLL_S)
+
+    async def _check_stopped(self, name: str) -> None:
+        """Ask a node again that has just reported a stopped replica. Another process may have replaced it by now, so read its identity
+        first."""
+        identity = self._cluster.record.nodes[name].identity
+        status = await self.status(name)
+        if status is not None and has_stopped(status):
+            self._cluster.endings.stopped(name, identity, status.ready_detail)
+
+    def _process_state(self, name: str) -> Role:
+        node = self._cluster.record.nodes[name]
+        return "paused" if node.paused else "unreachable" if node.running else "down"
+
+    async def _sample_resources(self) -> None:
+        while True:
+            for name, each in held(self._cluster, self._now_ms()).items():
+                if name in self.timelines and not self.timelines[name].answers:
+                    continue  # a process that is still starting is not representative
+                self.held.setdefault(name, []).append(each)
+            await asyncio.sleep(HELD_POLL_S)
+
+    async def _watch_links(self) -> None:
+        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(PROXY_S)) as http:
+            while True:
+                try:
+                    async with http.get(f"http://{self._control}/links") as answer:
+                        self._take((await answer.json())["links"])
+                except (aiohttp.ClientError, TimeoutError, OSError):
+                    if not self._cluster.proxy.pid:
+                        self.proxy_died_ms = self._now_ms()
+                        return
+                await asyncio.sleep(LINKS_POLL_S)
+
+    def _take(self, links: Sequence[Mapping[str, object]]) -> None:
+        self.links = {str(link["link"]): link for link in links}
+        self.modes = {"clients" if "client" in name else "peers": str(link["mode"]) for name, link in self.links.items()}
+        states = {name: link_state(link) for name, link in self.links.items()}
+        changed = {name: state for name, state in states.items() if state != "open"}
+        if not self.reachability or dict(self.reachability[-1].links) != changed:
+            self.reachability.append(Reachability(self._now_ms(), changed))
+
+    @property
+    def frames(self) -> dict[str, int]:
+        """The proxy's counters, summed over all links."""
+        return {name: sum(number(link.get(name)) for link in self.links.values()) for name in COUNTERS}
+
+
+def link_state(link: Mapping[str, object]) -> LinkState:
+    """What a link does to frames, by its view (see faults.views)."""
+    fault = link.get("fault")
+    if link.get("state") != "faulty" or not isinstance(fault, Mapping):
+        return "open"
+    if any(fault.get(name) for name in CUTS) and not fault.get("only") and not fault.get("first"):
+        return "cut"
+    effects = set(fault) - NO_EFFECTS
+    return "slow" if effects and effects <= SLOWS else "lossy"
+
+
+def number(value: object) -> int:
+    return value if isinstance(value, int) else 0

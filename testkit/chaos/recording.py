@@ -1,0 +1,88 @@
+"""Converts the observations of a run to its record.
+
+All times are in ms since the run's start; numbers that were not measured are left out."""
+
+from collections.abc import Collection, Sequence
+
+from quorate.cluster.local import endings as local
+from quorate.testkit.chaos.checks.liveness import gaps
+from quorate.testkit.chaos.checks.node_failures import explained
+from quorate.testkit.chaos.faults.injection import Injection
+from quorate.testkit.chaos.observe import Observer
+from quorate.testkit.chaos.record import Counts, Ending, Fact, FaultBand, Gap, Held, Progress, Span
+from quorate.testkit.chaos.workloads.meter import Meter
+from quorate.testkit.checkers.histories.history import Outcome
+from quorate.testkit.checkers.verdict import Verdict
+
+PROGRESS_MAX = 600
+"""Points of a node's curve: more than a screen can show."""
+HELD_MAX = 3_600
+"""Samples of a process: one hour."""
+
+
+def counts(meter: Meter, bands: Sequence[FaultBand], observer: Observer) -> Counts:
+    kinds: dict[str, int] = {}
+    for band in bands:
+        kinds[band.kind] = kinds.get(band.kind, 0) + 1
+    answered, failed, unknown = (meter.count(outcome) for outcome in (Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN))
+    return Counts(len(meter), answered, failed, unknown, kinds, observer.frames)
+
+
+def costs(meter: Meter, bands: Sequence[FaultBand], observer: Observer, end_ms: float) -> tuple[Gap, ...]:
+    return gaps(bands, list(meter), {name: timeline.spans for name, timeline in observer.timelines.items()}, end_ms)
+
+
+def endings(unexpected: Sequence[local.Ending], tried: Sequence[Injection], began_ns: int) -> tuple[Ending, ...]:
+    """Which nodes stopped by themselves, each with the fault that explains it, if one does."""
+    return tuple(
+        Ending(each.node, round((each.at_ns - began_ns) / 1e6, 3), each.what, explained(each, tried), each.log) for each in unexpected
+    )
+
+
+def roles(observer: Observer) -> dict[str, tuple[Span, ...]]:
+    return {name: tuple(timeline.spans) for name, timeline in observer.timelines.items()}
+
+
+def progress(observer: Observer) -> tuple[dict[str, tuple[Progress, ...]], tuple[str, ...]]:
+    """The curves, with fewer points if they are long; and a sentence if points were dropped."""
+    found: dict[str, tuple[Progress, ...]] = {}
+    longest = 1
+    for name, timeline in observer.timelines.items():
+        step = -(-len(timeline.progress) // PROGRESS_MAX) or 1
+        longest = max(longest, step)
+        found[name] = tuple(timeline.progress[::step])
+    return found, (f"Of each node's progress every {longest}th point is kept.",) if longest > 1 else ()
+
+
+def held(observer: Observer) -> tuple[dict[str, tuple[Held, ...]], tuple[str, ...]]:
+    """The memory and files of each process over time, with fewer samples if there are many; and a sentence if samples were dropped."""
+    step = -(-max(map(len, observer.held.values()), default=0) // HELD_MAX) or 1
+    found = {name: tuple(series[::step]) for name, series in observer.held.items()}
+    return found, (f"Of what each process held every {step}th look is kept.",) if step > 1 else ()
+
+
+def violation_ms(checks: Sequence[Verdict]) -> float | None:
+    """When the first violation appeared: the answer that fits no order, otherwise that of the last of its operations."""
+    for check in checks:
+        for finding in check.findings:
+            shown = [finding.operations[at] for at in finding.stuck] or list(finding.operations[-1:])
+            if shown:
+                return round(min(each.returned_ns or each.called_ns for each in shown) / 1e6, 3)
+    return None
+
+
+def away(costs: Sequence[Gap], single: Collection[str], election_timeout_ms: float) -> list[float]:
+    """The unavailability after each single fault from which the service recovered under load, in election timeouts, the shortest first. The
+    last faults of a run are healed without load, so they do not count."""
+    known = [gap for gap in costs if gap.fault in single and gap.heal_to_first_success_ms is not None]
+    return sorted(gap.unavailable_ms / election_timeout_ms for gap in known if gap.unavailable_ms is not None)
+
+
+def recoveries(costs: Sequence[Gap], single: Collection[str], election_timeout_ms: float) -> dict[str, Fact]:
+    """The unavailability in election timeouts: the median, the 90th percentile and the longest."""
+    values = away(costs, single, election_timeout_ms)
+    if not values:
+        return {}
+    shown = (values[len(values) // 2], values[len(values) * 9 // 10], values[-1])
+    name = f"away after each of {len(values)} single faults that left a majority, in election timeouts (median, 90%, longest)"
+    return {name: ", ".join(f"{value:.2f}" for value in shown)}

@@ -1,0 +1,394 @@
+"""A chaos run: a whole cluster, load, faults, healing, convergence, final reads, and a verdict.
+
+The rules:
+- No fault is injected before the cluster is healthy and has answered as many operations as the workload wants.
+- The load stops while the last faults still act; then they are healed, and only a healed cluster must converge.
+- Before a run ends, for whatever reason, it heals the cluster.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TypeVar
+
+from quorate.clock import BootClock
+from quorate.errors import QuorateError
+from quorate.testkit.chaos import recording
+from quorate.testkit.chaos.checks import resource_growth, snapshot_checks
+from quorate.testkit.chaos.checks.checking import checked
+from quorate.testkit.chaos.checks.liveness import asserted, single, stalls, trying
+from quorate.testkit.chaos.checks.verdict import Evidence, judge
+from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
+from quorate.testkit.chaos.fault_plan import FaultPlan
+from quorate.testkit.chaos.faults.injector import FaultInjector
+from quorate.testkit.chaos.observe import Observer
+from quorate.testkit.chaos.record import Ending, Fact, FaultBand, Flight, Phase, Replica, RunRecord
+from quorate.testkit.chaos.scenario import Scenario
+from quorate.testkit.chaos.schedule import schedule
+from quorate.testkit.chaos.source_facts import command, source
+from quorate.testkit.chaos.workloads.load import KEYS, named
+from quorate.testkit.chaos.workloads.workload import Workload
+from quorate.testkit.checkers.histories.history import Outcome
+from quorate.testkit.checkers.histories.recorder import Recorder
+from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+
+T = TypeVar("T")
+LOAD_S_MIN = 2.0
+"""The minimum time of load before and after the faults; it is extended until there are enough operations, up to ..."""
+LOAD_S_MAX = 60.0
+POLL_S = 0.1
+READ_BACK_S = 5.0
+HISTORY, RECORD, REPORT = "history.jsonl", "run.json", "report.html"
+INTERRUPTED = "The run was interrupted."
+"""Among the reasons of the record."""
+STATES_MAX = 10_000_000
+"""Of the checker: about two gigabytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunOptions:
+    """The options of a run."""
+
+    scenario: Scenario
+    engine: str
+    seed: int
+    duration_s: float
+    directory: Path
+    """For the history and the record."""
+    word: str
+    """The scenario's name or file as given, so that the run can be repeated."""
+    budget: Budget
+    """Of each checker."""
+    workload: str = KEYS
+    """What the clients do: a name for `load.named`."""
+
+
+class Broken(QuorateError):
+    """The run cannot continue; its observations until then count."""
+
+
+@dataclass(slots=True)
+class _Found:
+    """The observations of the run so far."""
+
+    phases: list[Phase] = field(default_factory=list)
+    troubles: list[str] = field(default_factory=list)
+    calibration: Mapping[str, Fact] = field(default_factory=dict)
+    unhealed: str = ""
+    unconverged: str = ""
+    converged: Mapping[str, Replica] = field(default_factory=dict)
+    facts: dict[str, Fact] = field(default_factory=dict)
+    checks: tuple[Verdict, ...] = ()
+    endings: tuple[Ending, ...] = ()
+    violation_ms: float | None = None
+    frames: tuple[Flight, ...] = ()
+    missing: str = ""
+    """Why not all frames around the violation are there."""
+
+
+class ChaosRun:
+    """One run; `run` gives its record. Unplannable if the order's duration is too short for its scenario."""
+
+    def __init__(self, options: RunOptions, cluster: ClusterUnderTest, report_progress: Callable[[str], None]) -> None:
+        self._options = options
+        self._cluster = cluster
+        self._plan = schedule(options.scenario, options.seed, options.duration_s)
+        self._report_progress = report_progress
+        self._clock = BootClock()
+        self._began_ns = self._clock.now_ns()
+        self._started = datetime.now(UTC)
+        self._found = _Found()
+        self._is_healed = False
+        self._task: asyncio.Task[object] | None = None
+        self._is_ending = False
+        """It was interrupted or has finished, and is healing or writing its record: further interruptions are ignored."""
+        self._end_ms = 0.0
+        self._observer: Observer
+        self._kind = named(options.workload)
+        self._workload: Workload
+        self._fault_plan: FaultPlan
+        self._injector: FaultInjector
+
+    def now_ns(self) -> int:
+        """Since the run's start."""
+        return self._clock.now_ns() - self._began_ns
+
+    def now_ms(self) -> float:
+        return round(self.now_ns() / 1e6, 3)
+
+    def interrupt(self) -> None:
+        """End the run early. Further calls have no effect: the healing must not be interrupted."""
+        if self._is_ending or self._task is None:
+            self._report_progress("it ends as soon as everything is in order")
+            return
+        self._is_ending = True
+        self._task.cancel()
+
+    async def run(self) -> RunRecord:
+        """QuorateError or CancelledError if nothing was injected yet. If it is interrupted later, it heals and returns the record of its
+        observations."""
+        options, cluster = self._options, self._cluster
+        self._task = asyncio.current_task()
+        try:
+            await self._phase("start", cluster.begin())
+            self._observer = Observer(cluster.cluster, self.now_ms)
+            self._found.calibration = await self._phase("preconditions", self._preconditions())
+            facts = {"replay": self._command, **self._kind.facts()}
+            with Recorder(
+                options.directory / HISTORY, now_ns=self.now_ns, model=self._kind.models[0], seed=options.seed, facts=facts
+            ) as recorder:
+                self._workload = self._kind(options.scenario.load, cluster.addresses, recorder, self, options.seed)
+                async with FaultInjector(cluster.cluster) as injector:
+                    self._injector = injector
+                    self._fault_plan = FaultPlan(injector, self._observer, cluster.names, self.now_ms, self._report_progress)
+                    self._observer.start()
+                    try:
+                        await self._run_workload()
+                    finally:
+                        await asyncio.shield(self._observer.stop())
+                        self._found.endings = recording.endings(cluster.cluster.endings.unexpected, injector.attempted, self._began_ns)
+            self._end_ms = self.now_ms()
+            await self._judge()
+        finally:
+            await asyncio.shield(cluster.end())
+        return self._record()
+
+    async def _preconditions(self) -> Mapping[str, Fact]:
+        await self._cluster.check_sound()
+        problem = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
+        if problem:
+            raise Broken(f"the cluster is not whole: {problem}; nothing was injected")
+        await self._cluster.keep_frames(self._options.duration_s)
+        return await self._cluster.calibration()
+
+    async def _run_workload(self) -> None:
+        """From the first operation to the last. Errors here become evidence, or reasons for an inconclusive verdict."""
+        async with self._workload:
+            try:
+                await self._guarded(self._run_phases())
+            except asyncio.CancelledError:
+                self._interrupted()
+            except QuorateError as error:
+                self._found.troubles.append(f"{error.message.strip('.')}.")
+            finally:
+                self._is_ending = True
+                if not self._is_healed:
+                    self._report_progress("healing")
+                    await asyncio.shield(asyncio.ensure_future(self._heal()))
+
+    def _interrupted(self) -> None:
+        """Note the interruption, and continue to the record."""
+        if INTERRUPTED not in self._found.troubles:
+            self._found.troubles.append(INTERRUPTED)
+        task = asyncio.current_task()
+        assert task is not None, self
+        task.uncancel()
+
+    async def _run_phases(self) -> None:
+        options, found, cluster = self._options, self._found, self._cluster
+        expect = options.scenario.expect
+        workload = self._workload
+        workload.start()
+        await self._phase("before", self._load_without_faults())
+        await self._phase("faults", self._carry_out_faults())
+        await self._phase("last answers", workload.stop())
+        await self._phase("heal", self._heal())
+        found.unconverged = await self._phase("convergence", cluster.converge(self._observer, expect.converge_within_s))
+        if found.unconverged:
+            return
+        workload.start()
+        await self._phase("after", self._load_without_faults())
+        await workload.stop()
+        await self._phase("final reads", self._final_reads())
+
+    async def _carry_out_faults(self) -> None:
+        """Those of the scenario, and those that the workload has of its own."""
+        others = asyncio.create_task(self._workload.disturb(self._options.duration_s, self._report_progress))
+        try:
+            await self._fault_plan.carry_out(self._plan, self._options.duration_s)
+            await others
+        finally:
+            if not others.done():
+                others.cancel()
+                await asyncio.wait([others])
+
+    async def _heal(self) -> None:
+        try:
+            problems = (await self._injector.heal()).problems
+        except QuorateError as error:
+            problems = [error.message]
+        self._found.unhealed = "; ".join(problems)
+        self._is_healed = not problems
+        self._fault_plan.close()
+
+    async def _load_without_faults(self) -> None:
+        """Load without faults, until there are enough operations."""
+        loop = asyncio.get_running_loop()
+        began_s, goal = loop.time(), self._workload.meter.acknowledged + self._kind.acknowledged_min
+        while loop.time() - began_s < LOAD_S_MIN or self._workload.meter.acknowledged < goal:
+            if loop.time() - began_s > LOAD_S_MAX:
+                return
+            await asyncio.sleep(POLL_S)
+
+    async def _final_reads(self) -> None:
+        try:
+            await asyncio.gather(*(self._workload.read_back(name, READ_BACK_S) for name in self._cluster.names))
+        except QuorateError as error:
+            raise Broken(f"A final read was not answered: {error.message}") from None
+        problem = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
+        if problem:
+            self._found.unconverged = problem
+            return
+        self._found.converged = await self._cluster.replicas(self._observer)
+
+    async def _phase(self, name: str, work: Coroutine[object, object, T]) -> T:
+        self._report_progress(name)
+        start_ms = self.now_ms()
+        try:
+            return await work
+        finally:
+            self._found.phases.append(Phase(name, start_ms, self.now_ms()))
+
+    async def _guarded(self, work: Coroutine[object, object, None]) -> None:
+        """Await the work, but stop it if the proxy dies or a background task fails."""
+        working, checking = asyncio.ensure_future(work), asyncio.ensure_future(self._check_background())
+        try:
+            await asyncio.wait([working, checking], return_when=asyncio.FIRST_COMPLETED)
+            if checking.done():
+                checking.result()
+        finally:
+            for task in (checking, working):
+                if not task.done():
+                    task.cancel()
+                    with suppress(asyncio.CancelledError):
+                        await task
+        working.result()
+
+    async def _check_background(self) -> None:
+        while True:
+            self._observer.check()
+            self._workload.check()
+            if self._observer.proxy_died_ms is not None:
+                raise Broken(f"The fault proxy died at {self._observer.proxy_died_ms / 1_000:.1f} s; the nodes went on without their peers")
+            await asyncio.sleep(POLL_S)
+
+    async def _judge(self) -> None:
+        """Run the checkers while the proxy still has the frames around a violation."""
+        found = self._found
+        self._is_ending = False  # the checkers may be interrupted
+        self._report_progress("checking")
+        try:
+            found.checks = await checked(self._options.directory / HISTORY, self._kind.models, self._options.budget)
+            found.violation_ms = recording.violation_ms(found.checks)
+            if found.violation_ms is not None:
+                found.frames, found.missing = await self._cluster.frames(found.violation_ms, self._began_ns)
+        except asyncio.CancelledError:
+            self._interrupted()
+        except QuorateError as error:
+            found.missing = f"The frames around the violation could not be had: {error.message}."
+        finally:
+            self._is_ending = True
+        for verdict in self._workload.verdicts():
+            if found.checks or verdict.answer is Answer.INVALID:
+                found.checks += (verdict,)  # alone it is no check of the history, but its violations count
+
+    @property
+    def _command(self) -> str:
+        options = self._options
+        data = None if self._cluster.is_ours else self._cluster.cluster.directory.path
+        return command(
+            options.word, self._cluster.engine, options.seed, options.duration_s, data, "" if options.workload == KEYS else options.workload
+        )
+
+    @property
+    def _bands(self) -> tuple[FaultBand, ...]:
+        """In the order of their beginnings, if the workload has faults of its own."""
+        others = self._workload.bands
+        return tuple(sorted((*self._fault_plan.bands, *others), key=lambda band: band.start_ms)) if others else self._fault_plan.bands
+
+    def _stretch(self, name: str) -> tuple[float, float]:
+        return next(((phase.start_ms, phase.end_ms) for phase in self._found.phases if phase.name == name), (0.0, 0.0))
+
+    def _evidence(self) -> Evidence:
+        found, meter, names, bands = self._found, self._workload.meter, self._cluster.names, self._bands
+        phases = {phase.name: (phase.start_ms, phase.end_ms) for phase in found.phases}
+        during = trying(names, bands, self._fault_plan.severing, self._stretch("faults"))
+        deadline_ms = self._options.scenario.expect.recover_within * self._cluster.election_timeout_ms
+        writes = [seen for seen in meter if seen.is_write]
+        asked, answered = sorted(seen.called_ms for seen in writes), [seen.returned_ms for seen in writes if seen.outcome is Outcome.OK]
+        return Evidence(
+            checks=found.checks,
+            bands=bands,
+            drawn=frozenset(self._fault_plan.drawn),
+            idle=frozenset(self._fault_plan.idle),
+            acknowledged_min=self._kind.acknowledged_min,
+            acknowledged_before=meter.acknowledged_within([self._stretch("before")]),
+            acknowledged_during=meter.acknowledged_within(during),
+            majority_ms=sum(end - start for start, end in during),
+            acknowledged_after=meter.acknowledged_within([self._stretch("after")]),
+            hot_key=self._options.scenario.load.hot > 0,
+            stalls=tuple(stalls(asked, answered, asserted(names, bands, phases), deadline_ms)),
+            deadline_ms=deadline_ms,
+            endings=found.endings,
+            converged=found.converged,
+            unconverged=found.unconverged,
+            unhealed=found.unhealed,
+            troubles=(*found.troubles, *self._fault_plan.troubles, *self._without_snapshot()),
+            left_out=len(self._fault_plan.left_out),
+            planned=len(self._plan),
+            growth=resource_growth.complaint(self._observer.held),
+        )
+
+    def _without_snapshot(self) -> Iterator[str]:
+        """Nodes that did not catch up by a snapshot as the scenario expects."""
+        if self._options.scenario.expect.snapshots:
+            logs = {name: self._cluster.cluster.log_path(name) for name in self._cluster.names}
+            restored = {name: snapshot_checks.restored_ms(log, self._started) for name, log in logs.items()}
+            yield from snapshot_checks.missing(self._fault_plan.bands, restored)
+
+    def _record(self) -> RunRecord:
+        options, found, observer, meter = self._options, self._found, self._observer, self._workload.meter
+        verdict, reasons = judge(self._evidence())
+        bands = self._bands
+        costs = recording.costs(meter, bands, observer, self._stretch("faults")[1])
+        progress, truncations = recording.progress(observer)
+        held, left_out = recording.held(observer)
+        load = options.scenario.load
+        found.facts |= {"clients": load.clients, "keys": load.keys, "rate, operations/s": load.rate, "hot share": load.hot}
+        alone = single(self._cluster.names, bands, costs, self._stretch("faults"))
+        found.facts |= recording.recoveries(costs, alone, self._cluster.election_timeout_ms)
+        return RunRecord(
+            name=options.scenario.name,
+            engine=self._cluster.engine,
+            seed=options.seed,
+            commit=source(),
+            command=self._command,
+            started=self._started.isoformat(timespec="seconds"),
+            duration_ms=self._end_ms,
+            nodes=self._cluster.names,
+            election_timeout_ms=self._cluster.election_timeout_ms,
+            modes=observer.modes,  # type: ignore[arg-type]  # the proxy's words are the record's
+            calibration=found.calibration,
+            verdict=verdict,
+            reasons=reasons,
+            phases=tuple(found.phases),
+            faults=bands,
+            left_out=tuple(self._fault_plan.left_out),
+            buckets=meter.buckets(),
+            roles=recording.roles(observer),
+            progress=progress,
+            held=held,
+            reachability=tuple(observer.reachability),
+            gaps=costs,
+            counts=recording.counts(meter, bands, observer),
+            endings=found.endings,
+            convergence=found.converged,
+            checks=found.checks,
+            violation_ms=found.violation_ms,
+            frames=found.frames,
+            facts=found.facts,
+            truncations=(*truncations, *left_out, *([found.missing] if found.missing else [])),
+        )

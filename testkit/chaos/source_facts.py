@@ -1,0 +1,53 @@
+"""Facts about a run: the source's commit, the command that repeats it, and the memory and open files of its processes."""
+
+import os
+import shlex
+import subprocess
+from importlib.metadata import version
+from pathlib import Path
+
+from quorate.cluster.local import LocalCluster
+from quorate.testkit.chaos.record import CLIENTS, PROXY, Held, Ms
+
+GIT_S = 5.0
+KIB_PER_MIB = 1024
+
+
+def source() -> str:
+    """The commit, if this is a checkout, and whether it was changed since; else the version."""
+    here = Path(__file__).resolve().parent
+
+    def git(*arguments: str) -> str:
+        return subprocess.run(
+            ["git", "-C", str(here), *arguments], capture_output=True, text=True, check=True, timeout=GIT_S
+        ).stdout.strip()
+
+    try:
+        return git("rev-parse", "--short=12", "HEAD") + ("+changes" if git("status", "--porcelain", "--untracked-files=no") else "")
+    except (OSError, subprocess.SubprocessError):
+        return f"version {version('quorate')}"
+
+
+def command(scenario: str, engine: str, seed: int, duration_s: float, data: Path | None = None, workload: str = "") -> str:
+    """The command that repeats a run: the same plan, not the same interleaving of real processes. `data`: on the same cluster, which
+    runs. `scenario`: its name or file; empty for that of the workload."""
+    arguments = ["quorate", "chaos", "run", *filter(None, [scenario]), "--engine", engine, "--seed", str(seed)]
+    arguments += ["--duration", f"{duration_s:g}s"] + (["--workload", workload] if workload else [])
+    return shlex.join(arguments + ([] if data is None else ["--data", str(data)]))
+
+
+def held(cluster: LocalCluster, now_ms: Ms = 0.0) -> dict[str, Held]:
+    """Of every node, the proxy and this process; those that run."""
+    pids = {name: cluster.pid(name) for name in cluster.names} | {PROXY: cluster.proxy.pid, CLIENTS: os.getpid()}
+    found = {name: _held(pid, now_ms) for name, pid in pids.items() if pid}
+    return {name: each for name, each in found.items() if each is not None}
+
+
+def _held(pid: int, now_ms: Ms) -> Held | None:
+    try:
+        status = Path(f"/proc/{pid}/status").read_text("utf-8")
+        count = len(os.listdir(f"/proc/{pid}/fd"))
+    except OSError:
+        return None
+    kib = next((int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS:")), 0)
+    return Held(now_ms, round(kib / KIB_PER_MIB, 1), count, pid) if kib else None  # a process that has just ended has no memory

@@ -1,0 +1,29 @@
+"""A client without sessions: it sends an uncertain write again as a new command.
+
+For controls only: the checkers must detect its history. A put that is applied twice is one operation for the caller and two for the
+service."""
+
+from collections.abc import Iterable
+
+from quorate.cluster.client import Client
+from quorate.cluster.kv.commands import PutResult, Text
+from quorate.errors import QuorateError
+
+PATIENCE_S = 0.15
+"""The timeout of one attempt: a few heartbeats, far less than an election takes."""
+
+
+class NaiveClient(Client):
+    def __init__(self, endpoints: str | Iterable[str], *, timeout: float, only_given: bool = False) -> None:
+        super().__init__(endpoints, timeout=timeout, only_given=only_given, exactly_once=False)
+
+    async def put(self, key: Text, value: Text, *, timeout: float | None = None, **_: object) -> PutResult:
+        deadline_ms = self._deadline_ms(timeout)
+        uncertain: QuorateError | None = None
+        while True:
+            try:
+                return await super().put(key, value, timeout=PATIENCE_S)
+            except QuorateError as error:
+                uncertain = uncertain if error.definite else error
+                if self.timing.now_ms() >= deadline_ms:
+                    raise (uncertain or error) from None

@@ -1,0 +1,114 @@
+"""An application process: it does the transactions that it is told to, until it is killed.
+
+    python -m quorate.testkit.chaos.workloads.transactions.application
+
+The first line of its standard input is the Bank; each further one is a request, [id, function, arguments, timeout]. On its standard output
+it writes [0, "ready", null] once it can work, then [id, outcome, result] for each request. It ends with its input. One that gets no
+requests is a worker: it finishes what others have left.
+"""
+
+import asyncio
+import json
+import sys
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Any
+
+import structlog
+import uvloop
+
+from quorate.cluster.client import Client
+from quorate.errors import BadRequest, QuorateError
+from quorate.testkit.chaos.workloads.transactions.accounts import Accounts, Bank
+from quorate.testkit.chaos.workloads.transactions.groups import GroupAccounts, GroupLists
+from quorate.transactions.client.coordinator import Coordinator
+
+if TYPE_CHECKING:
+    from quorate.transactions.client.database import Database
+
+PAUSE_S = 0.2
+"""Before it tries again to reach the coordinator."""
+LINE_BYTES_MAX = 1 << 20
+
+
+class Application:
+    """Its accounts are worked on in the order of their places, always the same: so no two transfers wait for each other."""
+
+    def __init__(self, bank: Bank) -> None:
+        self._client = Client(bank.endpoints, only_given=True)
+        self.tx = Coordinator(self._client)
+        self._places: dict[str, Accounts] = {}
+        for name, url in bank.databases.items():
+            from quorate.testkit.chaos.workloads.transactions.databases import (
+                DatabaseAccounts,  # SQLAlchemy may be missing where there is no database
+            )
+
+            self._places[name] = DatabaseAccounts(self.database(name, url))
+        self._lists: dict[str, GroupLists] = {}
+        for group in bank.groups:
+            keys = self.tx.keys(group)
+            self._places[group] = GroupAccounts(keys, bank.prefix)
+            self._lists[group] = GroupLists(keys, bank.prefix)
+
+    def database(self, name: str, url: str) -> "Database":
+        return self.tx.database(name, url, mode="xa")
+
+    async def run(self, requests: asyncio.StreamReader) -> None:
+        async with AsyncExitStack() as running:
+            await self._enter(running)
+            write_reply(0, "ready", None)
+            async with asyncio.TaskGroup() as tasks:
+                while line := await requests.readline():
+                    tasks.create_task(self._answer(*json.loads(line)))
+
+    async def _enter(self, running: AsyncExitStack) -> None:
+        """Nodes may be down just now."""
+        for context in (self._client, self.tx):
+            while True:
+                try:
+                    await running.enter_async_context(context)
+                    break
+                except BadRequest:
+                    raise
+                except QuorateError:
+                    await asyncio.sleep(PAUSE_S)
+
+    async def _answer(self, id: int, function: str, arguments: Sequence[Any], timeout: float) -> None:
+        transaction = self.tx.begin(timeout=timeout)
+        result: object = None
+        try:
+            async with transaction:
+                match function:
+                    case "transfer":
+                        await self._transfer(*arguments)
+                    case "read":
+                        result = [pair for accounts in self._places.values() for pair in (await accounts.balances()).items()]
+                    case "lists":
+                        result = [await self._lists[group].take_step(name, number) for group, name, number in arguments]
+        except QuorateError as error:
+            result = f"{type(error).__name__}: {error}".partition("\n")[0]
+        write_reply(id, transaction.outcome.value, result)
+
+    async def _transfer(self, number: int, source: str, target: str, amount: int) -> None:
+        changes = {source: -amount, target: amount}
+        for place, accounts in self._places.items():
+            for account, change in changes.items():
+                if account.rpartition(".")[0] == place:
+                    await accounts.add(account, change, number)
+
+
+def write_reply(id: int, outcome: str, result: object) -> None:
+    """One write for each line: whoever reads never meets two halves of different ones."""
+    sys.stdout.write(json.dumps([id, outcome, result]) + "\n")
+    sys.stdout.flush()
+
+
+async def main(kind: type[Application] = Application) -> None:
+    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
+    requests = asyncio.StreamReader(limit=LINE_BYTES_MAX)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(requests), sys.stdin)
+    await kind(Bank.from_json(await requests.readline())).run(requests)
+
+
+if __name__ == "__main__":
+    uvloop.run(main())

@@ -1,0 +1,141 @@
+"""What must hold whenever no application works: every transaction is finished, everywhere, and money has only moved.
+
+The rule: no evidence is taken from the coordinator alone. Where a transfer has taken effect, the receipts in the databases and groups tell.
+"""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from msgpack import packb, unpackb
+
+from quorate.cluster.client import Client
+from quorate.errors import QuorateError, Unavailable
+from quorate.testkit.chaos.observe import NodeConnection
+from quorate.testkit.chaos.workloads.transactions.accounts import ACCOUNT_COUNT, OPENING_BALANCE, Books
+from quorate.testkit.checkers.histories.history import Outcome
+from quorate.testkit.checkers.histories.recorder import RecordedProcess
+from quorate.transactions.client.administration import Administration
+from quorate.transactions.records import GROUP, Query
+
+LOOK_S = 0.2
+SHOWN_MAX = 5
+"""Problems of one kind in one report."""
+DIGEST_ATTEMPTS = 50
+DIGEST_MS_MAX = 10_000
+
+
+@dataclass(slots=True)
+class Transfer:
+    """One that was asked for since the last audit."""
+
+    number: int
+    source: str
+    """Accounts."""
+    target: str
+    amount: int
+    outcome: Outcome = Outcome.UNKNOWN
+    """What its client was told."""
+    process: RecordedProcess | None = None
+    """Still open in the history, because nobody was told how it ended."""
+
+    def __str__(self) -> str:
+        return f"transfer {self.number} of {self.amount} from {self.source} to {self.target}"
+
+    def contradiction(self, places: Sequence[str]) -> str:
+        """What is wrong if it has taken effect in these places; empty if nothing is."""
+        if len(places) == 1:
+            other = next(place for place in self.places if place not in places)
+            return f"{self} has taken effect in {places[0]}, and not in {other}"
+        if self.outcome is Outcome.OK and not places:
+            return f"{self} was acknowledged, and has taken effect nowhere"
+        if self.outcome is Outcome.FAILED and places:
+            return f"{self} was reported as rolled back, and has taken effect"
+        return ""
+
+    @property
+    def places(self) -> tuple[str, str]:
+        return self.source.rpartition(".")[0], self.target.rpartition(".")[0]
+
+
+class Audit:
+    """Of all places where there are accounts."""
+
+    def __init__(self, client: Client, books: Sequence[Books], addresses: Mapping[str, str]) -> None:
+        """`addresses`: those of the nodes."""
+        self._client = client
+        self._log = Administration(client)
+        self._books = books
+        self._addresses = addresses
+
+    async def unfinished(self, within_s: float) -> str:
+        """Wait until every transaction has ended and no branch is prepared. After that time, what is left; empty if nothing is."""
+        left = "nobody was asked"
+        try:
+            async with asyncio.timeout(within_s):
+                while left:
+                    try:
+                        left = await self._left()
+                    except QuorateError as error:
+                        left = f"not known: {error.message}"
+                    if left:
+                        await asyncio.sleep(LOOK_S)
+        except TimeoutError:
+            return left
+        return ""
+
+    async def _left(self) -> str:
+        if not self._log.id:
+            await self._log.open()
+        answer = unpackb(await self._client.group(GROUP).query(packb((Query.LIST, "", SHOWN_MAX)), timeout=5))
+        if answer[1]:
+            survey = await self._log.survey(limit=SHOWN_MAX)
+            told = [f"{each.transaction.gid} waits for {each.waits_for} ({each.why})" for each in survey.shown]
+            return f"{survey.total} transactions: {'; '.join(told)}"
+        for books in self._books:
+            if branches := await books.prepared(self._log.id):
+                return f"{len(branches)} branches are prepared in {books.name}, and the coordinator knows of none: {branches[0]}"
+        return ""
+
+    async def check(self, transfers: Sequence[Transfer]) -> list[str]:
+        """Return the violations, and record in the history how the open transfers ended. It is safe to retry after a QuorateError."""
+        receipts = {books.name: await books.receipts() for books in self._books}
+        balances = {books.name: await books.balances() for books in self._books}
+        locks = [why for books in self._books if (why := await books.locked())]
+        problems = []
+        for transfer in transfers:
+            places = [place for place in transfer.places if transfer.number in receipts[place]]
+            if problem := transfer.contradiction(places):
+                problems.append(problem)
+            if transfer.process is not None:
+                transfer.process.ok() if places else transfer.process.fail("found out later")
+        total, expected = sum(sum(each.values()) for each in balances.values()), ACCOUNT_COUNT * OPENING_BALANCE * len(self._books)
+        if total != expected:
+            problems.append(f"the accounts hold {total:,} together, and must hold {expected:,}")
+        problems += [f"an account is locked although every transaction has ended: {why}" for why in locks]
+        for books in self._books:
+            with suppress(QuorateError):  # the next audit finds them again
+                await books.forget(receipts[books.name])
+        return problems
+
+    async def disagreement(self, groups: Sequence[str]) -> list[str]:
+        """Groups whose state differs between nodes. Unavailable if they cannot be compared."""
+        connections = {name: NodeConnection(address) for name, address in self._addresses.items()}
+        try:
+            return [problem for group in groups if (problem := await _difference(group, connections))]
+        finally:
+            for connection in connections.values():
+                connection.close()
+
+
+async def _difference(group: str, connections: Mapping[str, NodeConnection]) -> str:
+    for _ in range(DIGEST_ATTEMPTS):
+        told = await asyncio.gather(*(each.ask("digest", group, within_ms=DIGEST_MS_MAX) for each in connections.values()))
+        found = {name: each for name, each in zip(connections, told) if isinstance(each, dict)}
+        if len({each["index"] for each in found.values()}) == 1:
+            digests = {name: str(each["digest"])[:12] for name, each in found.items()}
+            differ = len(set(digests.values())) > 1
+            return f"the nodes differ in group {group} at one index: {digests}" if differ else ""
+        await asyncio.sleep(LOOK_S)
+    raise Unavailable(f"the nodes never stood at one index of group {group}")

@@ -1,0 +1,163 @@
+"""The workload `transactions`: clients have money moved between databases and groups of the cluster.
+
+The rules:
+- How a transfer ended whose application died is found out at the next quiet moment, and recorded then.
+- A quiet moment is one at which no client asks. While nodes are being disturbed it may not come; at the end it must.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from importlib.util import find_spec
+from itertools import count
+from random import Random
+
+from quorate.errors import QuorateError
+from quorate.testkit.chaos.scenario import Load
+from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Bank, account_names
+from quorate.testkit.chaos.workloads.transactions.audit import Transfer
+from quorate.testkit.chaos.workloads.transactions.groups import GroupBooks
+from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
+from quorate.testkit.chaos.workloads.transactions.workload import GROUPS, TransactionsWorkload
+from quorate.testkit.chaos.workloads.workload import Clock
+from quorate.testkit.checkers.histories.history import Outcome
+from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
+from quorate.testkit.checkers.verdict import Verdict
+
+ADDRESSES = {"postgresql": "QUORATE_CHAOS_POSTGRESQL", "mariadb": "QUORATE_CHAOS_MARIADB"}
+"""Environment variables with the address of a database on a server that runs already."""
+READS = 0.04
+"""The share of requests for the balances of all accounts, which lock them."""
+AMOUNT_MAX = 50
+ROUND_S = 12.0
+"""Between two quiet moments while there are faults."""
+QUIET_S = 20.0
+"""How long such a moment is waited for."""
+
+
+def _databases() -> dict[str, str]:
+    """By name, the address of a given server; empty for one that the run starts. Only those that can be had."""
+    if find_spec("sqlalchemy") is None:
+        return {}
+    from quorate.testkit.databases.servers import KINDS
+
+    found = {}
+    for name, variable in ADDRESSES.items():
+        address = os.environ.get(variable, "")
+        if address or KINDS[name].program(KINDS[name].binary) is not None:
+            found[name] = address
+    return found
+
+
+class BankWorkload(TransactionsWorkload):
+    """See the top of this module."""
+
+    models = ("bank",)
+
+    @classmethod
+    def databases(cls) -> dict[str, str]:
+        return _databases()
+
+    @classmethod
+    def facts(cls) -> Mapping[str, object]:
+        places = [*cls.databases(), *GROUPS]
+        return {"initial": tuple((account, OPENING_BALANCE) for place in places for account in account_names(place))}
+
+    def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
+        super().__init__(load, addresses, recorder, clock, seed)
+        self._transfers: list[Transfer] = []
+        """Since the last audit."""
+        self._numbers = count(1)
+        self._audits = {"passed": 0, "not reached": 0}
+
+    async def _open(self, running: AsyncExitStack) -> Bank:
+        bank = Bank(list(self._addresses.values()), await self._open_databases(running), GROUPS, self._prefix)
+        self._books += [GroupBooks(group, self._client, self._prefix) for group in GROUPS]
+        for books in self._books:
+            running.push_async_callback(books.close)
+            await books.open()
+        return bank
+
+    async def _open_databases(self, running: AsyncExitStack) -> dict[str, str]:
+        """The address of each, with its own accounts."""
+        found = {}
+        for name, address in self.databases().items():
+            from quorate.testkit.chaos.workloads.transactions.databases import DatabaseBooks
+            from quorate.testkit.databases import servers
+
+            if not address:
+                server = servers.KINDS[name]
+                context = servers.running(server)
+                started = await asyncio.to_thread(context.__enter__)
+                running.push_async_callback(asyncio.to_thread, context.__exit__, None, None, None)
+                self._servers[name] = started
+                address = started.url("", started.drivers[0])
+            books = DatabaseBooks(name, address)
+            if name not in self._servers:
+                running.push_async_callback(books.drop)
+            self._books.append(books)
+            found[name] = books.url
+        return found
+
+    async def _request(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
+        return await (self._read(application, process) if rng.random() < READS else self._move(application, process, rng))
+
+    async def _move(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
+        """False if its outcome is not known yet."""
+        places = rng.sample([books.name for books in self._books], 2)
+        source, target = (rng.choice(account_names(place)) for place in places)
+        transfer = Transfer(next(self._numbers), source, target, rng.randint(1, AMOUNT_MAX))
+        self._transfers.append(transfer)
+        process.invoke("transfer", None, (source, target, transfer.amount))
+        transfer.outcome, why = await self._ask(application, "transfer", (transfer.number, source, target, transfer.amount), is_write=True)
+        match transfer.outcome:
+            case Outcome.OK:
+                process.ok()
+            case Outcome.FAILED:
+                process.fail(str(why))
+            case _:
+                transfer.process = process
+        return transfer.process is None
+
+    async def _read(self, application: ApplicationProcess, process: RecordedProcess) -> bool:
+        process.invoke("read")
+        outcome, result = await self._ask(application, "read", (), is_write=False)
+        if outcome is Outcome.OK and isinstance(result, list):
+            process.ok(tuple((str(account), int(balance)) for account, balance in result))
+        else:
+            process.fail(str(result))  # whatever became of it, nobody has seen anything
+        return True
+
+    # Quiet moments
+
+    async def disturb(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
+        loop = asyncio.get_running_loop()
+        until = loop.time() + duration_s
+        disturbance = self._disturbance(report_progress)
+        while (left := until - loop.time()) > 0:
+            await disturbance.run(min(left, ROUND_S))
+            if until - loop.time() > ROUND_S / 2:
+                await self.stop()
+                report_progress(f"quiet moment: {await self._look_through(QUIET_S) or 'all is right'}")
+                self.start()
+
+    async def _look_through(self, within_s: float) -> str:
+        """Audit what was done since the last time. Why that is not possible yet, or what is wrong."""
+        if left := await self._audit.unfinished(within_s):
+            self._audits["not reached"] += 1
+            return f"not reached within {within_s:g} s, {left}"
+        try:
+            problems = await self._audit.check(self._transfers)
+        except QuorateError as error:
+            self._audits["not reached"] += 1
+            return f"not reached, {error.message}"
+        self._transfers.clear()
+        self._audits["passed"] += not problems
+        self._problems += problems
+        return "; ".join(problems[:3])
+
+    def verdicts(self) -> Sequence[Verdict]:
+        places = ", ".join(books.name for books in self._books)
+        facts: dict[str, int | float | str] = {"places": places, **{f"quiet moments {how}": count for how, count in self._audits.items()}}
+        return self._judged(f"every transfer between {places} is whole, and nothing is left prepared or locked.", facts)

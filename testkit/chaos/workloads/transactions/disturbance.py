@@ -1,0 +1,86 @@
+"""Faults of what takes part beside the nodes: applications, workers and databases are killed and paused, as the seed says."""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from random import Random
+from typing import TYPE_CHECKING
+
+from quorate.testkit.chaos.record import FaultBand
+from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
+
+if TYPE_CHECKING:
+    from quorate.testkit.databases.servers import Server
+
+FOR_S = (0.2, 3.0)
+"""How long one lasts: shorter than a transaction's timeout, and longer."""
+PAUSE_S = (0.2, 2.0)
+"""Between two."""
+
+
+class Disturbance:
+    """One fault at a time, beside those of the nodes."""
+
+    def __init__(
+        self,
+        applications: Sequence[ApplicationProcess],
+        servers: Mapping[str, "Server"],
+        rng: Random,
+        now_ms: Callable[[], float],
+        report_progress: Callable[[str], None],
+    ) -> None:
+        """`servers`: those that the run has started, by the names of their databases."""
+        self._applications = applications
+        self._servers = servers
+        self._rng = rng
+        self._now_ms = now_ms
+        self._report_progress = report_progress
+        self.bands: list[FaultBand] = []
+
+    async def run(self, duration_s: float) -> None:
+        """When it returns, or is cancelled, everything runs again."""
+        loop, rng = asyncio.get_running_loop(), self._rng
+        until = loop.time() + duration_s
+        while True:
+            await asyncio.sleep(min(rng.uniform(*PAUSE_S), max(0.0, until - loop.time())))
+            for_s = rng.uniform(*FOR_S)
+            if loop.time() + for_s > until:
+                return
+            is_kill = rng.random() < 0.6
+            if self._servers and rng.random() < 0.4:
+                name = rng.choice(list(self._servers))
+                await self._disturb_server(name, self._servers[name], for_s, is_kill=is_kill)
+            else:
+                await self._disturb_application(rng.choice(self._applications), for_s, is_kill=is_kill)
+
+    async def _disturb_application(self, application: ApplicationProcess, for_s: float, *, is_kill: bool) -> None:
+        start_ms = self._begin(what := f"application {application.name}", for_s, is_kill=is_kill)
+        try:
+            if is_kill:
+                await application.kill()
+            else:
+                application.pause()
+            await asyncio.sleep(for_s)
+        finally:
+            if is_kill:
+                await asyncio.shield(application.start())
+            else:
+                application.resume()
+            self._end(what, start_ms, is_kill=is_kill)
+
+    async def _disturb_server(self, name: str, server: "Server", for_s: float, *, is_kill: bool) -> None:
+        start_ms = self._begin(what := f"database {name}", for_s, is_kill=is_kill)
+        try:
+            await asyncio.to_thread(server.kill if is_kill else server.pause)
+            await asyncio.sleep(for_s)
+        finally:
+            await asyncio.shield(asyncio.to_thread(server.start if is_kill else server.resume))
+            self._end(what, start_ms, is_kill=is_kill)
+
+    def _begin(self, what: str, for_s: float, *, is_kill: bool) -> float:
+        self._report_progress(f"{'kill' if is_kill else 'pause'} {what}, for {for_s:.1f} s")
+        return self._now_ms()
+
+    def _end(self, what: str, start_ms: float, *, is_kill: bool) -> None:
+        kind = "kill" if is_kill else "pause"
+        id = f"participant-{len(self.bands) + 1}"
+        self.bands.append(FaultBand(id, kind, f"{kind} {what}", (), (), start_ms, self._now_ms(), {"processes": 1}))

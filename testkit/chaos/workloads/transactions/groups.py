@@ -1,0 +1,108 @@
+"""Accounts and lists that are keys of a group."""
+
+import asyncio
+from collections.abc import Collection
+
+from quorate.cluster.client import Client
+from quorate.cluster.kv import commands
+from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Books, Overdrawn, account_names
+from quorate.transactions.client.keys import GroupKeys, Keys
+
+WRITE_S = 2.0
+"""The timeout of a plain write to an account."""
+LOCKED_TRIES, LOCKED_PAUSE_S = 10, 0.2
+"""An account counts as locked if this many consecutive writes are refused because of a lock."""
+
+
+def account_key(prefix: str, account: str) -> str:
+    return f"{prefix}account/{account}"
+
+
+def receipt_key(prefix: str, transfer: int) -> str:
+    return f"{prefix}receipt/{transfer:012}"
+
+
+class GroupAccounts(Accounts):
+    def __init__(self, keys: Keys, prefix: str) -> None:
+        self._keys = keys
+        self._prefix = prefix
+
+    async def add(self, account: str, amount: int, transfer: int) -> None:
+        key = account_key(self._prefix, account)
+        item = await self._keys.get(key)
+        assert item is not None, key
+        balance = int(item.value) + amount
+        if balance < 0:
+            raise Overdrawn(f"{account} has less than {-amount}")
+        await self._keys.put(key, str(balance))
+        await self._keys.put(receipt_key(self._prefix, transfer), "")
+
+    async def balances(self) -> dict[str, int]:
+        prefix = account_key(self._prefix, "")
+        found = await self._keys.range(prefix=prefix)
+        return {item.key.decode().removeprefix(prefix): int(item.value) for item in found.items}
+
+
+class GroupLists:
+    """Of numbers. Used inside `async with tx.begin()`."""
+
+    def __init__(self, keys: Keys, prefix: str) -> None:
+        self._keys = keys
+        self._prefix = prefix
+
+    async def take_step(self, name: str, number: int | None) -> list[int]:
+        """What the list holds; `number` is then appended to it."""
+        key = f"{self._prefix}list/{name}"
+        item = await self._keys.get(key)
+        text = item.text if item is not None else ""
+        if number is not None:
+            await self._keys.put(key, f"{text} {number}")
+        return [int(each) for each in text.split()]
+
+
+class GroupBooks(Books):
+    def __init__(self, group: str, client: Client, prefix: str) -> None:
+        self.name = group
+        self._client = client.group(group)
+        self._prefix = prefix
+
+    async def open(self) -> None:
+        for account in account_names(self.name):
+            await self._client.put(account_key(self._prefix, account), str(OPENING_BALANCE))
+
+    async def balances(self) -> dict[str, int]:
+        prefix = account_key(self._prefix, "")
+        found = await self._client.range(prefix=prefix)
+        return {item.key.decode().removeprefix(prefix): int(item.value) for item in found.items}
+
+    async def receipts(self) -> set[int]:
+        prefix = f"{self._prefix}receipt/"
+        return {int(item.key.decode().removeprefix(prefix)) async for item in self._client.scan(prefix=prefix)}
+
+    async def forget(self, receipts: Collection[int]) -> None:
+        if receipts:
+            await self._client.delete_range(receipt_key(self._prefix, min(receipts)), receipt_key(self._prefix, max(receipts) + 1))
+
+    async def prepared(self, coordinator: str) -> list[str]:
+        branches = await GroupKeys(self.name, lambda: self._client).prepared()
+        return [str(branch) for branch in branches if branch.coordinator == coordinator]
+
+    async def locked(self) -> str:
+        for account, balance in (await self.balances()).items():
+            if why := await self._lock_on(account, str(balance)):
+                return f"{account}: {why}"
+        return ""
+
+    async def _lock_on(self, account: str, balance: str) -> str:
+        """Probe for a lock with a compare-and-swap. A put that got no answer could still be applied later and undo a transfer."""
+        swap = commands.encode(commands.compare_and_swap(account_key(self._prefix, account), balance, balance))
+        for _ in range(LOCKED_TRIES):
+            refusal = commands.error_of(await self._client.propose(swap, timeout=WRITE_S))
+            if not isinstance(refusal, commands.KeyLocked):
+                return ""
+            await asyncio.sleep(LOCKED_PAUSE_S)
+        assert refusal is not None
+        return refusal.message
+
+    async def close(self) -> None:
+        """The client belongs to the run."""

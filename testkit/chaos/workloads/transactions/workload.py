@@ -1,0 +1,193 @@
+"""Workloads whose clients have application processes do transactions: what the bank and the lists have in common.
+
+The rules:
+- Who asks is never killed, who does it is: so the history knows of every transaction before it begins.
+- In the end every transaction has to be finished everywhere, and all nodes have to hold the same.
+"""
+
+import asyncio
+import secrets
+from abc import abstractmethod
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING, ClassVar
+
+from quorate.cluster.client import Client
+from quorate.cluster.local.directory import Settings
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.errors import Unavailable
+from quorate.testkit.chaos.record import FaultBand
+from quorate.testkit.chaos.scenario import Load
+from quorate.testkit.chaos.workloads.transactions.accounts import Bank, Books
+from quorate.testkit.chaos.workloads.transactions.audit import Audit
+from quorate.testkit.chaos.workloads.transactions.disturbance import Disturbance
+from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
+from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
+from quorate.testkit.checkers.histories.history import Outcome
+from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
+from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
+from quorate.transactions import errors
+from quorate.transactions.records import GROUP
+
+if TYPE_CHECKING:
+    from quorate.testkit.databases.servers import Server
+
+SECOND_GROUP = "savings"
+GROUPS = [DEFAULT_GROUP, SECOND_GROUP]
+APPLICATION_COUNT = 3
+"""That do transactions. One more is a worker: it only finishes what these have left."""
+PATIENCE_S = 45.0
+"""For an application's answer, beyond the transaction's timeout: it asks for the decision, and carries it out."""
+IDLE_S = 0.05
+"""While no application is ready."""
+PREFIX = "chaos/"
+MODEL = "transactions"
+
+
+class TransactionsWorkload(ClientTasks):
+    """See the top of this module."""
+
+    acknowledged_min = 200  # each is a transaction over several places
+    patience_s = None  # every request has a limit of its own: PATIENCE_S
+    settings: ClassVar[Settings] = {"groups": {SECOND_GROUP: {}}}
+    scenario = str(Path(__file__).with_name("transactions.yaml"))
+    program: ClassVar[str] = "quorate.testkit.chaos.workloads.transactions.application"
+    """The module that application processes run."""
+
+    finished_within_s: ClassVar[float] = 90.0
+    """In the end, for every branch: a database that was away is tried again after half a minute at the latest."""
+
+    def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
+        super().__init__(load, addresses, recorder, clock, seed)
+        self._client = Client(list(addresses.values()), only_given=True)
+        self._prefix = f"{PREFIX}{secrets.token_hex(4)}/"
+        self._running = AsyncExitStack()
+        self._servers: dict[str, Server] = {}
+        """Those that the run has started, by the names of their databases."""
+        self._books: list[Books] = []
+        self._applications: list[ApplicationProcess] = []
+        self._audit: Audit
+        self._rngs = [Random(f"{seed}/client {number}") for number in range(load.clients)]
+        self._rng = Random(f"{seed}/disturbance")
+        self._disturbances: list[Disturbance] = []
+        self._problems: list[str] = []
+        self._final: asyncio.Task[None] | None = None
+        self._is_complete = False
+        """The final look came to a result."""
+
+    @abstractmethod
+    async def _open(self, running: AsyncExitStack) -> Bank:
+        """Make what the applications work with, and fill `_books`."""
+
+    @abstractmethod
+    async def _request(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
+        """One transaction, recorded. False if it stays open in the history."""
+
+    @abstractmethod
+    async def _look_through(self, within_s: float) -> str:
+        """Once every transaction has ended: what is wrong, added to `_problems`, or why that cannot be found out."""
+
+    # Life
+
+    async def __aenter__(self) -> "TransactionsWorkload":
+        async with AsyncExitStack() as running:
+            await running.enter_async_context(self._client)
+            bank = await self._open(running)
+            self._audit = Audit(self._client, self._books, self._addresses)
+            folder = Path(self._recorder.path).parent if self._recorder.path is not None else None
+            for name in [*(f"a{number}" for number in range(1, APPLICATION_COUNT + 1)), "worker"]:
+                log = folder / f"application-{name}.log" if folder is not None else None
+                application = ApplicationProcess(name, self.program, bank, log)
+                self._applications.append(application)
+                running.push_async_callback(application.kill)
+                await application.start()
+            for application in self._applications:
+                await application.wait_ready()
+            self._running = running.pop_all()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        try:
+            await self.stop()
+        finally:
+            await self._running.aclose()
+
+    # Load
+
+    def _work(self) -> Iterator[Coroutine[object, object, None]]:
+        return map(self._ask_often, self._rngs)
+
+    def check(self) -> None:
+        for application in self._applications:
+            application.check()
+        super().check()
+
+    async def _ask_often(self, rng: Random) -> None:
+        """One client."""
+        process = self._recorder.client()
+        async for _ in self.turns(rng):
+            ready = [each for each in self._applications[:APPLICATION_COUNT] if each.is_ready.is_set()]
+            if not ready:
+                await asyncio.sleep(IDLE_S)
+            elif not await self._request(rng.choice(ready), process, rng):
+                process = self._recorder.client()
+
+    async def _ask(
+        self, application: ApplicationProcess, function: str, arguments: Sequence[object], *, is_write: bool
+    ) -> tuple[Outcome, object]:
+        called_ns, timeout = self._clock.now_ns(), self._load.timeout_s
+        reply = await application.ask(function, arguments, timeout=timeout, patience=timeout + PATIENCE_S)
+        outcome = Outcome.UNKNOWN
+        if reply is not None:
+            match errors.Outcome(reply.outcome):
+                case errors.Outcome.COMMITTED:
+                    outcome = Outcome.OK
+                case errors.Outcome.ROLLED_BACK | errors.Outcome.ROLLING_BACK:
+                    outcome = Outcome.FAILED
+                case errors.Outcome.MIXED:
+                    self._problems.append(f"a participant did otherwise than decided: {reply.result}")
+        self.meter.add(called_ns, self._clock.now_ns(), outcome, is_write=is_write)
+        return outcome, reply.result if reply is not None else None
+
+    # Faults
+
+    async def disturb(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
+        await self._disturbance(report_progress).run(duration_s)
+
+    def _disturbance(self, report_progress: Callable[[str], None]) -> Disturbance:
+        made = Disturbance(self._applications, self._servers, self._rng, lambda: self._clock.now_ns() / 1e6, report_progress)
+        self._disturbances.append(made)
+        return made
+
+    @property
+    def bands(self) -> Sequence[FaultBand]:
+        return [band for disturbance in self._disturbances for band in disturbance.bands]
+
+    # The end
+
+    async def read_back(self, name: str, timeout_s: float) -> None:
+        """One look at everything at every node serves all of them."""
+        if self._final is None:
+            self._final = asyncio.create_task(self._look_through_finally())
+        await self._final
+
+    async def _look_through_finally(self) -> None:
+        if left := await self._audit.unfinished(self.finished_within_s):
+            self._problems.append(f"not finished {self.finished_within_s:g} s after the last request: {left}")
+        elif said := await self._look_through(self.finished_within_s):
+            if not self._problems:
+                raise Unavailable(said)
+        else:
+            self._problems += await self._audit.disagreement([GROUP, SECOND_GROUP])
+        self._is_complete = True
+
+    def _judged(self, what_is_right: str, facts: dict[str, int | float | str]) -> Sequence[Verdict]:
+        if self._problems:
+            findings = tuple(Finding("not atomic", problem) for problem in self._problems[:10])
+            more = f" (and {len(self._problems) - 1} more)" if len(self._problems) > 1 else ""
+            return (Verdict(MODEL, Answer.INVALID, f"{self._problems[0]}{more}.", findings, facts),)
+        if not self._is_complete:
+            return (Verdict(MODEL, Answer.UNKNOWN, "what the transactions have left was not looked through at the end.", facts=facts),)
+        return (Verdict(MODEL, Answer.VALID, what_is_right, facts=facts),)

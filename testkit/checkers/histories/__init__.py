@@ -1,0 +1,1 @@
+"""Histories of concurrent operations: their model, their recording and their file formats."""

@@ -1,0 +1,11 @@
+"""Sequential models: what each object would answer if clients came one after another."""
+
+from quorate.testkit.checkers.models.counter import Counter
+from quorate.testkit.checkers.models.keyvalue.model import KeyValue
+from quorate.testkit.checkers.models.lock import Lock
+from quorate.testkit.checkers.models.model import Model
+from quorate.testkit.checkers.models.queue import Queue
+from quorate.testkit.checkers.models.register import CasRegister, Register
+from quorate.testkit.checkers.models.semaphore import Semaphore
+
+MODELS: dict[str, Model] = {model.name: model for model in (Register(), CasRegister(), KeyValue(), Lock(), Semaphore(), Counter(), Queue())}

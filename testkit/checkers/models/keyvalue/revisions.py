@@ -1,0 +1,153 @@
+"""Contradictions between revisions across all keys, whichever parts the keys are checked in.
+
+Revisions number the writes of the whole store in their order. So no two writes have the same one, no key was put at
+that of a write to others, and an operation that began after another had returned has no lower revision than that one.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from quorate.testkit.checkers.histories.history import Operation, Outcome
+from quorate.testkit.checkers.models.keyvalue.operations import (
+    bounds,
+    range_result,
+    swap_argument,
+    transaction_argument,
+    transaction_result,
+)
+from quorate.testkit.checkers.models.keyvalue.partitions import named_keys
+from quorate.testkit.checkers.models.keyvalue.state import encoded
+from quorate.testkit.checkers.models.model import Hint
+
+
+def are_used(operations: Sequence[Operation]) -> bool:
+    """Whether any result carries a revision or version, or any condition asks for one."""
+    return any(_compares_revisions(operation) or any(True for _ in _returned_revisions(operation)) for operation in operations)
+
+
+def contradiction(operations: Sequence[Operation]) -> Hint | None:
+    """Two operations whose revisions cannot both be, if there are any."""
+    events: list[tuple[int, bool, Operation]] = []
+    for operation in operations:
+        if operation.outcome is Outcome.OK and operation.returned is not None:
+            events += [(operation.called, False, operation), (operation.returned, True, operation)]
+    events.sort(key=lambda event: event[0])
+    highest: tuple[int, Operation] | None = None
+    before: dict[int, tuple[int, Operation] | None] = {}
+    writers: dict[int, Operation] = {}
+    for _, is_return, operation in events:
+        if not is_return:
+            before[operation.called] = highest
+            continue
+        earlier = before.pop(operation.called)
+        at, is_write = _store_revision(operation)
+        if at is not None and earlier is not None and (at < earlier[0] or (is_write and at == earlier[0])):
+            process, line = earlier[1].process, f" (line {earlier[1].line})" if earlier[1].line else ""
+            return f"it has revision {at}, though process {process}{line} had returned before it began, with {earlier[0]}", (
+                earlier[1],
+                operation,
+            )
+        if is_write and at is not None:
+            if at in writers:
+                return f"it has revision {at}, which another write has", (writers[at], operation)
+            writers[at] = operation
+        for revision in _returned_revisions(operation):
+            if highest is None or revision > highest[0]:
+                highest = revision, operation
+    return _wrong_key(operations, writers)
+
+
+def _wrong_key(operations: Sequence[Operation], writers: Mapping[int, Operation]) -> Hint | None:
+    """A key that was seen with the revision of a write to other keys."""
+    for operation in operations:
+        for key, revision in _revisions_of_keys(operation):
+            writer = writers.get(revision)
+            if writer is not None and encoded(key) not in named_keys(writer)[0]:
+                return f"it saw {key!r} with revision {revision}, which another write has, to other keys", (writer, operation)
+    return None
+
+
+def _store_revision(operation: Operation) -> tuple[int | None, bool]:
+    """The store's revision when the operation was carried out, as its client was answered, and whether it certainly wrote."""
+    function, result = operation.function, operation.result
+    if function == "put":
+        return (result if isinstance(result, int) else None), True
+    if function == "get" or not isinstance(result, tuple):
+        return None, False
+    revision = result[-1]
+    if not isinstance(revision, int) or isinstance(revision, bool):
+        return None, False
+    match function:
+        case "delete" | "delete_range":
+            return revision, result[0] > 0
+        case "cas" | "cas_revision":
+            return revision, result[0] is True and swap_argument(operation)[1] is not None
+        case "txn":
+            return revision, _certainly_writes(operation)
+    return revision, False
+
+
+def _certainly_writes(operation: Operation) -> bool:
+    """Whether its branch puts a key that it does not delete again."""
+    _, then, otherwise = transaction_argument(operation)
+    put: set[bytes] = set()
+    for kind, *arguments in then if transaction_result(operation.result)[0] else otherwise:
+        match kind:
+            case "put":
+                put.add(encoded(arguments[0]))
+            case "delete":
+                put.discard(encoded(arguments[0]))
+            case "delete_range":
+                start, end, _ = bounds("delete_range", tuple(arguments))
+                put = {key for key in put if key < start or (end and key >= end)}
+    return bool(put)
+
+
+def _returned_revisions(operation: Operation) -> Iterator[int]:
+    """Every revision in the answer."""
+    if operation.outcome is not Outcome.OK:
+        return
+    own, _ = _store_revision(operation)
+    if own is not None:
+        yield own
+    for _, revision in _revisions_of_keys(operation):
+        yield revision
+
+
+def _revisions_of_keys(operation: Operation) -> Iterator[tuple[object, int]]:
+    """Every key in the answer with its revision."""
+    if operation.outcome is not Outcome.OK:
+        return
+    result = operation.result
+    if operation.function == "get":
+        yield from _of_item(operation.key, result)
+    elif operation.function in ("range", "prefix"):
+        yield from _of_items(result)
+    elif operation.function == "txn":
+        _, then, otherwise = transaction_argument(operation)
+        succeeded, results, _ = transaction_result(result)
+        for one, answer in zip(then if succeeded else otherwise, results):
+            if one[0] == "get":
+                yield from _of_item(one[1], answer)
+            elif one[0] in ("range", "prefix"):
+                yield from _of_items(answer)
+
+
+def _of_item(key: object, answer: object) -> Iterator[tuple[object, int]]:
+    if isinstance(answer, tuple):
+        yield key, answer[1]
+
+
+def _of_items(answer: object) -> Iterator[tuple[object, int]]:
+    for item in range_result(answer)[0]:
+        if len(item) == 4 and isinstance(item[2], int):
+            yield item[0], item[2]
+
+
+def _compares_revisions(operation: Operation) -> bool:
+    """Whether a condition looks at more than values and existence."""
+    if operation.function == "cas_revision":
+        return True
+    if operation.function != "txn":
+        return False
+    comparisons, _, _ = transaction_argument(operation)
+    return any(target != "value" and (target != "version" or operand != 0) for target, _, _, operand in comparisons)

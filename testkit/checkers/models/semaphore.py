@@ -1,0 +1,105 @@
+"""Semaphores: at most so many permits are taken at a time.
+
+| function | argument | result |
+|---|---|---|
+| acquire | the owner, None for the process itself | True; False if all were taken |
+| release | the owner, None for the process itself | None or True; False if it had no permit |
+
+Every key is a semaphore of its own, with as many permits as the fact `permits` says, all free at first. An owner may have several.
+
+Permits do not end by themselves here: with leases that ended, more may be in than there are permits, and nothing would be left to check. So
+record with leases that outlast every outage. Whoever is no longer certain to have its permit when it releases it records that release as
+unknown.
+"""
+
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from quorate.testkit.checkers.histories.history import Operation, Outcome
+from quorate.testkit.checkers.models.model import Hint, Key, Model, Step, with_outcome
+
+
+class Taken(NamedTuple):
+    """Who has a permit, in a fixed order, and how many permits there are."""
+
+    owners: tuple[object, ...]
+    permits: int
+
+
+class Semaphore(Model):
+    name = "semaphore"
+    summary = "semaphores: acquire and release, no more owners at a time than permits"
+    functions: Mapping[str, str] = {
+        "acquire": "the owner, or none for the process -> true; false if all permits were taken",
+        "release": "the owner, or none for the process -> nothing or true; false if it had no permit",
+    }
+
+    def check(self, operation: Operation) -> None:
+        if not isinstance(operation.argument, str | bytes | int | None):
+            raise ValueError(f"the owner of a permit is text or a number, not {operation.argument!r:.100}")
+        result = operation.result
+        if operation.outcome is not Outcome.OK:
+            return
+        if operation.function == "acquire" and not isinstance(result, bool):
+            raise ValueError(f"the result of acquire is true or false, not {result!r:.100}")
+        if operation.function == "release" and not isinstance(result, bool | None):
+            raise ValueError(f"the result of release is nothing, true or false, not {result!r:.100}")
+
+    def is_read(self, operation: Operation) -> bool:
+        return operation.result is False
+
+    def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
+        """By semaphore, with the owner filled in."""
+        return super().partition([replace(each, argument=each.process) if each.argument is None else each for each in operations])
+
+    def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
+        permits = facts.get("permits")
+        if not isinstance(permits, int) or isinstance(permits, bool) or permits < 1:
+            raise ValueError(f"the fact `permits` says how many there are, at least 1; it is {permits!r:.100}")
+        return Taken((), permits)
+
+    def step(self, state: Hashable, operation: Operation) -> Step:
+        assert isinstance(state, Taken), state
+        owner, is_known = operation.argument, operation.outcome is Outcome.OK
+        is_in, is_full = owner in state.owners, len(state.owners) >= state.permits
+        if is_known and operation.result is False:
+            return is_full if operation.function == "acquire" else not is_in, state
+        if operation.function == "acquire":
+            if is_full:
+                return not is_known, state
+            return True, state._replace(owners=tuple(sorted((*state.owners, owner), key=repr)))
+        if not is_in:
+            return not is_known, state
+        place = state.owners.index(owner)
+        return True, state._replace(owners=state.owners[:place] + state.owners[place + 1 :])
+
+    def describe_state(self, state: Hashable) -> str:
+        assert isinstance(state, Taken), state
+        owners = ", ".join(map(repr, state.owners))
+        return f"has {len(state.owners)} of {state.permits} permits taken" + (f", by {owners}" if owners else "")
+
+    def describe_operation(self, operation: Operation) -> str:
+        owner = "" if operation.argument in (None, operation.process) else f" for {operation.argument!r}"
+        if operation.function == "release":
+            return f"had no permit{owner}" if operation.result is False else with_outcome(operation, f"released a permit{owner}")
+        if operation.result is False:
+            return f"found all permits taken{owner}"
+        return with_outcome(operation, f"acquired a permit{owner}")
+
+    def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
+        """So many that had a permit all the while."""
+        assert isinstance(initial, Taken), initial
+        if stuck.function != "acquire" or stuck.result is not True or stuck.returned is None:
+            return None
+        inside: dict[object, Operation] = {}
+        doubtful = {each.argument for each in operations if each.function == "release" and each.outcome is Outcome.UNKNOWN}
+        for other in operations:  # in the order of their calls
+            if other.called > stuck.returned:
+                break
+            if other.function == "release" and other.outcome is not Outcome.FAILED:
+                inside.pop(other.argument, None)
+            elif other.function == "acquire" and other.result is True and other.returned is not None and other.returned < stuck.called:
+                inside[other.argument] = other
+        holders = tuple(inside[owner] for owner in inside if owner not in doubtful)[: initial.permits]
+        return (f"all {initial.permits} permits were taken all the while", holders) if len(holders) == initial.permits else None

@@ -1,0 +1,200 @@
+"""Measurements on real nodes: three processes for each engine, and the real client in this process.
+
+Each round measures one load on every engine before the next load, and ratios are computed within a round, so that noise affects all engines
+alike. An engine that fails is left out from then on, and the results say why.
+"""
+
+import re
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import uvloop
+
+from quorate.cluster.local import LocalCluster
+from quorate.errors import QuorateError
+from quorate.testkit.chaos.workloads.workload import Workload
+from quorate.testkit.comparison.engines import REFERENCE, elects
+from quorate.testkit.comparison.load import WARM_S, LoadTimes, run_workload, write
+from quorate.testkit.comparison.measurements import of, ratios
+from quorate.testkit.comparison.results import Results
+from quorate.testkit.comparison.simulated import MANUAL_FAILOVER
+from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT
+
+WRITERS = 4
+"""Operations in flight while the leader is killed."""
+BEFORE_KILL_S = 0.5
+AFTER_KILL_S = 2.0
+"""Two election timeouts. An engine that has not recovered by then counts with this time."""
+FAILOVER_S = BEFORE_KILL_S + AFTER_KILL_S + 2.0
+"""Including the restart of the node that was killed."""
+START_S = 3.0
+HTTP_S = 5.0
+COUNTERS = {
+    "messages": "quorate_peer_messages_sent_total",
+    "bytes": "quorate_peer_bytes_sent_total",
+    "fsyncs": "quorate_log_sync_count_total",
+    "log": "quorate_log_byte_count_total",
+}
+
+Show = Callable[[float, str], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """How much is measured."""
+
+    seconds: float
+    """For each load on each engine."""
+    rounds: int
+    trials: int
+    workload: type[Workload] | None = None
+    """In place of writes."""
+
+    def takes_s(self, engines: int) -> float:
+        """An estimate."""
+        rounds = self.rounds * len(IN_FLIGHT) * (WARM_S + self.seconds)
+        return engines * (START_S + rounds + self.trials * FAILOVER_S)
+
+
+def counters(cluster: LocalCluster) -> dict[str, float]:
+    """Summed over all nodes."""
+    sums = dict.fromkeys(COUNTERS, 0.0)
+    for name in cluster.names:
+        with urllib.request.urlopen(f"http://{cluster.http_address(name)}/metrics", timeout=HTTP_S) as answer:
+            text = answer.read().decode()
+        for key, metric in COUNTERS.items():
+            sums[key] += sum(float(value) for value in re.findall(rf"^{metric}(?:{{[^}}]*}})? (\S+)$", text, re.MULTILINE))
+    return sums
+
+
+def figures(times: LoadTimes, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
+    """The figures of one load. The counters `before` and `after` include the warm-up, so its operations share the cost."""
+    measured = times.measured
+    operations = len(measured.took_ms) + len(times.others.took_ms)
+    costs = {key: (after[key] - before[key]) / operations for key in before}
+    rate = len(measured.took_ms) / (times.ends - times.begins)
+    return {"rate": rate, "p50": measured.quantile(0.5), "p99": measured.quantile(0.99), **costs}
+
+
+def longest_gap_ms(ended: list[float], killed: float, until: float) -> float:
+    """The longest time without a success that ended after the kill."""
+    times = [*(at for at in sorted(ended) if at < until), until]
+    return max((later - earlier for earlier, later in pairwise(times) if later > killed), default=until - killed) * 1000
+
+
+class LiveMeasurement:
+    """The clusters that run, and what was measured on each."""
+
+    def __init__(self, engines: tuple[str, ...], plan: Plan, results: Results, show: Show) -> None:
+        self._plan = plan
+        self._results = results
+        self._show = show
+        self._engines = engines
+        self._clusters: dict[str, LocalCluster] = {}
+        self._samples: dict[tuple[str, str], list[float]] = {}
+        """By row and engine."""
+        self._done_s = 0.0
+        self._rows = "live" if plan.workload is None else "workload"
+        """The section of the results that the figures belong to."""
+
+    def run(self) -> None:
+        with ExitStack() as stack:
+            settings = self._plan.workload.settings if self._plan.workload is not None else {}
+            folder = Path(stack.enter_context(TemporaryDirectory(prefix="quorate-compare.")))
+            for engine in self._engines:
+                self._step(f"starting {engine}", START_S)
+                with self._leave_out_on_error(engine):
+                    cluster = stack.enter_context(LocalCluster.create(folder / engine, engine=engine, settings=settings))
+                    cluster.start()
+                    cluster.wait_ready()
+                    self._clusters[engine] = cluster
+            for round_ in range(self._plan.rounds):
+                self._round(round_)
+            for trial in range(self._plan.trials):
+                for engine in list(self._clusters):
+                    self._step(f"trial {trial + 1}: the leader of {engine} is killed", FAILOVER_S)
+                    if elects(engine):
+                        with self._leave_out_on_error(engine):
+                            self._fail_over(engine)
+        self._put()
+
+    @contextmanager
+    def _leave_out_on_error(self, engine: str) -> Iterator[None]:
+        """After an error, the engine is left out and the results say why."""
+        try:
+            yield
+        except (QuorateError, OSError) as error:
+            self._clusters.pop(engine, None)
+            self._results.missing.append((f"{engine} on live nodes, from then on", str(error)))
+
+    def _step(self, words: str, takes_s: float) -> None:
+        self._show(self._done_s, words)
+        self._done_s += takes_s
+
+    def _round(self, round_: int) -> None:
+        """Every load on every engine; each round starts with another engine."""
+        for in_flight in IN_FLIGHT:
+            engines = list(self._clusters)
+            turn = round_ % max(len(engines), 1)
+            for engine in engines[turn:] + engines[:turn]:
+                self._step(f"round {round_ + 1}: {in_flight} in flight, {engine}", WARM_S + self._plan.seconds)
+                with self._leave_out_on_error(engine):
+                    self._measure_load(engine, in_flight)
+
+    def _measure_load(self, engine: str, in_flight: int) -> None:
+        cluster, seconds = self._clusters[engine], self._plan.seconds
+        before = counters(cluster)
+        times = self._load(cluster, in_flight, seconds)
+        after = counters(cluster)
+        if not times.measured.took_ms:
+            raise QuorateError(f"not one operation in {seconds:g} s with {in_flight} in flight")
+        for key, figure in figures(times, before, after).items():
+            self._add_sample(f"{self._rows}.{key}.{in_flight}", engine, figure)
+
+    def _load(self, cluster: LocalCluster, in_flight: int, seconds: float, meanwhile: Callable[[], None] = lambda: None) -> LoadTimes:
+        addresses, workload = {name: cluster.client_address(name) for name in cluster.names}, self._plan.workload
+        if workload is None:
+            return uvloop.run(write(addresses, in_flight, seconds, meanwhile))
+        return uvloop.run(run_workload(workload, addresses, in_flight, seconds, meanwhile))
+
+    def _fail_over(self, engine: str) -> None:
+        cluster = self._clusters[engine]
+        leader = cluster.wait_leader()
+        killed = 0.0
+
+        def kill() -> None:
+            nonlocal killed
+            time.sleep(BEFORE_KILL_S)
+            killed = time.perf_counter()
+            cluster.kill(leader)
+
+        times = self._load(cluster, WRITERS, BEFORE_KILL_S + AFTER_KILL_S, kill)
+        self._add_sample(f"{self._rows}.gap", engine, longest_gap_ms(times.measured.ended, killed, killed + AFTER_KILL_S))
+        cluster.start(leader)
+        cluster.wait_ready()
+
+    def _add_sample(self, key: str, engine: str, sample: float) -> None:
+        self._samples.setdefault((key, engine), []).append(sample)
+
+    def _put(self) -> None:
+        results = self._results
+        for (key, engine), samples in self._samples.items():
+            results.put(key, engine, of(samples))
+        for engine in self._engines:
+            if not elects(engine):
+                results.put(f"{self._rows}.gap", engine, MANUAL_FAILOVER)
+            for in_flight in IN_FLIGHT:
+                ours, raft = (results.measurement(f"{self._rows}.rate.{in_flight}", name) for name in (engine, REFERENCE))
+                if ours is not None and raft is not None and engine != REFERENCE and len(ours.samples) == len(raft.samples):
+                    results.put(f"{self._rows}.ratio.{in_flight}", engine, ratios(ours, raft))
+
+
+def measure(engines: tuple[str, ...], plan: Plan, results: Results, show: Show) -> None:
+    """Start a cluster of each engine, measure them in turns, and end them."""
+    LiveMeasurement(engines, plan, results, show).run()

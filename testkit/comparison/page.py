@@ -1,0 +1,171 @@
+"""The page: one HTML file that needs no network, with the table, the drawings and the claims with their evidence.
+
+Every sentence about an engine is computed from the measurements of this run. What was not measured, and what the measurements do not
+decide, is on the page with the reason.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from markupsafe import Markup
+
+from quorate.cluster.http import templating
+from quorate.testkit.comparison import plots
+from quorate.testkit.comparison.claims import BUSY, Claim, count_verdicts, evaluate
+from quorate.testkit.comparison.measurements import Measurement
+from quorate.testkit.comparison.results import CRASHES, ELECTORATES, LAG_NODES, LAGS, SUCCESSION, TEXTBOOK, Results, shape_key
+from quorate.testkit.comparison.table import Line, lines_of
+from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT
+from quorate.testkit.engine_simulator.measuring.partitions import SHAPES
+
+PACKAGE = "quorate.testkit.comparison"
+
+
+@dataclass(frozen=True, slots=True)
+class Plot:
+    """One drawing with its caption, and `keys` where only colours distinguish its lines."""
+
+    caption: str
+    drawn: Markup
+    keys: Sequence[tuple[str, str]] = ()
+    """(class, engine)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """One section of the table with its drawings."""
+
+    title: str
+    about: str
+    columns: Sequence[str]
+    lines: list[Line]
+    plots: list[Plot]
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """The cases of one claim."""
+
+    note: str
+    claims: list[Claim]
+
+
+def render(results: Results) -> str:
+    """The page about these results."""
+    claims, unmeasured = evaluate(results)
+    groups = [Group(note, [claim for claim in claims if claim.note == note]) for note in dict.fromkeys(claim.note for claim in claims)]
+    drawn: dict[str, list[Plot]] = {}
+    for section, plot in draw(results):
+        drawn.setdefault(section, []).append(plot)
+    parts = [
+        Part(section.title, section.about, results.columns(rows), lines_of(results, rows), drawn.get(section.title, []))
+        for section, rows in results.sections()
+    ]
+    style = templating.source("style.css") + templating.source("comparison.css", PACKAGE)
+    template = templating.environment(PACKAGE).get_template("comparison.html")
+    return template.render(
+        policy=templating.policy(style, script=""),
+        style=Markup(style),
+        engines=results.engines,
+        parts=parts,
+        groups=groups,
+        tally=count_verdicts(claims),
+        facts=results.facts,
+        missing=[*results.missing, *unmeasured],
+        shapes=SHAPES,
+    )
+
+
+def draw(results: Results) -> Iterator[tuple[str, Plot]]:
+    """(the section's title, a drawing of it) for whatever was measured."""
+    yield from _writes(results)
+    yield from _elections(results)
+    yield from _lagging(results)
+    yield from _partitions(results)
+    yield from _live(results)
+    yield from _successions(results)
+    for section, rows in results.sections():
+        for row in rows:
+            for plot in _bars(results, f"{row.words}, {row.unit}", [(row.key, "")], row.digits) if row.drawn else ():
+                yield section.title, plot
+
+
+def _measurements(results: Results, key: str) -> list[tuple[str, Measurement]]:
+    return [(name, figure) for name in results.columns() if (figure := results.measurement(key, name)) is not None]
+
+
+def _keys(results: Results, names: Sequence[str]) -> list[tuple[str, str]]:
+    return [(plots.colour(results.columns(), name), name) for name in names]
+
+
+def _bars(results: Results, caption: str, keys: Sequence[tuple[str, str]], digits: int = 0, but: str = "") -> Iterator[Plot]:
+    """A drawing of these rows (key, words), if any was measured; without the column `but`."""
+    groups = [(words, figures) for key, words in keys if (figures := [each for each in _measurements(results, key) if each[0] != but])]
+    if groups:
+        yield Plot(caption, plots.bars(caption, results.columns(), groups, digits))
+
+
+def _writes(results: Results) -> Iterator[tuple[str, Plot]]:
+    for caption, key in (
+        ("Messages of a lone write", "write.messages"),
+        ("Message delays from propose to commit, at the leader", "write.delays"),
+        ("Bytes of a lone write", "write.bytes"),
+    ):
+        for plot in _bars(results, caption, [(key, "")]):
+            yield "A write", plot
+    for plot in _bars(results, "Bytes a second of an idle cluster", [("idle.bytes", "")]):
+        yield "An idle cluster", plot
+
+
+def _elections(results: Results) -> Iterator[tuple[str, Plot]]:
+    for case, words in CRASHES.items():
+        samples = dict(_measurements(results, f"election.{case}.ms"))
+        if samples:
+            caption = f"Until somebody leads: {words}"
+            drawn = plots.distribution(caption, results.columns(), samples, "ms")
+            yield "Election after a crash of the leader", Plot(caption, drawn, _keys(results, list(samples)))
+    keys = [(f"election.{case}.messages", words) for case, words in CRASHES.items()]
+    for plot in _bars(results, "Messages until somebody leads", keys):
+        yield "Election after a crash of the leader", plot
+
+
+def _lagging(results: Results) -> Iterator[tuple[str, Plot]]:
+    for nodes in LAG_NODES:
+        keys = [(f"lag.{nodes}.{lag}.served", f"{lag:,} writes behind") for lag in LAGS]
+        # Textbook Raft takes seconds: on its scale the other bars would be invisible.
+        for plot in _bars(results, f"{nodes} nodes: from the new leader to its first write, ms", keys, 1, but=TEXTBOOK):
+            yield "First write with a follower that lags", plot
+
+
+def _partitions(results: Results) -> Iterator[tuple[str, Plot]]:
+    keys = [(f"cut.{shape_key(shape.name)}.available", shape.name) for shape in SHAPES]
+    for half in (keys[: len(keys) // 2], keys[len(keys) // 2 :]):
+        for plot in _bars(results, "Available, % of 20 s", half):
+            yield "Partitions", plot
+
+
+def _live(results: Results) -> Iterator[tuple[str, Plot]]:
+    for what, words, unit in (("rate", "Writes a second", "/s"), ("p50", "p50 latency", "ms"), ("p99", "p99 latency", "ms")):
+        series: dict[str, list[tuple[float, Measurement]]] = {}
+        for count in IN_FLIGHT:
+            for name, measurement in _measurements(results, f"live.{what}.{count}"):
+                series.setdefault(name, []).append((count, measurement))
+        if series:
+            drawn = plots.lines(words, results.columns(), series, unit, "writes in flight")
+            yield "Live nodes", Plot(words, drawn, _keys(results, list(series)))
+    keys = [(f"live.ratio.{count}", f"{count} in flight") for count in BUSY]
+    for plot in _bars(results, "Part of Raft's writes a second", keys, 2):
+        yield "Live nodes", plot
+    for plot in _bars(results, "kill -9 of the leader: longest time without a write, ms", [("live.gap", "")]):
+        yield "Live nodes", plot
+
+
+def _successions(results: Results) -> Iterator[tuple[str, Plot]]:
+    for what, words, unit in (("ms", "Until all agree on the next leader", "ms"), ("messages", "Messages until then", "")):
+        series: dict[str, list[tuple[float, Measurement]]] = {}
+        for nodes in ELECTORATES:
+            for name, measurement in _measurements(results, f"succession.{what}.{nodes}"):
+                series.setdefault(name, []).append((nodes, measurement))
+        if series:
+            drawn = plots.lines(words, results.columns(), series, unit, "nodes")
+            yield SUCCESSION.title, Plot(words, drawn, _keys(results, list(series)))

@@ -1,0 +1,42 @@
+"""The results as JSON. The keys are stable. For a simulated run, only `facts` depends on time and machine."""
+
+from collections.abc import Mapping, Sequence
+
+from quorate.testkit.comparison.claims import evaluate
+from quorate.testkit.comparison.measurements import Cell, Measurement
+from quorate.testkit.comparison.results import Results
+
+Json = str | int | float | bool | None | Sequence["Json"] | Mapping[str, "Json"]
+
+
+def results_to_json(results: Results) -> dict[str, Json]:
+    """Everything that the page shows, and all samples."""
+    claims, unmeasured = evaluate(results)
+    return {
+        "facts": dict(results.facts),
+        "engines": list(results.engines),
+        "rows": {
+            row.key: {
+                "words": row.words,
+                "unit": row.unit,
+                "engines": {name: _cell_to_json(cell) for name in results.columns() if (cell := results.get(row.key, name)) is not None},
+            }
+            for _, rows in results.sections()
+            for row in rows
+        },
+        "claims": [{"note": one.note, "case": one.case, "verdict": one.verdict.value, "evidence": one.evidence} for one in claims],
+        "not_measured": [{"what": what, "why": why} for what, why in (*results.missing, *unmeasured)],
+    }
+
+
+def _cell_to_json(cell: Cell) -> Json:
+    if isinstance(cell, Measurement):
+        low, high = cell.interval
+        return {
+            "median": round(cell.median, 6),
+            "median_from": round(low, 6),
+            "median_to": round(high, 6),
+            "exact": cell.exact,
+            "samples": [round(sample, 6) for sample in cell.samples],
+        }
+    return cell

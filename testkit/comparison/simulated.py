@@ -1,0 +1,321 @@
+"""What the simulator measures: steps that run in any order on all cores.
+
+A step depends on engine, effort and seeds alone, so neither the order of the steps nor the number of workers changes a result.
+"""
+
+import gc
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+
+from quorate.cluster.config.settings import TICK_MS
+from quorate.testkit.comparison.engines import REFERENCE, SimulatedEngine, electorate, elects, paxos_bytes, subject, wire_bytes
+from quorate.testkit.comparison.measurements import SAMPLES_MIN, Cell, exact, of
+from quorate.testkit.comparison.results import (
+    ALONE,
+    ELECTORATES,
+    LAG_NODES,
+    PARTED,
+    PAXOS,
+    REFERENCES,
+    TEXTBOOK,
+    TEXTBOOK_LAG_MAX,
+    Results,
+    shape_key,
+)
+from quorate.testkit.engine_simulator.invariants.committed_log import Violation
+from quorate.testkit.engine_simulator.measuring.agreement import rivalry, succession
+from quorate.testkit.engine_simulator.measuring.basic import basic
+from quorate.testkit.engine_simulator.measuring.catching import LAG, catch_up
+from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT, Cost, batched, beside_write, contended, idle, lone
+from quorate.testkit.engine_simulator.measuring.elections import Election, crash, crash_with_lag
+from quorate.testkit.engine_simulator.measuring.loops import everywhere
+from quorate.testkit.engine_simulator.measuring.partitions import SHAPES, behaviour
+from quorate.testkit.engine_simulator.measuring.rig import Stuck
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
+from quorate.testkit.worker_pool import WorkerPool
+
+MANUAL_FAILOVER = "by hand"
+COUNT_SEED = 1
+"""For counts that are the same with every seed."""
+
+GC_THRESHOLDS = (100_000, 50, 1_000)
+"""Thresholds of the garbage collector in workers: simulated worlds live as long as a step, so collecting while they grow frees nothing."""
+Show = Callable[[float, str], None]
+"""(how much is done, a few words)"""
+
+Cells = dict[str, Cell]
+"""Cells of one engine by row."""
+
+
+@dataclass(frozen=True, slots=True)
+class Effort:
+    """How many seeds each kind of measurement gets; those that cost more get fewer."""
+
+    seeds: int
+    lags: tuple[int, ...]
+    heavy_lag: int = 10_000
+    """From this lag on, `heavy_seeds_max` applies."""
+    lag_seeds_max: int = 20
+    shape_seeds_max: int = 5
+    heavy_seeds_max: int = 3
+    crowd_seeds_max: int = 15
+    """For the largest of ELECTORATES: ZAB sends thousands of messages there."""
+    catch_up_lag: int = LAG
+
+    def lag_seeds(self, lag: int) -> range:
+        return range(min(self.seeds, self.heavy_seeds_max if lag >= self.heavy_lag else self.lag_seeds_max))
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One measurement of one engine; it can be sent to another process."""
+
+    engine: str
+    name: str
+    effort: Effort
+    weight: float
+    """Its duration relative to other steps, estimated."""
+    argument: str = ""
+
+    @property
+    def words(self) -> str:
+        return f"{self.engine}: {self.what}"
+
+    @property
+    def what(self) -> str:
+        return f"{self.name} {self.argument}".rstrip()
+
+
+def steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
+    """All steps of a run; the longest first, so that no core is idle at the end."""
+    made = [Step(PAXOS, "basic", effort, 0.1)]
+    for name in names:
+        made.append(Step(name, "commits", effort, 1.0))
+        made += [Step(name, "partition", effort, 0.5 * min(effort.seeds, effort.shape_seeds_max), shape.name) for shape in SHAPES]
+        made += [Step(name, "catch-up", effort, 1.5 * min(effort.seeds, effort.heavy_seeds_max), way) for way in ("log", "snapshot")]
+        made += [Step(name, "election", effort, 0.03 * effort.seeds, f"{way} {nodes}") for way in ("closed", "silent") for nodes in (3, 5)]
+        for nodes in LAG_NODES:
+            made += [Step(name, "lag", effort, (0.05 + 6e-5 * lag) * len(effort.lag_seeds(lag)), f"{nodes} {lag}") for lag in effort.lags]
+    if REFERENCE in names:
+        made += _textbook(effort)
+    return sorted(made, key=lambda step: -step.weight)
+
+
+def _textbook(effort: Effort) -> Iterator[Step]:
+    """The steps in which our Raft differs from the textbook. Going back through a log takes seconds, so they have few seeds."""
+    yield Step(TEXTBOOK, "commits", effort, 1.0)
+    few = replace(effort, lag_seeds_max=SAMPLES_MIN)
+    for nodes in LAG_NODES:
+        for lag in effort.lags:
+            if lag <= TEXTBOOK_LAG_MAX:
+                yield Step(TEXTBOOK, "lag", few, (0.05 + 1.5e-3 * lag) * len(few.lag_seeds(lag)), f"{nodes} {lag}")
+
+
+def election_steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
+    """The steps of `quorate compare --elections`; the names are of engines, and of algorithms without a log."""
+    made = [Step(name, "rivalry", effort, 0.1 * min(effort.seeds, effort.shape_seeds_max)) for name in names]
+    for nodes in ELECTORATES:
+        seeds = min(effort.seeds, effort.crowd_seeds_max) if nodes == ELECTORATES[-1] else effort.seeds
+        few = replace(effort, seeds=seeds)
+        made += [Step(name, "succession", few, 0.001 * nodes**2 * seeds, str(nodes)) for name in names]
+    return sorted(made, key=lambda step: -step.weight)
+
+
+def run(step: Step) -> tuple[Cells, list[str]]:
+    """(the cells, the reasons why others are missing)."""
+    if step.name == "basic":
+        return dict(_costs("write", basic(paxos_bytes))), []
+    if step.name in ("election", "lag") and not elects(step.engine):
+        return dict.fromkeys(_keys(step), MANUAL_FAILOVER), []
+    try:
+        if step.name in _OF_ELECTORATES:
+            return dict(_OF_ELECTORATES[step.name](step)), []
+        return dict(_MEASURES[step.name](subject(step.engine), step)), []
+    except Stuck as stuck:
+        return {}, [str(stuck)]
+    except Violation as violation:
+        return {}, [f"it broke an invariant on the way: {violation}"]
+
+
+def _keys(step: Step) -> list[str]:
+    """The rows that a step of elections fills."""
+    first, second = step.argument.split()
+    if step.name == "election":
+        return [f"election.{first}.{second}.{what}" for what in ("ms", "served", "messages", "attempts")]
+    return [f"lag.{first}.{second}.{what}" for what in ("served", "aligned")]
+
+
+def _costs(key: str, cost: Cost) -> Iterator[tuple[str, Cell]]:
+    yield f"{key}.messages", exact(cost.messages)
+    yield f"{key}.kinds", kinds_in_words(cost.kinds)
+    yield f"{key}.bytes", exact(cost.bytes)
+    yield f"{key}.fsyncs", exact(cost.fsyncs)
+    yield f"{key}.delays", exact(cost.delays)
+    yield f"{key}.fsyncs_before", exact(cost.fsyncs_before)
+
+
+def kinds_in_words(kinds: dict[str, int]) -> str:
+    return ", ".join(f"{count} {kind}" for kind, count in kinds.items()) or "none"
+
+
+def _commits(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+    """What writes and reads cost."""
+    engine, options = one.engine, one.options
+
+    def cost(kind: str, at_leader: bool) -> Cost:
+        return lone(engine, options, wire_bytes, COUNT_SEED, kind=kind, at_leader=at_leader)
+
+    yield from _costs("write", cost("write", True))
+    other = cost("write", False)
+    yield "write.delays.other", exact(other.delays)
+    yield "write.other", "the leader, to which it refers" if other.redirected else "itself"
+    both = contended(engine, options, wire_bytes, COUNT_SEED)
+    yield "both.delays", exact(both.delays)
+    yield "both.messages", exact(both.messages)
+    yield "both.fsyncs", exact(both.fsyncs)
+    rate, slowest_ms = everywhere(engine, options, wire_bytes, COUNT_SEED)
+    yield "everywhere.rate", exact(rate)
+    yield "everywhere.p99", exact(slowest_ms)
+    for in_flight in IN_FLIGHT[1:]:
+        messages, sent, fsyncs = batched(engine, options, wire_bytes, COUNT_SEED, in_flight)
+        yield f"batch.messages.{in_flight}", exact(messages)
+        yield f"batch.bytes.{in_flight}", exact(sent)
+        yield f"batch.fsyncs.{in_flight}", exact(fsyncs)
+    messages, sent, kinds = idle(engine, options, wire_bytes, COUNT_SEED)
+    yield "idle.messages", exact(messages)
+    yield "idle.bytes", exact(sent)
+    yield "idle.kinds", ", ".join(f"{kind} {count / kinds.total():.0%}" for kind, count in sorted(kinds.items())) or "none"
+    yield from _reads(one, cost("read", True), cost("read", False), cost("lease", True))
+
+
+def _reads(one: SimulatedEngine, read: Cost, elsewhere: Cost, lease: Cost) -> Iterator[tuple[str, Cell]]:
+    yield "read.promise", "an entry in the log" if read.fsyncs else "a round of messages" if read.messages else "the asked node alone"
+    yield "read.delays", exact(read.delays)
+    yield "read.messages", exact(read.messages)
+    yield "read.delays.other", exact(elsewhere.delays)
+    yield "read.messages.other", exact(elsewhere.messages)
+    yield "read.fsyncs", exact(read.fsyncs)
+    yield "read.beside", exact(beside_write(one.engine, one.options, wire_bytes, COUNT_SEED))
+    yield "lease.messages", exact(lease.messages)
+    ticks = getattr(one.options, "lease_ticks", 0) if one.engine.lease is not None else 0
+    yield "lease.bound", exact(ticks * TICK_MS) if ticks else "no lease"
+
+
+def _election(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+    way, nodes = step.argument.split()
+    found = [
+        crash(one.engine, one.options, wire_bytes, seed, nodes=int(nodes), closes=way == "closed") for seed in range(step.effort.seeds)
+    ]
+    key = f"election.{way}.{nodes}"
+    yield f"{key}.ms", of(each.elected_ns / MILLISECOND for each in found)
+    yield f"{key}.served", of(each.served_ns / MILLISECOND for each in found)
+    yield f"{key}.messages", of(each.messages for each in found)
+    yield f"{key}.attempts", of(each.attempts for each in found)
+
+
+def _lag(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+    nodes, lag = map(int, step.argument.split())
+    found: list[Election] = [
+        crash_with_lag(one.engine, one.options, wire_bytes, seed, nodes=nodes, lag=lag) for seed in step.effort.lag_seeds(lag)
+    ]
+    yield f"lag.{nodes}.{lag}.served", of((each.served_ns - each.elected_ns) / MILLISECOND for each in found)
+    yield f"lag.{nodes}.{lag}.aligned", of((each.aligned_ns - each.elected_ns) / MILLISECOND for each in found)
+
+
+def _catch_up(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+    seeds = range(min(step.effort.seeds, step.effort.heavy_seeds_max))
+    by_snapshot, lag = step.argument == "snapshot", step.effort.catch_up_lag
+    found = [catch_up(one.engine, one.options, wire_bytes, seed, by_snapshot=by_snapshot, lag=lag) for seed in seeds]
+    yield f"catch.{step.argument}.ms", of(each.took_ns / MILLISECOND for each in found)
+    yield f"catch.{step.argument}.messages", of(each.messages for each in found)
+    yield f"catch.{step.argument}.kib", of(each.bytes / 1024 for each in found)
+
+
+def _partition(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+    [shape] = [shape for shape in SHAPES if shape.name == step.argument]
+    seeds = range(min(step.effort.seeds, step.effort.shape_seeds_max))
+    found = [behaviour(one.engine, one.options, wire_bytes, seed, shape) for seed in seeds]
+    key = f"cut.{shape_key(shape.name)}"
+    yield f"{key}.available", of(100 * each.available for each in found)
+    yield f"{key}.gap", of(each.gap_ms for each in found)
+    yield f"{key}.changes", of(each.changes for each in found)
+    if shape is ALONE:
+        yield "cut.disks", exact(min(each.disks for each in found))
+    leaders = Counter(each.leader for each in found)
+    yield (
+        f"{key}.leader",
+        next(iter(leaders)) if len(leaders) == 1 else ", ".join(f"{count} {name}" for name, count in sorted(leaders.items())),
+    )
+
+
+def _succession(step: Step) -> Iterator[tuple[str, Cell]]:
+    found = [succession(electorate(step.engine, seed, nodes=int(step.argument)), seed) for seed in range(step.effort.seeds)]
+    yield f"succession.ms.{step.argument}", of(each.took_ns / MILLISECOND for each in found)
+    yield f"succession.messages.{step.argument}", of(each.messages for each in found)
+
+
+def _rivalry(step: Step) -> Iterator[tuple[str, Cell]]:
+    seeds = range(min(step.effort.seeds, step.effort.shape_seeds_max))
+    found = [rivalry(electorate(step.engine, seed, nodes=PARTED), seed) for seed in seeds]
+    yield "rivalry.ms", of(each.together_ns / MILLISECOND for each in found)
+    yield "rivalry.any", "yes" if any(each.together_ns for each in found) else "no"
+    yield "rivalry.in_one_epoch", "yes" if any(each.in_one_epoch for each in found) else "no"
+
+
+_OF_ELECTORATES: dict[str, Callable[[Step], Iterator[tuple[str, Cell]]]] = {"succession": _succession, "rivalry": _rivalry}
+_MEASURES: dict[str, Callable[[SimulatedEngine, Step], Iterator[tuple[str, Cell]]]] = {
+    "commits": _commits,
+    "election": _election,
+    "lag": _lag,
+    "catch-up": _catch_up,
+    "partition": _partition,
+}
+
+
+class StepWorker:
+    """The work of one worker."""
+
+    def begin(self) -> Callable[[Step], tuple[Cells, list[str]]]:
+        gc.freeze()
+        gc.set_threshold(*GC_THRESHOLDS)
+        return run
+
+    def called(self, step: Step) -> str:
+        return step.words
+
+
+def simulate(steps: Sequence[Step], results: Results, show: Show, workers: int | None = None) -> None:
+    """Run all steps and put what they found into the results."""
+    found: dict[Step, tuple[Cells, list[str]]] = {}
+    done = 0.0
+    with _run_all(steps, min(workers or len(os.sched_getaffinity(0)), len(steps))) as answers:
+        for step, answer in answers:
+            found[step] = answer
+            done += step.weight
+            show(done, step.words)
+    cells: dict[tuple[str, str], Cell] = {}
+    gone: dict[tuple[str, str], list[str]] = {}
+    for step in steps:
+        cells |= {(key, step.engine): cell for key, cell in found[step][0].items()}
+        for why in found[step][1]:
+            gone.setdefault((step.engine, why), []).append(step.what)
+    # Measurements that are missing for the same reason are listed together.
+    results.missing += sorted((f"{engine}: {', '.join(sorted(what))}", why) for (engine, why), what in gone.items())
+    for section in results.about:
+        for row in section.rows:
+            for engine in (*results.engines, *REFERENCES):
+                if (row.key, engine) in cells:
+                    results.put(row.key, engine, cells[row.key, engine])
+
+
+@contextmanager
+def _run_all(steps: Sequence[Step], workers: int) -> Iterator[Iterator[tuple[Step, tuple[Cells, list[str]]]]]:
+    """Each step with its result, in the order in which they end. With one worker, this process runs them."""
+    if workers == 1:
+        yield ((step, run(step)) for step in steps)
+    else:
+        with WorkerPool(StepWorker(), workers) as pool:
+            yield pool.run(steps)

@@ -1,0 +1,124 @@
+"""One run of `quorate compare --transactions`: a PostgreSQL server, three nodes, and every kind of transaction in turn."""
+
+import asyncio
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from time import perf_counter
+
+import uvloop
+
+from quorate.cluster.local import LocalCluster
+from quorate.testkit.comparison.live import Plan, Show
+from quorate.testkit.comparison.load import WARM_S, OperationTimes
+from quorate.testkit.comparison.machine_facts import facts
+from quorate.testkit.comparison.measurements import of
+from quorate.testkit.comparison.results import Results
+from quorate.testkit.comparison.transactions.observations import ACCOUNTS, Observer
+from quorate.testkit.comparison.transactions.rows import ABOUT, IN_FLIGHT, claims, never
+from quorate.testkit.comparison.transactions.transfers import KINDS, Transfers
+from quorate.testkit.databases.servers import PostgreSQL, running
+from quorate.transactions.client.coordinator import Coordinator
+
+LOOKS = 10
+"""Transfers of each kind that are looked at from outside."""
+
+
+def measure(plan: Plan, show: Show) -> Results:
+    """Takes some minutes. `show` is told which part of it is done."""
+    with ExitStack() as entered:
+        show(0.0, "starting PostgreSQL and three nodes")
+        folder = Path(entered.enter_context(TemporaryDirectory(prefix="quorate-compare.")))
+        server = entered.enter_context(running(PostgreSQL, is_synced=True))
+        cluster = entered.enter_context(LocalCluster.create(folder / "cluster"))
+        cluster.start()
+        cluster.wait_ready()
+        return uvloop.run(Run(plan, show, cluster.endpoints, server.url("", "asyncpg"), server.url("NAME", "asyncpg")).run())
+
+
+class Run:
+    def __init__(self, plan: Plan, show: Show, endpoints: str, server: str, database: str) -> None:
+        """`database`: the address of one, with NAME in the place of its name."""
+        self._plan = plan
+        self._show = show
+        self._endpoints = endpoints
+        self._server = server
+        self._observers = {name: Observer(*(database.replace("NAME", f"{place}_{name}") for place in ("bank", "shop"))) for name in KINDS}
+        self._rng = Random(0)
+        self._steps = len(KINDS) * (plan.rounds * len(IN_FLIGHT) + 1 + plan.trials)
+        self._done = 0
+        self._samples: dict[tuple[str, str], list[float]] = {}
+        """By row and kind."""
+
+    async def run(self) -> Results:
+        results = Results(tuple(KINDS), facts=facts(), about=ABOUT, judges=(claims,))
+        results.facts["live"] = (
+            f"{self._plan.rounds} rounds of {self._plan.seconds:g} s a cell, {LOOKS} transfers looked at, {self._plan.trials} crashes"
+        )
+        async with AsyncExitStack() as entered:
+            for observer in self._observers.values():
+                entered.push_async_callback(observer.close)
+                await observer.open(self._server)
+            await self._measure_living()
+            await self._measure_crashes(results)
+        for (row, kind), samples in self._samples.items():
+            results.put(row, kind, of(samples))
+        return results
+
+    async def _measure_living(self) -> None:
+        tx = Coordinator(self._endpoints)
+        kinds = {name: kind(tx, *self._observers[name].urls) for name, kind in KINDS.items()}
+        async with tx:
+            serving = [asyncio.create_task(kind.serve()) for kind in kinds.values()]
+            for round_ in range(self._plan.rounds):
+                for in_flight in IN_FLIGHT:
+                    for name, transfers in kinds.items():
+                        self._step(f"round {round_ + 1}: {name}, {in_flight} in flight")
+                        await self._load(transfers, in_flight)
+            for name, transfers in kinds.items():
+                self._step(f"{name}, looked at from outside")
+                for _ in range(LOOKS):
+                    self._add("transfer.locked", name, await self._observers[name].locked_ms(transfers.move(0, 1)))
+                    self._add("transfer.wrong", name, await self._observers[name].seen_ms(transfers.move(0, 1)))
+            for task in serving:
+                task.cancel()
+            await asyncio.gather(*serving, return_exceptions=True)
+
+    async def _load(self, transfers: Transfers, in_flight: int) -> None:
+        """Each in a closed loop over accounts of its own: so they do not wait for each other."""
+        times = OperationTimes()
+        begins = perf_counter() + WARM_S
+        until = begins + self._plan.seconds
+
+        async def repeat(first: int) -> None:
+            accounts = range(first, ACCOUNTS, in_flight)
+            while (begun := perf_counter()) < until or not times.ended:
+                await transfers.move(self._rng.choice(accounts), 1)
+                if begun >= begins:
+                    times.add(begun, perf_counter())
+
+        await asyncio.gather(*map(repeat, range(in_flight)))
+        self._add(f"transfer.rate.{in_flight}", transfers.name, len(times.ended) / (max(times.ended) - begins))
+        for part, words in ((0.5, "p50"), (0.99, "p99")):
+            self._add(f"transfer.{words}.{in_flight}", transfers.name, times.quantile(part))
+
+    async def _measure_crashes(self, results: Results) -> None:
+        for name, observer in self._observers.items():
+            wrong = []
+            for trial in range(self._plan.trials):
+                self._step(f"{name}, kill -9 number {trial + 1}")
+                took_ms, cents = await observer.after_crash_ms(self._endpoints, name)
+                if took_ms is None:
+                    wrong.append(cents)
+                    break
+                self._add("crash.ms", name, took_ms)
+            if wrong:
+                results.put("crash.never", name, never(trial + 1, wrong))
+
+    def _step(self, words: str) -> None:
+        self._show(self._done / self._steps, words)
+        self._done += 1
+
+    def _add(self, row: str, kind: str, sample: float) -> None:
+        self._samples.setdefault((row, kind), []).append(sample)

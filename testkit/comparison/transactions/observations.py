@@ -1,0 +1,146 @@
+"""What is seen from outside of transfers: by somebody who wants the same row, by somebody who reads, and after a crash."""
+
+import asyncio
+import json
+import sys
+from collections.abc import Awaitable, Callable
+from time import perf_counter
+
+from sqlalchemy import TextClause, text
+from sqlalchemy.engine import make_url
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+
+ACCOUNTS = 1_000
+OPENING_CENTS = 1_000_000
+MONEY = text("SELECT balance + held FROM account WHERE id = 0")
+ALL_MONEY = text("SELECT sum(balance + held) FROM account")
+LOCK = text("SELECT id FROM account WHERE id = 0 FOR UPDATE NOWAIT")
+LOCK_ALL = text("SELECT id FROM account FOR UPDATE NOWAIT")
+HELD = text("SELECT sum(held) FROM account")
+PREPARED = text("SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()")
+LOAD_S = 1.0
+"""Since the first transfer, before a process is killed."""
+SETTLES_S = 12.0
+"""What is wrong for longer after a crash counts as wrong for ever."""
+POLL_S = 0.02
+
+
+class Observer:
+    """Of the two databases of one kind."""
+
+    def __init__(self, bank: str, shop: str) -> None:
+        self.urls = bank, shop
+        self._engines = [create_async_engine(url, isolation_level="AUTOCOMMIT") for url in self.urls]
+
+    async def open(self, server: str) -> None:
+        """Make the databases, with their accounts."""
+        administrator = create_async_engine(server, isolation_level="AUTOCOMMIT")
+        async with administrator.connect() as connection:
+            for url in self.urls:
+                await connection.exec_driver_sql(f"CREATE DATABASE {make_url(url).database}")
+        await administrator.dispose()
+        for engine in self._engines:
+            async with engine.connect() as connection:
+                await connection.exec_driver_sql("CREATE TABLE account (id INT PRIMARY KEY, balance BIGINT NOT NULL, held BIGINT NOT NULL)")
+                fill = f"INSERT INTO account SELECT id, {OPENING_CENTS}, 0 FROM generate_series(0, {ACCOUNTS - 1}) id"
+                await connection.exec_driver_sql(fill)
+
+    async def close(self) -> None:
+        for engine in self._engines:
+            await engine.dispose()
+
+    async def locked_ms(self, transfer: Awaitable[object]) -> float:
+        """How long nobody else may write the row of account 0 at the bank."""
+
+        async def is_locked() -> bool:
+            try:
+                await connection.execute(LOCK)
+            except DBAPIError:
+                return True
+            return False
+
+        async with self._engines[0].connect() as connection:
+            await connection.execute(LOCK)
+            return await _lasts_ms(transfer, is_locked)
+
+    async def seen_ms(self, transfer: Awaitable[object]) -> float:
+        """How long readers find money missing, or too much of it."""
+
+        async def is_wrong() -> bool:
+            """Read twice at the bank: what changes in between is no reader's fault."""
+            before, at_shop, after = [int((await each.execute(MONEY)).scalar_one()) for each in (bank, shop, bank)]
+            return before == after and before + at_shop != 2 * OPENING_CENTS
+
+        async with self._engines[0].connect() as bank, self._engines[1].connect() as shop:
+            return await _lasts_ms(transfer, is_wrong)
+
+    async def total(self) -> int:
+        """Cents that there are too many, or too few."""
+        return sum([await _number(engine, ALL_MONEY) for engine in self._engines]) - 2 * ACCOUNTS * OPENING_CENTS
+
+    async def is_free(self) -> bool:
+        """Nothing is locked, prepared or held."""
+        for engine in self._engines:
+            try:
+                await _number(engine, LOCK_ALL)
+            except DBAPIError:
+                return False
+            if await _number(engine, PREPARED) or await _number(engine, HELD):
+                return False
+        return True
+
+    async def after_crash_ms(self, endpoints: str, kind: str) -> tuple[float | None, int]:
+        """Kill a process that transfers, while another that declares the same databases lives. The time until all is as it was before the
+        load, None for never; and the cents that are wrong in the end."""
+        at_shop = await _number(self._engines[1], ALL_MONEY)
+        # In this order the load lasts LOAD_S, however long a start takes.
+        other, working = [await _start([endpoints, kind, *self.urls, works]) for works in (False, True)]
+        try:
+            while at_shop == await _number(self._engines[1], ALL_MONEY):  # noqa: ASYNC110  # another process changes it
+                await asyncio.sleep(POLL_S)
+            await asyncio.sleep(LOAD_S)
+            working.kill()
+            killed = perf_counter()
+            while (missing := await self.total()) or not await self.is_free():
+                if perf_counter() - killed > SETTLES_S:
+                    return None, missing
+                await asyncio.sleep(POLL_S)
+            return (perf_counter() - killed) * 1000, 0
+        finally:
+            for process in (working, other):
+                if process.returncode is None:
+                    process.kill()
+                await process.wait()
+
+
+async def _start(config: list[object]) -> asyncio.subprocess.Process:
+    program = sys.executable, "-m", "quorate.testkit.comparison.transactions.application"
+    process = await asyncio.create_subprocess_exec(*program, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE)
+    assert process.stdin is not None
+    assert process.stdout is not None
+    process.stdin.write(json.dumps(config).encode() + b"\n")
+    await process.stdout.readline()
+    return process
+
+
+async def _lasts_ms(transfer: Awaitable[object], holds: Callable[[], Awaitable[bool]]) -> float:
+    """For how long it holds, all times together; looked at until all of the transfer's effects are there."""
+    work = asyncio.ensure_future(transfer)
+    lasted, quiet_from = 0.0, 0.0
+    looked = perf_counter()
+    while not quiet_from or looked - quiet_from < POLL_S:
+        held, before, looked = await holds(), looked, perf_counter()
+        if held:
+            lasted += looked - before
+            quiet_from = 0.0
+        elif work.done():
+            quiet_from = quiet_from or looked
+    await work
+    return lasted * 1000
+
+
+async def _number(engine: AsyncEngine, statement: TextClause) -> int:
+    """Of the first row."""
+    async with engine.connect() as connection:
+        return int((await connection.execute(statement)).scalars().first() or 0)

@@ -1,0 +1,287 @@
+"""Private PostgreSQL and MariaDB servers on this machine, from Debian's packages, on ports of their own.
+
+The rule: a server ends, and its folder is removed, when the last process that uses it has ended, however that happened.
+"""
+
+import fcntl
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from quorate.cluster.local.ports import free_ports
+from quorate.errors import Unavailable
+
+KEEPER = Path(__file__).with_name("server_keeper.py")
+USER = "nobody" if os.getuid() == 0 else ""
+"""Neither server runs as root."""
+START_S_MAX = 60.0
+KEEPER_S = 1.0
+"""After this long without a sign of its keeper, others still use the server."""
+POLL_S = 0.05
+
+
+class NotInstalled(Unavailable):
+    """The server's programs are not on this machine; the message says how to install them."""
+
+
+class Server(ABC):
+    """One server process, and what it needs to be started again."""
+
+    kind: str
+    package: str
+    binary: str
+    drivers: tuple[str, ...]
+    killed_by = signal.SIGKILL
+    system_user = USER
+    """The operating system's user that runs the server; empty for the current user."""
+
+    def __init__(self, folder: Path, port: int, *, is_synced: bool = False) -> None:
+        """`is_synced`: it survives the death of the whole machine, as in production. Without it a killed process loses nothing either."""
+        self.folder = folder
+        self.port = port
+        self.is_synced = is_synced
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} port={self.port}>"
+
+    @classmethod
+    @abstractmethod
+    def program(cls, name: str) -> str | None:
+        """Its path, if it is installed."""
+
+    @abstractmethod
+    def _create(self) -> list[str]:
+        """The command that makes an empty server in the folder."""
+
+    @abstractmethod
+    def _command(self) -> list[str]: ...
+
+    @abstractmethod
+    def _answers(self) -> bool: ...
+
+    @abstractmethod
+    def url(self, database: str, driver: str, user: str | None = None) -> str: ...
+
+    def create(self) -> None:
+        user, group, others = (self.system_user, "nogroup", ()) if self.system_user else (None, None, None)
+        done = subprocess.run(
+            self._create(),
+            cwd=self.folder,
+            capture_output=True,
+            text=True,
+            timeout=START_S_MAX,
+            user=user,
+            group=group,
+            extra_groups=others,
+        )
+        if done.returncode:
+            raise Unavailable(f"{self.binary} cannot make an empty server in {self.folder}: {(done.stdout + done.stderr).strip()[-500:]}")
+
+    def start(self) -> None:
+        """Returns once it answers."""
+        lock = str(self.folder / "users")
+        keeper = subprocess.Popen(
+            [sys.executable, "-S", str(KEEPER), lock, str(self.folder), self.system_user, *self._command()],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        deadline = time.monotonic() + START_S_MAX
+        while not self._answers():
+            if keeper.poll() is not None or time.monotonic() > deadline:
+                log = self.folder / "log"
+                raise Unavailable(f"{self.binary} does not start: {log.read_text()[-2000:] if log.exists() else 'it wrote no log'}")
+            time.sleep(POLL_S)
+
+    def kill(self) -> None:
+        """End it without any goodbye: what is not on its disk is lost. Returns once it is gone."""
+        pid = self._pid()
+        os.kill(pid, self.killed_by)
+        while Path(f"/proc/{pid}").exists():
+            time.sleep(0.01)
+
+    def pause(self) -> None:
+        """All of its processes stand still, until `resume`."""
+        self._signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        self._signal(signal.SIGCONT)
+
+    def _signal(self, number: signal.Signals) -> None:
+        pid = self._pid()
+        os.kill(pid, number)  # first, so that it starts no further processes while it is being paused
+        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+            with suppress(ProcessLookupError):
+                os.kill(int(child), number)
+
+    def _pid(self) -> int:
+        return int(self._pid_file().read_text().split()[0])
+
+    @abstractmethod
+    def _pid_file(self) -> Path: ...
+
+    async def execute(self, *statements: str, database: str = "") -> None:
+        """As the administrator, each in a transaction of its own."""
+        engine = create_async_engine(self.url(database, self.drivers[0]), isolation_level="AUTOCOMMIT")
+        async with engine.connect() as connection:
+            for statement in statements:
+                await connection.execute(text(statement))
+        await engine.dispose()
+
+    async def new_database(self) -> str:
+        name = f"t{uuid.uuid4().hex[:12]}"
+        await self.execute(f"CREATE DATABASE {name}")
+        return name
+
+
+class PostgreSQL(Server):
+    kind = "postgresql"
+    package = "postgresql"
+    binary = "postgres"
+    drivers = ("asyncpg", "psycopg")
+    killed_by = signal.SIGQUIT  # its processes end at once, without a checkpoint; SIGKILL would leave them and their shared memory
+    prepared_count_max = 200
+
+    @classmethod
+    def program(cls, name: str) -> str | None:
+        """Debian keeps these out of PATH, in a folder for each version."""
+        folders = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name.partition(".")[0]))
+        return shutil.which(name, path=os.pathsep.join(map(str, reversed(folders)))) or shutil.which(name)
+
+    def _create(self) -> list[str]:
+        return [str(self.program("initdb")), "-D", "data", "-U", "admin", "--auth=trust", "--no-sync", "--encoding=UTF8", "--locale=C"]
+
+    def _command(self) -> list[str]:
+        settings = {
+            "port": self.port,
+            "listen_addresses": "127.0.0.1",
+            "unix_socket_directories": "",
+            "max_prepared_transactions": self.prepared_count_max,
+            "max_connections": 500,
+            "fsync": "on" if self.is_synced else "off",
+        }
+        return [str(self.program("postgres")), "-D", "data", *(f"--{name}={value}" for name, value in settings.items())]
+
+    def _answers(self) -> bool:
+        probe = [str(self.program("pg_isready")), "-q", "-h", "127.0.0.1", "-p", str(self.port)]
+        return subprocess.run(probe, timeout=START_S_MAX).returncode == 0
+
+    def _pid_file(self) -> Path:
+        return self.folder / "data" / "postmaster.pid"
+
+    def url(self, database: str, driver: str, user: str | None = None) -> str:
+        return f"postgresql+{driver}://{user or 'admin'}:secret@127.0.0.1:{self.port}/{database or 'postgres'}"
+
+
+class MariaDB(Server):
+    kind = "mariadb"
+    package = "mariadb-server-core mariadb-client-core"
+    binary = "mariadbd"
+    drivers = ("asyncmy", "aiomysql")
+
+    @classmethod
+    def program(cls, name: str) -> str | None:
+        return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
+
+    def _folders(self) -> list[str]:
+        """A server that starts deletes the temporary tables in its tmpdir, also those that another server is using."""
+        return [f"--datadir={self.folder}/data", f"--tmpdir={self.folder}"]
+
+    def _create(self) -> list[str]:
+        install = [str(self.program("mariadb-install-db")), "--no-defaults", *self._folders(), "--skip-test-db"]
+        return [*install, "--auth-root-authentication-method=normal"]
+
+    def _command(self) -> list[str]:
+        (self.folder / "init.sql").write_text(
+            "CREATE USER IF NOT EXISTS admin@'%' IDENTIFIED BY 'secret';\nGRANT ALL ON *.* TO admin@'%' WITH GRANT OPTION;\n"
+        )
+        return [
+            str(self.program("mariadbd")),
+            "--no-defaults",
+            *self._folders(),
+            f"--init-file={self.folder}/init.sql",
+            f"--pid-file={self.folder}/pid",
+            f"--socket={self.folder}/socket",
+            f"--port={self.port}",
+            "--bind-address=127.0.0.1",
+            "--skip-name-resolve",  # else "localhost" has an anonymous user that comes before every other
+            "--max-connections=200",
+            f"--innodb-flush-log-at-trx-commit={1 if self.is_synced else 2}",
+            "--innodb-buffer-pool-size=64M",
+        ]
+
+    def _answers(self) -> bool:
+        try:
+            socket.create_connection(("127.0.0.1", self.port), timeout=5).close()
+        except OSError:
+            return False
+        return True
+
+    def _pid_file(self) -> Path:
+        return self.folder / "pid"
+
+    def url(self, database: str, driver: str, user: str | None = None) -> str:
+        return f"mariadb+{driver}://{user or 'admin'}:secret@127.0.0.1:{self.port}/{database}"
+
+
+KINDS: dict[str, type[Server]] = {"postgresql": PostgreSQL, "mariadb": MariaDB}
+
+
+@contextmanager
+def running(kind: type[Server], name: str = "", *, inside: Path | None = None, is_synced: bool = False) -> Iterator[Server]:
+    """The server of that name: started if this is the first process that asks, ended some time after the last has left. Without a name, one
+    for the caller alone. Its data is in a new folder `inside` the given one. NotInstalled, or Unavailable if it does not start."""
+    if kind.program(kind.binary) is None:
+        raise NotInstalled(f"{kind.binary} is not installed: apt-get install --no-install-recommends {kind.package}")
+    folder = (inside or Path(tempfile.gettempdir())) / f"quorate-{kind.kind}-{name or uuid.uuid4().hex}"
+    while True:
+        folder.mkdir(mode=0o755, exist_ok=True)
+        if kind.system_user:
+            shutil.chown(folder, kind.system_user)
+        users = (folder / "users").open("a")
+        fcntl.flock(users, fcntl.LOCK_SH)  # waits while the server is being stopped
+        if (folder / "users").exists() and os.path.samestat(os.fstat(users.fileno()), (folder / "users").stat()):
+            break
+        users.close()
+    with users, (folder / "starting").open("a") as starting:
+        fcntl.flock(starting, fcntl.LOCK_EX)
+        port = folder / "port"
+        if port.exists():
+            server = kind(folder, int(port.read_text()), is_synced=is_synced)
+        else:
+            server = kind(folder, free_ports(1, folder)[0], is_synced=is_synced)
+            server.create()
+            server.start()
+            port.write_text(str(server.port))
+        fcntl.flock(starting, fcntl.LOCK_UN)
+        yield server
+    _wait_for_keeper(folder)
+
+
+def _wait_for_keeper(folder: Path) -> None:
+    """Whoever leaves last waits until the server is gone: where all processes of a run are killed at its end, its folder would stay."""
+    deadline = time.monotonic() + KEEPER_S
+    while time.monotonic() < deadline:
+        time.sleep(POLL_S)
+        try:
+            with (folder / "users").open() as users:
+                fcntl.flock(users, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:  # it is stopping the server
+            deadline = time.monotonic() + KEEPER_S
+        except FileNotFoundError:  # it is removing the folder
+            if not folder.exists():
+                return
+            deadline = time.monotonic() + KEEPER_S

@@ -1,0 +1,29 @@
+"""Safeguards removed one at a time, to show that the simulator detects it.
+
+FOR TESTS ONLY: what is here is broken on purpose. It ships so that an installed `quorate sim --ablations` can really run it;
+no configuration of a node reaches it, and nothing under cluster/node imports it.
+"""
+
+from importlib import import_module
+
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, SEEDS_MAX, STEPS, Row, hunt
+
+__all__ = ["LIVENESS", "SAFETY", "SEEDS_MAX", "STEPS", "TABLES", "Row", "hunt", "rows_of"]
+
+TABLES = {
+    "fastpaxos": "quorate.testkit.engine_simulator.ablations.fastpaxos",
+    "multipaxos": "quorate.testkit.engine_simulator.ablations.multipaxos",
+    "raft": "quorate.testkit.engine_simulator.ablations.raft",
+    "zab": "quorate.testkit.engine_simulator.ablations.zab",
+    "kraft": "quorate.testkit.engine_simulator.ablations.kraft",
+    "logship": "quorate.testkit.engine_simulator.ablations.logship",
+}
+"""By engine: the module that holds its ROWS."""
+
+
+def rows_of(engine: str) -> tuple[Row, ...]:
+    """The table of that engine; empty if it has none."""
+    if engine not in TABLES:
+        return ()
+    rows: tuple[Row, ...] = import_module(TABLES[engine]).ROWS
+    return rows

@@ -1,0 +1,1 @@
+"""The faults that the engine simulator injects, and their schedule."""

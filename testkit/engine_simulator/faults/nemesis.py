@@ -1,0 +1,121 @@
+"""What goes wrong, and when: numbered strikes, at the rates that the swarm settings give.
+
+A strike's time depends on the seed and its number only; what it does depends also on the state of the cluster. Leaving a strike out changes
+neither the times nor the random choices of the others, so a shrinker may leave out any."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import Random
+
+from quorate.protocols.core import NodeId
+from quorate.testkit.engine_simulator.coverage import phase
+from quorate.testkit.engine_simulator.faults.disk_faults import DiskFaults
+from quorate.testkit.engine_simulator.faults.injection import Fault, Injection
+from quorate.testkit.engine_simulator.faults.link_faults import LinkFaults
+from quorate.testkit.engine_simulator.faults.membership_faults import MembershipFaults
+from quorate.testkit.engine_simulator.faults.operator import Operator
+from quorate.testkit.engine_simulator.faults.process_faults import ProcessFaults
+from quorate.testkit.engine_simulator.faults.repairs import Repairs
+from quorate.testkit.engine_simulator.swarm import FAULTS
+from quorate.testkit.engine_simulator.world.world import World
+
+BY_HAND = "promote_by_hand"
+BY_HAND_FROM = 500_000
+"""Numbers of the operator's strikes begin here: above those of the other strikes in any practical run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Strike:
+    """One fault that happened."""
+
+    number: int
+    at_ns: int
+    fault: str
+    hit: str
+    """What it hit, in words."""
+
+
+class Nemesis:
+    """Injects faults at random times until `stop`, except those whose numbers are `omitted`."""
+
+    def __init__(self, world: World, omitted: frozenset[int] = frozenset()) -> None:
+        self._world = world
+        self._omitted = omitted
+        self._times = Random(f"{world.seed}/nemesis")
+        self._looking = Random(f"{world.seed}/operator")
+        self._number = 0
+        self._repairs = Repairs(world)
+        self.strikes: list[Strike] = []
+        self._changes = MembershipFaults(world, self._repairs)
+        faults = {
+            **ProcessFaults(world, self._repairs).faults,
+            **LinkFaults(world, self._repairs).faults,
+            **DiskFaults(world, self._repairs, self._changes).faults,
+            **self._changes.faults,
+        }
+        assert set(faults) == set(FAULTS), set(faults) ^ set(FAULTS)
+        self._faults = faults
+        self._operator = Operator(world, self._changes) if world.engine.manual_failover else None
+        self._looks = 0
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """How often each fault was injected, and how changes and transfers ended."""
+        counts = dict(self._changes.outcomes)
+        for strike in self.strikes:
+            counts[strike.fault] = counts.get(strike.fault, 0) + 1
+        return counts
+
+    def start(self) -> None:
+        if self._world.settings.fault_ns and any(self._world.settings.weights):
+            self._next()
+            if self._operator is not None:
+                self._look_later()
+
+    def keep_primary(self, names: Sequence[NodeId]) -> bool:
+        """From now on the operator keeps one of these primary, for engines with manual failover. False if none of them can be one."""
+        return self._operator is None or self._operator.keep_primary(names)
+
+    def stop(self) -> None:
+        self._repairs.on = False
+
+    def _next(self) -> None:
+        delay = self._times.randrange(2 * self._world.settings.fault_ns) + 1
+        self._world.schedule.after(delay, self._strike, self._number)
+        self._number += 1
+
+    def _strike(self, number: int) -> None:
+        if not self._repairs.on:
+            return
+        if number not in self._omitted:
+            self._inject(number)
+        self._next()
+
+    def _look_later(self) -> None:
+        """The operator's strikes have their own times and numbers, so they do not change the worlds of other engines."""
+        delay = self._looking.randrange(4 * self._world.settings.repair_ns) + 1
+        self._world.schedule.after(delay, self._look, BY_HAND_FROM + self._looks)
+        self._looks += 1
+
+    def _look(self, number: int) -> None:
+        assert self._operator is not None, self
+        if not self._repairs.on:
+            return
+        if number not in self._omitted:
+            self._carry_out(Injection(self._world, number), BY_HAND, self._operator.promote)
+        self._look_later()
+
+    def _inject(self, number: int) -> None:
+        injection = Injection(self._world, number)
+        fault = injection.rng.choices(FAULTS, self._world.settings.weights)[0]
+        self._carry_out(injection, fault, self._faults[fault])
+
+    def _carry_out(self, injection: Injection, fault: str, act: Fault) -> None:
+        world = self._world
+        during = phase(world)
+        if not act(injection):
+            return
+        for _, was in injection.hit:
+            world.coverage.hit(fault, was, during)
+        self.strikes.append(Strike(injection.number, world.schedule.now, fault, str(injection)))
+        world.trace.say("--", f"{injection.number} {fault} {injection}".rstrip())

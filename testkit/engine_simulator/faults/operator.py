@@ -1,0 +1,78 @@
+"""The operator of engines with manual failover: promotes a replica when the primary cannot be reached, and sometimes by mistake.
+
+Only an operator's command makes another node primary; without one, a cluster that lost its primary commits nothing."""
+
+from collections.abc import Sequence
+
+from quorate.protocols.core import NodeId, PromoteByHand
+from quorate.testkit.engine_simulator.faults.injection import Injection
+from quorate.testkit.engine_simulator.faults.membership_faults import MembershipFaults
+from quorate.testkit.engine_simulator.workload import Operation
+from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.world.world import World
+
+WRONGLY = 0.1
+"""How often a replica is promoted though the primary is alive and reachable."""
+CAREFULLY = 0.5
+"""How often the operator promotes the replica with the longest log."""
+
+
+class Operator:
+    """Sends its commands to the nodes directly: no other node forwards them."""
+
+    def __init__(self, world: World, changes: MembershipFaults) -> None:
+        self._world = world
+        self._changes = changes
+        self._kept: list[NodeId] = []
+        self._keeping = False
+
+    def promote(self, injection: Injection) -> bool:
+        """One look at the cluster, as the operator sees it from one of the replicas."""
+        world = self._world
+        primary = world.leader()
+        replicas = [node for node in world.nodes.values() if node.core is not None and not node.paused and not node.leads]
+        if injection.rng.random() >= WRONGLY:
+            replicas = [node for node in replicas if primary is None or self._is_out_of_reach(primary, node)]
+        careful = injection.rng.random() < CAREFULLY
+        if not replicas:
+            return False
+        chosen = self._best(replicas) if careful else world.nodes[injection.choose([node.name for node in replicas])]
+        injection.add_hits(chosen)
+        return self._ask(chosen)
+
+    def _is_out_of_reach(self, primary: Node, replica: Node) -> bool:
+        network = self._world.network
+        return primary.paused or network.is_cut(primary.name, replica.name) or network.is_cut(replica.name, primary.name)
+
+    def _best(self, replicas: Sequence[Node]) -> Node:
+        """The newest generation, then the longest log, then the highest number."""
+        return max(replicas, key=lambda node: (node.term, node.written.last, node.number))
+
+    def _ask(self, node: Node) -> bool:
+        return self._world.request(node.name, Operation("change", self._changes.settled, change=PromoteByHand(node.name)))
+
+    # --- the liveness phase ---
+
+    def keep_primary(self, names: Sequence[NodeId]) -> bool:
+        """Check regularly that one of these is primary, and promote the best of them if none is. False if none of them has a log to
+        serve."""
+        self._kept = list(names)
+        if not self._keeping:
+            self._keeping = True
+            self._look()
+        return bool(self._able())
+
+    def _voters(self) -> list[Node]:
+        nodes = [self._world.nodes[name] for name in self._kept]
+        return [node for node in nodes if node.core is not None and node.votes_in(node.core.configuration)]
+
+    def _able(self) -> list[Node]:
+        """A replica that discarded its log for a primary that was then lost refuses promotion, whatever generation it knows."""
+        return [node for node in self._voters() if node.written.last > 0 or not node.term]
+
+    def _look(self) -> None:
+        world = self._world
+        able = self._able()
+        if able and not any(node.leads for node in self._voters()):
+            self._ask(self._best(able))
+        world.schedule.after(world.engine.election_ticks * world.settings.tick_ns, self._look)

@@ -1,0 +1,170 @@
+"""Faults of processes and of their clocks: crashes at any step, of one node or all, once or repeatedly; pauses; wrong clocks."""
+
+from collections.abc import Callable
+
+from quorate.testkit.engine_simulator.faults.injection import Fault, Injection
+from quorate.testkit.engine_simulator.faults.repairs import Repairs
+from quorate.testkit.engine_simulator.faults.shapes import isolate
+from quorate.testkit.engine_simulator.swarm import drift_ppm
+from quorate.testkit.engine_simulator.world.crash_point import STEPS, CrashPoint
+from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.engine_simulator.world.world import World
+
+# More than the steps of a busy turn would mostly end in a later turn.
+CRASH_STEPS_MAX = 24
+# Of one kind fewer are enough: only a few votes are cast before an election is over.
+SAME_STEP_MAX = 3
+CRASHES_IN_A_ROW_MAX = 5
+PAUSE_NS_MAX = 1_500 * MILLISECOND
+
+
+class ProcessFaults:
+    def __init__(self, world: World, repairs: Repairs) -> None:
+        self._world = world
+        self._repairs = repairs
+        self.faults: dict[str, Fault] = {
+            "crash": self._crash,
+            "crash_within": self._crash_within,
+            "crash_at": self._crash_at,
+            "crash_loop": self._crash_loop,
+            "crash_all": self._crash_all,
+            "pause": self._pause,
+            "drift": self._drift,
+            "jump": self._jump,
+        }
+
+    def _crash(self, injection: Injection) -> bool:
+        node = injection.choose_node()
+        if node is None:
+            return False
+        injection.add_hits(node)
+        self._world.crash(node)
+        self._repairs.restart_later(injection, node)
+        return True
+
+    def _crash_within(self, injection: Injection) -> bool:
+        """Between two steps of carrying out one Effects."""
+        node = injection.choose_node()
+        if node is None:
+            return False
+        injection.add_hits(node)
+        node.crash_point = CrashPoint(
+            injection.rng.randint(1, CRASH_STEPS_MAX), after=lambda dead: self._repairs.restart_later(injection, dead)
+        )
+        return True
+
+    def _crash_at(self, injection: Injection) -> bool:
+        """At a step of one kind, mostly with a restart before others notice; one node, or every node at its own step."""
+        node = injection.choose_node()
+        if node is None:
+            return False
+        act = injection.rng.choice(STEPS)
+        types = injection.rng.getrandbits(32) if act in ("receive", "send") and injection.rng.random() < 0.8 else 0
+        victims = self._running() if injection.rng.random() < 0.4 else [node]
+        count = injection.rng.randint(1, SAME_STEP_MAX)
+        injection.add_hits(*victims)
+        injection.detail = f"at {act} {count}"
+        for victim in victims:
+            victim.crash_point = CrashPoint(count, act, types, self._soon(injection))
+        return True
+
+    def _crash_loop(self, injection: Injection) -> bool:
+        """Crashes again soon after each start, a few times in a row."""
+        node = injection.choose_node()
+        if node is None:
+            return False
+        injection.add_hits(node)
+        left = injection.rng.randint(2, CRASHES_IN_A_ROW_MAX)
+        injection.detail = f"{left} times"
+
+        def again(dead: Node) -> None:
+            nonlocal left
+            left -= 1
+            crash_point = CrashPoint(injection.rng.randint(1, CRASH_STEPS_MAX), after=again) if left else None
+            self._world.schedule.after(injection.rng.randrange(self._world.settings.tick_ns), self._repairs.restart, dead, crash_point)
+
+        self._world.crash(node)
+        again(node)
+        return True
+
+    def _crash_all(self, injection: Injection) -> bool:
+        """The power fails, for all, or for all but the leader and perhaps for the switch between them; it comes back for all at the same
+        instant, at once or later, or for each machine at its own time."""
+        leader = self._world.leader()
+        spared = leader if leader is not None and injection.rng.random() < 0.4 else None
+        running = [node for node in self._running() if node is not spared]
+        injection.add_hits(*running)
+        if spared is not None and injection.rng.random() < 0.5:
+            injection.detail = f"and {spared.name} is cut off"
+            self._cut_off(injection, spared)
+        settings = self._world.settings
+        together = injection.rng.choice((injection.rng.randrange(2 * settings.repair_ns), injection.rng.randrange(settings.tick_ns), None))
+        for node in running:
+            self._world.crash(node)
+            if together is None:
+                self._repairs.restart_later(injection, node)
+            else:
+                self._world.schedule.after(together, self._repairs.restart, node)
+        return bool(running)
+
+    def _running(self) -> list[Node]:
+        return [node for node in self._world.nodes.values() if node.core is not None]
+
+    def _soon(self, injection: Injection) -> Callable[[Node], None]:
+        """Restart the dead at once, within a tick, or some time later."""
+        tick_ns = self._world.settings.tick_ns
+        delay = injection.rng.choice((0, injection.rng.randrange(tick_ns), injection.rng.randrange(tick_ns), None))
+
+        def restart(dead: Node) -> None:
+            if delay is None:
+                self._repairs.restart_later(injection, dead)
+            else:
+                self._world.schedule.after(delay, self._repairs.restart, dead)
+
+        return restart
+
+    def _pause(self, injection: Injection) -> bool:
+        node = injection.choose_node()
+        if node is None or node.paused:
+            return False
+        injection.add_hits(node)
+        node.paused = True
+        if injection.rng.random() < 0.6:
+            # A suspended machine receives nothing after it resumes either, until its links are up again.
+            injection.detail = "and cut off"
+            self._cut_off(injection, node)
+        self._world.schedule.after(injection.rng.randrange(PAUSE_NS_MAX), self._resume, node, node.incarnation)
+        return True
+
+    def _cut_off(self, injection: Injection, node: Node) -> None:
+        pairs = isolate(list(self._world.nodes), node.name)
+        self._world.network.cut(pairs)
+        self._repairs.heal_later(injection, pairs)
+
+    def _resume(self, node: Node, incarnation: int) -> None:
+        if node.incarnation == incarnation and node.paused:
+            node.resume()
+
+    # --- clocks ---
+
+    def _drift(self, injection: Injection) -> bool:
+        node = injection.choose_node()
+        if node is None:
+            return False
+        injection.add_hits(node)
+        rate = drift_ppm(injection.rng)
+        injection.detail = f"{rate:+} ppm"
+        node.clock.drift(self._world.schedule.now, rate)
+        return True
+
+    def _jump(self, injection: Injection) -> bool:
+        """An operator sets the clock. These worlds have no lease reads, which rely on clocks that do not jump."""
+        node = injection.choose_node()
+        if node is None:
+            return False
+        injection.add_hits(node)
+        by_ns = injection.rng.choice((-1, 1, 1)) * injection.rng.randrange(injection.rng.choice((100 * MILLISECOND, 5 * SECOND)))
+        injection.detail = f"by {by_ns / MILLISECOND:+.0f} ms"
+        node.clock.jump(by_ns)
+        return True

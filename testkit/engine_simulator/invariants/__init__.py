@@ -1,0 +1,1 @@
+"""The safety properties that the engine simulator checks during a run."""

@@ -1,0 +1,61 @@
+"""Writes by closed loops at all nodes at once: the throughput of clients that each ask their own node."""
+
+from dataclasses import dataclass, field
+
+from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.measuring.commits import REDIRECT_DELAYS
+from quorate.testkit.engine_simulator.measuring.rig import Physics, Request, Rig, Size
+from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+
+WRITERS = 16
+LASTS_NS = SECOND
+
+
+@dataclass(slots=True)
+class Writer:
+    """Sends one write after another, each first to its own node; after a refusal it goes to the leader named there."""
+
+    rig: Rig
+    home: Node
+    request: Request | None = None
+    begun_ns: int = 0
+    took_ns: list[int] = field(default_factory=list)
+
+    def begin(self) -> None:
+        self.begun_ns = self.rig.now
+        self.request = self.rig.ask(self.home)
+
+    def look(self) -> None:
+        """Continue if the answer has arrived."""
+        request = self.request
+        if request is None or request.outcome is None:
+            return
+        if request.done:
+            self.took_ns.append(self.rig.now - self.begun_ns)
+            self.begin()
+        else:
+            self.request = None
+            asked = self.home if request.leader is None else self.rig.nodes[request.leader]
+            self.rig.schedule.after(REDIRECT_DELAYS * self.rig.physics.message_ns, self._again, asked)
+
+    def _again(self, asked: Node) -> None:
+        self.request = self.rig.ask(asked)
+
+
+def everywhere(engine: Engine, options: object, size: Size, seed: int, nodes: int = 3) -> tuple[float, float]:
+    """(writes a second, their 99th percentile in ms) of WRITERS spread evenly over the nodes."""
+    rig = Rig(engine, options, size, seed, nodes=nodes, physics=Physics())
+    rig.boot()
+    rig.rest(SECOND)
+    homes = list(rig.nodes.values())
+    writers = [Writer(rig, homes[number % nodes]) for number in range(WRITERS)]
+    for writer in writers:
+        writer.begin()
+    ends_ns = rig.now + LASTS_NS
+    while rig.now < ends_ns:
+        rig.step()
+        for writer in writers:
+            writer.look()
+    took_ns = sorted(took for writer in writers for took in writer.took_ns)
+    return len(took_ns) * SECOND / LASTS_NS, took_ns[len(took_ns) * 99 // 100] / MILLISECOND

@@ -1,0 +1,55 @@
+"""Textbook Raft: AppendEntries for everything, as in figure 2 of Ongaro & Ousterhout 2014, to measure what our own Raft does otherwise.
+
+It differs from our Raft in three things. A heartbeat is an append without entries, which a follower acknowledges as it does any other,
+behind its disk. The commit index is sent with the next append. And a leader whose append is refused goes back by one entry."""
+
+from dataclasses import replace
+from random import Random
+
+from quorate.protocols.core import Configuration, Core, Effects, Entry, Message, NodeId, Send, Snapshot
+from quorate.protocols.raft import HardState, Raft, RaftOptions
+from quorate.protocols.raft.messages import Append, Commit, Heartbeat, Rejected
+from quorate.protocols.raft.roles import RaftLeader
+from quorate.protocols.shared.voting.roles import Leader
+from quorate.testkit.engine_simulator.engines.raft_view import RAFT
+
+
+class TextbookRaft(Raft):
+    """Sends Append where our Raft sends Heartbeat, and nothing where it sends Commit."""
+
+    def receive(self, sender: NodeId, message: Message) -> None:
+        if isinstance(message, Rejected):
+            message = replace(message, conflict_term=0, conflict_index=message.previous_index)
+        super().receive(sender, message)
+
+    def take(self) -> Effects | None:
+        effects, role = super().take(), self.state.role
+        if effects is not None and isinstance(role, Leader):
+            told = {send.to for send in effects.sends if isinstance(send.message, Append)}
+            beats = [send.to for send in effects.sends if isinstance(send.message, Heartbeat) and send.to not in told]
+            effects.sends = [send for send in effects.sends if not isinstance(send.message, Heartbeat | Commit)]
+            effects.sends += [Send(name, self._beat(role, name)) for name in beats]
+        return effects
+
+    def _beat(self, me: RaftLeader, name: NodeId) -> Append:
+        """An empty append after everything that was sent to the follower."""
+        state, previous = self.state, me.peers[name].next - 1
+        return Append(state.term, previous, state.log.term_at(previous) or 0, state.commit, me.round, b"")
+
+
+def textbook(
+    node: NodeId,
+    members: Configuration,
+    options: object,
+    rng: Random,
+    incarnation: int,
+    promise: Message | None,
+    snapshot: Snapshot | None,
+    entries: list[Entry],
+) -> Core:
+    """The CoreFactory."""
+    assert isinstance(options, RaftOptions) and isinstance(promise, HardState | None), (options, promise)
+    return TextbookRaft(node, members, options, rng, incarnation, promise, snapshot, entries)
+
+
+TEXTBOOK_RAFT = replace(RAFT, name="textbook-raft", factory=textbook)

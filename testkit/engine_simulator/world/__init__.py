@@ -1,0 +1,1 @@
+"""The simulated nodes, network, disks and clocks on which an engine runs."""

@@ -1,0 +1,201 @@
+"""A whole cluster in one process: real nodes, real clients, and everything around them simulated.
+
+A run depends only on the seed, the settings and the caller's actions."""
+
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from hashlib import blake2b
+from random import Random
+from typing import TypeVar
+
+import structlog
+
+from quorate.cluster.client.client import Client
+from quorate.cluster.client.scheduling import Cancellable
+from quorate.cluster.node.engines import make_core
+from quorate.cluster.node.environment import MakeCore
+from quorate.cluster.node.services import groups_of_services
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
+from quorate.cluster.security.tls.credentials import Credentials
+from quorate.protocols.core import NodeId
+from quorate.protocols.shared.sessions import NONCE_BYTES
+from quorate.testkit.engine_simulator.faults.shapes import Pair
+from quorate.testkit.engine_simulator.world.policy import Rule
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND, Schedule
+from quorate.testkit.node_simulator.host import Host
+from quorate.testkit.node_simulator.loop import Process, SimulatedLoop
+from quorate.testkit.node_simulator.settings import QUIET, RunSettings
+from quorate.testkit.node_simulator.streams import SimulatedStreams, resolve
+from quorate.testkit.node_simulator.trace import Trace
+
+T = TypeVar("T")
+
+# The interval at which a wait checks its condition.
+POLL_NS = 10 * MILLISECOND
+
+
+class TimeLimitExceeded(AssertionError):
+    """The cluster did not reach the expected state in time."""
+
+
+class SimulatedTiming:
+    """The client's time."""
+
+    def __init__(self, loop: SimulatedLoop) -> None:
+        self._loop = loop
+
+    def now_ms(self) -> int:
+        return self._loop.now_ns // MILLISECOND
+
+    def call_later(self, delay_ms: int, callback: Callable[[], object]) -> Cancellable:
+        return self._loop.after(delay_ms * MILLISECOND, callback)
+
+
+class SimulatedCluster:
+    """Hosts "n1", "n2", ...; clients "c1", "c2", ... Use it as a context manager: it replaces the logging configuration of the process."""
+
+    def __init__(self, seed: int, settings: RunSettings | None = None, *, core: MakeCore = make_core, trace: bool = False) -> None:
+        self.seed = seed
+        self.settings = settings or RunSettings()
+        self.schedule = Schedule(Random(f"{seed}/schedule"))
+        self.loop = SimulatedLoop(self.schedule)  # type: ignore[abstract]  # what asyncio leaves open, the fence closes
+        self.trace = Trace(self.schedule, on=trace)
+        self.streams = SimulatedStreams(seed, self.loop, self.settings.rule, self.trace.arrives)
+        self.loop.streams = self.streams
+        self.hosts: dict[NodeId, Host] = {}
+        self.clients: dict[str, Client] = {}
+        for number in range(1, self.settings.nodes + self.settings.joining + 1):
+            host = Host(seed, number, self.settings, self.loop, self.streams, self.trace, core)
+            self.hosts[host.name] = host
+
+    def __enter__(self) -> "SimulatedCluster":
+        self._logging = structlog.get_config()
+        structlog.configure(processors=[structlog.contextvars.merge_contextvars, structlog.processors.add_log_level, self.trace.log])
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.loop.close()
+        structlog.configure(**self._logging)
+
+    # Actions of tests and of the nemesis.
+
+    def start(self) -> None:
+        for host in self.hosts.values():
+            host.start()
+
+    def cut(self, pairs: list[Pair]) -> None:
+        self.streams.network.cut(pairs)
+
+    def set(self, pairs: list[Pair], rule: Rule) -> None:
+        self.streams.network.set(pairs, rule)
+
+    def restore(self, pairs: list[Pair] | None = None) -> None:
+        """Give these links between nodes, or all, their initial rule again."""
+        self.streams.network.set(self.links() if pairs is None else pairs, self.settings.rule)
+
+    def links(self) -> list[Pair]:
+        return [(one, other) for one in self.hosts for other in self.hosts if one != other]
+
+    def heal(self) -> None:
+        """Make every node run on a healthy disk and reach all others. Failed nodes are restarted."""
+        sound = Rule(self.settings.rule.delay_ns, self.settings.rule.jitter_ns)
+        self.streams.network.set(self.links(), sound)
+        for host in self.hosts.values():
+            host.has_slow_disk = False
+            host.disk.crash_at = None if host.is_up else host.disk.crash_at
+            host.resume()
+            if host.is_up and (host.disk.faults.fail_sync is not None or self.failure(host)):
+                host.crash(power_loss=False)
+            if not host.is_up:
+                host.start()
+
+    def client(self, name: str, *, exactly_once: bool = True) -> tuple[Client, Process]:
+        """A client on its own machine, whose links lose nothing."""
+        rng = Random(f"{self.seed}/{name}")
+        for host in self.hosts:
+            self.streams.network.set([(name, host), (host, name)], QUIET)
+        process = self.loop.process(name)
+        addresses = [host.address for host in self.hosts.values()]
+        client = Client(
+            addresses,
+            timing=SimulatedTiming(self.loop),
+            rng=rng,
+            resolve=resolve,
+            timeout=self.settings.timeout_ms / 1000,
+            exactly_once=exactly_once,
+            credentials=Credentials(),
+            make_nonce=lambda: rng.randbytes(NONCE_BYTES),
+        )
+        self.clients[name] = client
+        return client, process
+
+    # Time.
+
+    def run(self, work: Coroutine[object, object, T]) -> T:
+        return self.loop.run_until_complete(work)
+
+    def run_for(self, ns: int) -> None:
+        self.run_until(lambda: False, ns)
+
+    def run_until(self, is_over: Callable[[], bool], limit_ns: int) -> bool:
+        """Run until the condition holds, or until the limit; whether it holds."""
+
+        async def wait() -> bool:
+            until = self.loop.now_ns + limit_ns
+            while not is_over():
+                if self.loop.now_ns >= until:
+                    return False
+                woken = self.loop.create_future()
+                self.loop.after(min(POLL_NS, until - self.loop.now_ns), woken.set_result, None)
+                await woken
+            return True
+
+        return self.run(wait())
+
+    # State of the cluster.
+
+    @property
+    def groups(self) -> tuple[str, ...]:
+        return DEFAULT_GROUP, *self.settings.group_names, *(group for group in groups_of_services() if group != ACCESS_GROUP)
+
+    def replicas(self, group: str = DEFAULT_GROUP) -> Iterator[Replica]:
+        """Of the nodes that serve."""
+        for host in self.hosts.values():
+            if host.is_up and host.node is not None and group in host.node.groups:
+                yield host.node.groups[group]
+
+    def leader(self, group: str = DEFAULT_GROUP) -> NodeId | None:
+        """The leader of the highest term, if there is one."""
+        leading = [replica for replica in self.replicas(group) if not replica.failure and replica.core.leader == replica.node]
+        return max(leading, key=lambda replica: replica.core.status.term).node if leading else None
+
+    def failure(self, host: Host) -> str:
+        replicas = [replica for group in self.groups for replica in self.replicas(group) if replica.node == host.name]
+        return next((replica.failure for replica in replicas if replica.failure), "")
+
+    def has_converged(self) -> bool:
+        """All nodes serve, and have applied the same in every group."""
+        return all(self._has_converged(group) for group in self.groups)
+
+    def _has_converged(self, group: str) -> bool:
+        applied = [(replica.applier.index, replica.core.status.last) for replica in self.replicas(group)]
+        return len(applied) == len(self.hosts) and len({index for pair in applied for index in pair}) == 1
+
+    def states(self) -> dict[NodeId, str]:
+        """The hash of each node's state, as a snapshot would hold it."""
+        images = dict.fromkeys(self.hosts, b"")
+        for group in self.groups:
+            for replica in self.replicas(group):
+                images[replica.node] += b"".join(replica.applier.machine.freeze()())
+        return {name: blake2b(image, digest_size=8).hexdigest() for name, image in images.items() if image}
+
+
+@contextmanager
+def quiet_cluster(seed: int, settings: RunSettings | None = None) -> Iterator[SimulatedCluster]:
+    """A started cluster that has a leader."""
+    with SimulatedCluster(seed, settings) as cluster:
+        cluster.start()
+        if not cluster.run_until(lambda: cluster.leader() is not None, 30 * SECOND):
+            raise TimeLimitExceeded("no leader within 30 s")
+        yield cluster

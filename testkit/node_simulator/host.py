@@ -1,0 +1,195 @@
+"""A simulated machine that runs one node: its disk, its clock and its power.
+
+Only the disk's contents and the clock survive a crash. The node is the real one."""
+
+from errno import EIO
+from pathlib import Path
+from random import Random
+
+import structlog
+
+from quorate.cluster.config.settings import TICK_MS, DiskConfig, GroupConfig, HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig
+from quorate.cluster.node.capacity.memory_limits import MemoryLimit
+from quorate.cluster.node.environment import Environment, MakeCore
+from quorate.cluster.node.node import Node
+from quorate.protocols.core import NodeId
+from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM, NodeClock
+from quorate.testkit.engine_simulator.world.policy import PPM
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.node_faults.faulty_files import Crash
+from quorate.testkit.node_simulator.disk import JournalSteps, SimulatedDisk
+from quorate.testkit.node_simulator.loop import Process, SimulatedLoop
+from quorate.testkit.node_simulator.settings import RunSettings
+from quorate.testkit.node_simulator.streams import SimulatedStreams, resolve
+from quorate.testkit.node_simulator.trace import Trace
+
+PEER_PORT, CLIENT_PORT = 7000, 7001
+EPOCH_MS = 1_700_000_000_000
+"""The time of day at which every run begins."""
+# Each reading of the work clock advances it by this much, so that time slices end after a few steps, as on a busy machine.
+WORK_STEP_S = 0.0007
+POWER_LOSS_STEPS_MAX = 12
+
+
+class HostClock:
+    """The machine's clock, as the port `Clock`."""
+
+    def __init__(self, loop: SimulatedLoop, rng: Random) -> None:
+        self._loop = loop
+        self._clock = NodeClock(TICK_MS * MILLISECOND, rng.randrange(1_000 * SECOND), rng.randint(-DRIFT_MAX_PPM, DRIFT_MAX_PPM))
+
+    def now_ms(self) -> int:
+        return self._clock.local_ns(self._loop.now_ns) // MILLISECOND
+
+    def drift(self, ppm: int) -> None:
+        self._clock.drift(self._loop.now_ns, ppm)
+
+
+class WorkClock:
+    """Advances with each reading instead of with time."""
+
+    def __init__(self) -> None:
+        self._work_reads = 0
+
+    def __call__(self) -> float:
+        self._work_reads += 1
+        return self._work_reads * WORK_STEP_S
+
+
+class Host:
+    """One machine of the cluster."""
+
+    def __init__(
+        self, seed: int, number: int, settings: RunSettings, loop: SimulatedLoop, streams: SimulatedStreams, trace: Trace, core: MakeCore
+    ) -> None:
+        self.name: NodeId = f"n{number}"
+        self.node: Node | None = None
+        self.process: Process | None = None
+        self.failure = ""
+        """Why the node ended unexpectedly."""
+        self.has_slow_disk = False
+        self.free_bytes = 1 << 40
+        self.memory_limits: list[MemoryLimit] = []
+        """Read when the node starts. Without any, the node has no storage quota."""
+        self.wall_clock_offset_ms = 0
+        """How far this machine's time of day is ahead of the true time."""
+        self.life = 0
+        self._is_killed = False
+        """True while a killed process interrupts a write: the machine keeps running."""
+        self._loop, self._streams, self._trace, self._settings, self._make_core = loop, streams, trace, settings, core
+        self.rng = Random(f"{seed}/{self.name}")
+        self.clock = HostClock(loop, self.rng)
+        self.disk = SimulatedDisk(self.rng, lambda: self._down(power_loss=not self._is_killed))
+        self._steps: JournalSteps
+        members = {
+            f"n{each}": MemberConfig(number=each, peer=f"n{each}:{PEER_PORT}", client=f"n{each}:{CLIENT_PORT}")
+            for each in range(1, settings.nodes + 1)
+        }
+        self.config = NodeConfig(
+            cluster="simulated",
+            node=self.name,
+            data=Path("/data"),
+            peer=Listener(listen=f"{self.name}:{PEER_PORT}"),
+            client=Listener(listen=f"{self.name}:{CLIENT_PORT}"),
+            http=HttpConfig(enabled=False),
+            members=members,
+            join=self.name not in members,
+            engine=settings.engine,
+            groups={group: GroupConfig() for group in settings.group_names},
+            timing=settings.timing,
+            log=LogConfig(segment_mib=1, snapshot_mib=1, keep_mib=0),
+            disk=DiskConfig(reserve_mib=settings.reserve_mib),
+        )
+
+    def __repr__(self) -> str:
+        return f"<Host {self.name} life={self.life}{'' if self.is_up else ' down'}>"
+
+    @property
+    def is_up(self) -> bool:
+        return self.process is not None and self.process.alive
+
+    @property
+    def address(self) -> str:
+        return f"{self.name}:{CLIENT_PORT}"
+
+    def start(self) -> None:
+        """Power on; start the node on the disk's contents."""
+        assert not self.is_up, self
+        self._trace.say(self.name, "starts")
+        self.disk.restart()
+        self._streams.powered_off.discard(self.name)
+        self.life += 1
+        self.process = self._loop.process(self.name)
+        self.process.work_ns = self._latency
+        self.process.context.run(structlog.contextvars.bind_contextvars, node=self.name)
+        self._steps = JournalSteps(self._loop, self._latency)
+        self.process.spawn(self._live(self.process))
+
+    async def _live(self, process: Process) -> None:
+        around = Environment(
+            clock=self.clock,
+            unix_ms=lambda: EPOCH_MS + self._loop.now_ns // MILLISECOND + self.wall_clock_offset_ms,
+            work_s=WorkClock(),
+            files=self.disk,
+            free_bytes=lambda directory: self.free_bytes,
+            memory_limits=lambda: self.memory_limits,
+            rng=Random(self.rng.getrandbits(64)),
+            resolve=resolve,
+            in_background=lambda work: work(),
+            steps_journal=self._steps.put,
+            make_core=self._make_core,
+            records_activity=False,
+            on_hosting=lambda: None,
+        )
+        self.node = Node(self.config, around)
+        try:
+            await self.node.run()
+        except Crash:
+            raise
+        except BaseException as error:
+            if process.alive and self.disk.faults.fail_sync is not None:
+                self._down(power_loss=False)  # with a failing disk it may refuse to start or to continue
+            elif process.alive:
+                self.failure = f"{self.name} ended in life {self.life}: {error!r}"
+                self._trace.say(self.name, self.failure)
+                self._down(power_loss=False)
+
+    def crash(self, *, power_loss: bool) -> None:
+        """Kill the process, or cut the machine's power: then its peers are not notified."""
+        if self.process is not None and self.process.alive:
+            self._is_killed = not power_loss
+            self.process.context.run(self._steps.interrupt, self.disk, self.rng)
+            self._down(power_loss=power_loss)
+            self._is_killed = False
+
+    def _down(self, *, power_loss: bool) -> None:
+        process = self.process
+        if process is None or not process.alive:
+            return
+        self._trace.say(self.name, "loses its power" if power_loss else "is killed")
+        process.kill()
+        self.node = None
+        self.disk.freeze()
+        self._streams.died(process, power_loss=power_loss)
+
+    def lose_power_soon(self) -> None:
+        """Cut the power within the next steps of the disk."""
+        self.disk.crash_within(self.rng.randrange(POWER_LOSS_STEPS_MAX))
+
+    def fail_disk(self) -> None:
+        """Every sync fails from now on."""
+        self.disk.faults.fail_sync = EIO
+
+    def pause(self) -> None:
+        if self.process is not None:
+            self.process.pause()
+
+    def resume(self) -> None:
+        if self.process is not None and self.process.is_paused:
+            self.process.resume()
+
+    def _latency(self) -> int:
+        settings, rng = self._settings, self.rng
+        if self.has_slow_disk or (settings.slow_fsync_ppm and rng.randrange(PPM) < settings.slow_fsync_ppm):
+            return rng.randrange(settings.slow_fsync_ns + 1)
+        return rng.randrange(settings.fsync_ns + 1)

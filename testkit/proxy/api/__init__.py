@@ -1,0 +1,1 @@
+"""The HTTP APIs of the fault proxy: its own, and that of Toxiproxy."""

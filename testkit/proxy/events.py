@@ -1,0 +1,63 @@
+"""The proxy's events in order: a bounded ring buffer that any number of readers follow, each at its own speed.
+
+The ring never waits for a reader. A reader that is too slow gets the number of events that it missed."""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator
+from itertools import islice
+
+from msgpack import Packer, unpackb
+
+from quorate.testkit.proxy.timing import Timing
+
+EVENTS_KEPT = 20_000
+"""Some minutes of a busy faulty link; four megabytes, for they are kept packed."""
+READ_AT_ONCE = 500
+
+Value = str | int | float | bool | None | list["Value"] | dict[str, "Value"]
+Event = dict[str, Value]
+_pack = Packer(autoreset=True).pack
+
+
+class Events:
+    def __init__(self, timing: Timing) -> None:
+        self._timing = timing
+        self._ring: deque[bytes] = deque(maxlen=EVENTS_KEPT)
+        """Packed: (time, kind, facts)."""
+        self._added = asyncio.Event()
+        self.count = 0
+        """Of all events so far; the number of the newest."""
+
+    def add(self, kind: str, /, **facts: Value) -> None:
+        self.count += 1
+        self._ring.append(_pack((self._timing.now_ns(), kind, facts)))
+        if not self._added.is_set():
+            self._added.set()
+
+    def since(self, number: int, most: int = READ_AT_ONCE) -> list[Event]:
+        """The events after `number`, oldest first; the first one says "missed" if some are no longer kept."""
+        oldest = self.count - len(self._ring) + 1
+        begin = max(number + 1, oldest)
+        found: list[Event] = []
+        if begin > number + 1:
+            found.append({"event": "missed", "number": begin - 1, "count": begin - number - 1})
+        for at, packed in enumerate(islice(self._ring, begin - oldest, begin - oldest + most), begin):
+            time_ns, kind, facts = unpackb(packed)
+            found.append({"event": kind, "number": at, "time_ns": time_ns, **facts})
+        return found
+
+    async def follow(self, number: int) -> AsyncIterator[list[Event]]:
+        """Batches of events after `number`, for ever."""
+        while True:
+            if number >= self.count:
+                # Clearing is safe with several readers: all that waited have been woken by then, and they read from the ring, not from the
+                # flag.
+                self._added.clear()
+                await self._added.wait()
+            batch = self.since(number)
+            if batch:
+                last = batch[-1]["number"]
+                assert isinstance(last, int), batch[-1]
+                number = last
+                yield batch

@@ -1,0 +1,197 @@
+"""Ports: the one address by which a source reaches a destination, and what listens there.
+
+A port stays reserved while it refuses connections: a socket that is bound but never listens holds it, so that clients get ECONNREFUSED and
+no other process can take the port."""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from typing import NamedTuple
+
+from quorate.cluster.security.tls.listening import Port as Served
+from quorate.cluster.security.tls.node import Listening, NodeTls
+from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
+from quorate.errors import QuorateError
+from quorate.testkit.proxy.framing import Framer
+from quorate.testkit.proxy.link import Link
+from quorate.testkit.proxy.relay import Relay
+from quorate.testkit.proxy.timing import Timing
+
+CONNECTIONS_MAX = 1_024
+"""Of one port; the oldest is reset for one more. Behind a cut each reconnection attempt leaves one until the cut is healed."""
+BACKLOG = 128
+ANSWER_S_MAX = 0.5
+"""On this machine a listener answers at once."""
+
+
+class PortTaken(QuorateError):
+    """The proxy cannot listen at the configured address."""
+
+
+class LinkTls(NamedTuple):
+    """The proxy accepts as the destination, and connects as the source."""
+
+    source: NodeTls
+    destination: NodeTls
+
+
+class Port:
+    """From `forward.pair[0]` to `forward.pair[1]`, and the answers back."""
+
+    def __init__(
+        self,
+        listen: str,
+        upstream: str,
+        forward: Link,
+        backward: Link,
+        timing: Timing,
+        framer: Callable[[], Framer],
+        reply_framer: Callable[[], Framer],
+        *,
+        is_of_peers: bool,
+    ) -> None:
+        self.listen, self.upstream = listen, upstream
+        self.forward, self.backward = forward, backward
+        self.framer, self.reply_framer = framer, reply_framer
+        self.is_of_peers = is_of_peers
+        self.enabled = True
+        self.tls: LinkTls | None = None
+        self._timing = timing
+        self._reservation: socket.socket | None = None
+        self._server: Listening | None = None
+        self._changing = asyncio.Lock()
+        self._stopped = False
+        self.relays: dict[Relay, None] = {}
+        self.accepted = self.refusals = self.failed_dials = 0
+        self.last_problem = ""
+
+    def __repr__(self) -> str:
+        return f"<Port {self.forward.name} {self.address} relays={len(self.relays)}>"
+
+    @property
+    def name(self) -> str:
+        return self.forward.name
+
+    @property
+    def address(self) -> str:
+        """Where it listens, or would if nothing refused."""
+        if self._reservation is None:
+            return self.listen
+        host, port = self._reservation.getsockname()[:2]
+        return join_address(host, port)
+
+    async def start(self) -> None:
+        self._reservation = await self._reserved(self.listen)
+        await self.adjust()
+
+    async def _reserved(self, listen: str) -> socket.socket:
+        try:
+            host, port = split_address(listen)
+            host = (await hosts_to_listen_on(host))[0]
+            is_own = self.is_listening and port == split_address(self.address)[1]
+            if port and not is_own and _answers(host, port):
+                raise OSError("somebody listens there already")
+            return _bound(host, port)
+        except (OSError, ValueError) as error:
+            why = getattr(error, "strerror", None) or error
+            raise PortTaken(f"cannot listen on {listen} for {self.name}: {why}; choose another address") from None
+
+    async def is_at(self, listen: str) -> bool:
+        """Whether it listens at that address, however that is written; port 0 is any port."""
+        host, port = split_address(listen)
+        own_host, own_port = split_address(self.address)
+        return port in (0, own_port) and own_host in await hosts_to_listen_on(host)
+
+    async def move(self, listen: str, upstream: str) -> None:
+        """Change both addresses; its connections are closed. An error leaves all as it was."""
+        split_address(upstream)
+        if not await self.is_at(listen):
+            reservation = await self._reserved(listen)
+            async with self._changing:
+                before = self._reservation, self._server, self.listen
+                self._reservation, self._server, self.listen = reservation, None, listen
+                try:
+                    await self._listen_or_not()
+                except OSError as error:
+                    reservation.close()
+                    self._reservation, self._server, self.listen = before
+                    raise PortTaken(f"cannot listen on {listen} for {self.name}: {error.strerror}") from None
+                for old in before[:2]:
+                    if old is not None:
+                        old.close()
+        self.upstream = upstream
+        self.close_connections()
+
+    async def adjust(self) -> None:
+        """Listen, or stop listening, as the fault of the forward link requires."""
+        async with self._changing:
+            await self._listen_or_not()
+
+    async def _listen_or_not(self) -> None:
+        wanted = self.enabled and not self._stopped and not self.forward.fault.refuse
+        if wanted and self._server is None and self._reservation is not None:
+            listening = _bound(*self._reservation.getsockname()[:2])
+            if self.tls is not None:
+                self._server = self.tls.destination.listen(Served(self._accept, lambda _: "", needs_certificate=True), [listening])
+            else:
+                self._server = await asyncio.get_running_loop().create_server(self._accept, sock=listening, backlog=BACKLOG)
+        elif not wanted and self._server is not None:
+            server, self._server = self._server, None
+            server.close()
+
+    @property
+    def is_listening(self) -> bool:
+        return self._server is not None
+
+    def _accept(self) -> asyncio.Protocol:
+        self.accepted += 1
+        if len(self.relays) >= CONNECTIONS_MAX:
+            next(iter(self.relays)).reset_both("too many connections")
+        relay = Relay(self, self._timing, lambda ended: self.relays.pop(ended, None))
+        self.relays[relay] = None
+        return relay.near
+
+    def refused(self, because: str) -> None:
+        self.refusals += 1
+        self.last_problem = because
+        self.forward.events.add("refused", link=self.name, because=because)
+
+    def unreachable(self, error: BaseException) -> None:
+        self.failed_dials += 1
+        self.last_problem = f"{self.upstream}: {getattr(error, 'strerror', None) or error or 'no answer in time'}"
+        self.forward.events.add("unreachable", link=self.name, because=self.last_problem)
+
+    def heal(self) -> None:
+        for relay in list(self.relays):
+            relay.heal()
+
+    def close_connections(self) -> None:
+        for relay in list(self.relays):
+            relay.close()
+
+    async def stop(self) -> None:
+        self._stopped = True
+        await self.adjust()
+        self.close_connections()
+        if self._reservation is not None:
+            self._reservation.close()
+
+
+def _answers(host: str, port: int) -> bool:
+    """Whether a process listens there. Binding does not show it: with SO_REUSEPORT it also succeeds beside another proxy."""
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as caller:
+        caller.settimeout(ANSWER_S_MAX)
+        return caller.connect_ex((host, port)) == 0
+
+
+def _bound(host: str, port: int) -> socket.socket:
+    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    try:
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        made.setblocking(False)
+        made.bind((host, port))
+    except OSError:
+        made.close()
+        raise
+    return made

@@ -1,0 +1,46 @@
+"""The fault that a transaction sets on each link, computed and checked before anything changes. It needs no running proxy."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import permutations
+
+from quorate.errors import BadRequest
+from quorate.testkit.engine_simulator.faults.shapes import Pair
+from quorate.testkit.proxy.api.payloads import FaultPayload
+from quorate.testkit.proxy.fault import Fault, Mode
+from quorate.testkit.proxy.network import CLIENT
+from quorate.testkit.proxy.selectors import Selection, ShapeSchedule
+
+STEPS_MAX = 20_000
+
+
+def usual_modes(nodes: Sequence[str]) -> dict[Pair, Mode]:
+    """Of all links of a proxy between these nodes and their clients."""
+    modes = dict.fromkeys(permutations(nodes, 2), Mode.MESSAGE)
+    return modes | {pair: Mode.STREAM for name in nodes for pair in ((CLIENT, name), (name, CLIENT))}
+
+
+def planned(
+    payloads: Sequence[FaultPayload], selection: Selection, modes: Mapping[Pair, Mode]
+) -> tuple[dict[Pair, Fault], list[ShapeSchedule]]:
+    """The fault of each link, and the schedules of shapes that change over time. BadRequest names faults that these links cannot have."""
+    faults: dict[Pair, Fault] = {}
+    schedules: list[ShapeSchedule] = []
+    for payload in payloads:
+        if payload.shape is not None:
+            pairs, schedule = selection.shape(payload.shape)
+            schedules += [schedule] if schedule is not None else []
+        else:
+            pairs = selection.all_links(payload.links or ())
+        if not pairs:
+            raise BadRequest("this shape takes no link of a cluster of this size; a ring, for instance, needs four nodes")
+        for pair in pairs:
+            name = ">".join(pair)
+            if pair in faults:
+                raise BadRequest(f"{name} is named twice in this transaction; say all of it in one fault")
+            payload.check_link(name, modes[pair], is_of_peers=CLIENT not in pair)
+            fault = payload.fault(modes[pair])
+            faults[pair] = replace(fault, rule=replace(fault.rule, cut=True)) if payload.shape is not None and fault.is_none else fault
+    if (steps := sum(len(schedule.steps) for schedule in schedules)) > STEPS_MAX:
+        raise BadRequest(f"a transaction has at most {STEPS_MAX} steps, not {steps}; take a lower count")
+    return faults, schedules

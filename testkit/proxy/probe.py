@@ -1,0 +1,60 @@
+"""Checks that a link is open: a frame sent to its port must pass both directions and come back.
+
+The probe takes the same path as nodes' frames (port, framer, policy, heap, writer), up to the connection to the destination. Whether the
+destination answers is reported separately, because a node that is down is no fault of the proxy."""
+
+import asyncio
+import time
+from dataclasses import dataclass
+
+from quorate.cluster.wire.rpc import REQUEST, pack
+from quorate.cluster.wire.tcp import connect, resolve, split_address
+from quorate.testkit.proxy.listener import Port
+from quorate.testkit.proxy.relay import PROBE
+
+PROBE_S_MAX = 2.0
+"""An open link answers within a millisecond; a process that has to wait for its turn on a busy machine, within this."""
+_FRAME = pack((REQUEST, 0, PROBE, ()))
+
+
+@dataclass(frozen=True, slots=True)
+class Probed:
+    link: str
+    open: bool
+    round_trip_us: int
+    problem: str
+    destination_up: bool
+
+
+async def probe(port: Port) -> Probed:
+    began = time.perf_counter_ns()
+    problem = ""
+    try:
+        async with asyncio.timeout(PROBE_S_MAX):
+            reader, writer = await asyncio.open_connection(*split_address(port.address))
+            try:
+                writer.write(_FRAME)
+                if await reader.readexactly(len(_FRAME)) != _FRAME:
+                    problem = "the frame came back damaged"
+            finally:
+                writer.close()
+    except TimeoutError:
+        problem = f"no answer within {PROBE_S_MAX:g} s"
+    except (OSError, EOFError) as error:
+        problem = str(error) or type(error).__name__
+    took_us = (time.perf_counter_ns() - began) // 1_000
+    return Probed(port.name, not problem, took_us, problem, await _answers(port.upstream))
+
+
+async def _answers(address: str) -> bool:
+    try:
+        async with asyncio.timeout(PROBE_S_MAX):
+            transport, _ = await connect(asyncio.Protocol, await resolve(*split_address(address)))
+    except (OSError, TimeoutError, ValueError):
+        return False
+    transport.close()
+    return True
+
+
+async def probe_all(ports: list[Port]) -> list[Probed]:
+    return list(await asyncio.gather(*map(probe, ports)))

@@ -1,0 +1,151 @@
+"""Records the delivery of each frame, in a ring buffer that is filled only on request: for diagrams of the messages between nodes.
+
+A tap changes and delays nothing. It allocates all its memory at once, so that the proxy does not grow while it records. When the ring is
+full the oldest records are dropped and counted."""
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+from quorate.testkit.proxy.framing import Frame
+from quorate.testkit.proxy.timing import Timing
+
+KEEP_MAX = 1_000_000
+"""36 MB: five numbers of eight bytes or less, and four bytes, for each."""
+KINDS_MAX = 255
+"""Types that are distinguished, in one byte; a client may send any method name."""
+OTHER = "other"
+HELD, CORRUPTED = 1, 2
+UNSIGNED = (1 << 64) - 1
+"""The term of a damaged message may be any number."""
+
+Fate = Literal["delivered", "dropped", "duplicated", "held", "corrupted", "under way"]
+
+
+class FrameRecord(NamedTuple):
+    """One copy of a frame. Copies beyond the first to arrive are "duplicated"."""
+
+    link: str
+    type: str
+    term: int
+    number: int
+    """Counts the frames of the link since the tap began."""
+    sent_ns: int
+    """When the proxy had read it."""
+    arrived_ns: int | None
+    """When it was written to the destination; None if it was not."""
+    fate: Fate
+
+
+class TappedFrame:
+    """The record of one frame in flight, updated by its pipe. The ring may have overwritten it by then."""
+
+    __slots__ = ("_place", "_tap")
+
+    def __init__(self, tap: "Tap", place: int) -> None:
+        self._tap = tap
+        self._place = place
+
+    def decided(self, copies: int, *, corrupted: bool = False) -> None:
+        """So many copies of it will arrive, as far as is known now."""
+        tap = self._tap
+        if (slot := tap.slot(self._place)) is not None:
+            tap.copies[slot] = copies
+            tap.marks[slot] |= CORRUPTED * corrupted
+
+    def held(self) -> None:
+        """It waits behind a cut."""
+        if (slot := self._tap.slot(self._place)) is not None:
+            self._tap.marks[slot] |= HELD
+
+    def lost(self) -> None:
+        """One copy of it will not arrive."""
+        if (slot := self._tap.slot(self._place)) is not None:
+            self._tap.copies[slot] -= 1
+
+    def arrived(self, now_ns: int) -> None:
+        tap = self._tap
+        if (slot := tap.slot(self._place)) is None:
+            return
+        if tap.arrived_ns[slot]:
+            tap.later_ns.setdefault(self._place, []).append(now_ns)
+        else:
+            tap.arrived_ns[slot] = now_ns
+
+
+class Tap:
+    """Records frames of some links from its creation on."""
+
+    def __init__(self, timing: Timing, keep: int) -> None:
+        self._timing = timing
+        self._keep = keep
+        self._counts: Counter[str] = Counter()
+        self._links: dict[str, int] = {}
+        self._kinds: dict[str, int] = {OTHER: 0}
+        words = bytes(8 * keep)
+        self._sent_ns, self.arrived_ns = array("q", words), array("q", words)
+        self._terms, self._numbers = array("Q", words), array("Q", words)
+        self._link_of, self._kind_of = array("H", bytes(2 * keep)), bytearray(keep)
+        self.copies, self.marks = array("b", bytes(keep)), bytearray(keep)
+        self.later_ns: dict[int, list[int]] = {}
+        """When copies beyond the first arrived, by the frame's place: few are duplicated."""
+        self.count = 0
+        """Of all frames so far; the place of the next one."""
+
+    def slot(self, place: int) -> int | None:
+        """Where the frame of that place is kept; None if it no longer is."""
+        return place % self._keep if place >= self.count - self._keep else None
+
+    def see(self, link: str, frame: Frame) -> None:
+        place, kinds = self.count, self._kinds
+        slot = place % self._keep
+        self.count += 1
+        self._counts[link] += 1
+        kind = frame.kind if frame.kind in kinds or len(kinds) < KINDS_MAX else OTHER
+        self._link_of[slot] = self._links.setdefault(link, len(self._links))
+        self._kind_of[slot] = kinds.setdefault(kind, len(kinds))
+        self._terms[slot] = frame.term & UNSIGNED
+        self._numbers[slot] = self._counts[link]
+        self._sent_ns[slot], self.arrived_ns[slot] = self._timing.now_ns(), 0
+        self.copies[slot], self.marks[slot] = 1, 0
+        if self.later_ns:
+            self.later_ns.pop(place - self._keep, None)
+        frame.tapped_frame = TappedFrame(self, place)
+
+    @property
+    def missed(self) -> int:
+        """Frames that are no longer kept."""
+        return max(0, self.count - self._keep)
+
+    def records(self, from_ns: int, until_ns: int) -> list[FrameRecord]:
+        """Those sent in that time, in their order."""
+        kept = range(self.missed, self.count)
+
+        def sent_ns(place: int) -> int:
+            return self._sent_ns[place % self._keep]
+
+        first, end = bisect_left(kept, from_ns, key=sent_ns), bisect_right(kept, until_ns, key=sent_ns)
+        links, kinds = list(self._links), list(self._kinds)
+        return [record for place in kept[first:end] for record in self._records(place, links, kinds)]
+
+    def _records(self, place: int, links: list[str], kinds: list[str]) -> Iterator[FrameRecord]:
+        slot = place % self._keep
+        link, kind = links[self._link_of[slot]], kinds[self._kind_of[slot]]
+        arrivals_ns = [ns for ns in (self.arrived_ns[slot], *self.later_ns.get(place, ())) if ns]
+        for copy in range(max(self.copies[slot], 1)):
+            arrived_ns = arrivals_ns[copy] if copy < len(arrivals_ns) else None
+            fate = self._fate(slot, copy, arrived_ns)
+            yield FrameRecord(link, kind, self._terms[slot], self._numbers[slot], self._sent_ns[slot], arrived_ns, fate)
+
+    def _fate(self, slot: int, copy: int, arrived_ns: int | None) -> Fate:
+        if not self.copies[slot]:
+            return "dropped"
+        if copy:
+            return "duplicated"
+        if self.marks[slot] & HELD:
+            return "held"
+        if self.marks[slot] & CORRUPTED:
+            return "corrupted"
+        return "under way" if arrived_ns is None else "delivered"

@@ -1,0 +1,273 @@
+"""Operations, values and times as text, for the terminal and the HTML pages.
+
+Control characters are always escaped, so that no history can send commands to a terminal. Shortened text contains an ellipsis.
+Arguments and results of a known form get a compact notation; anything else is shown as a plain value.
+"""
+
+import re
+from collections.abc import Sequence
+from unicodedata import east_asian_width
+
+from quorate.testkit.checkers.histories.history import History, Operation, Outcome
+from quorate.testkit.checkers.verdict import Finding
+
+UNQUOTED = re.compile(r"[^\W\d][\w./:@+-]*")
+"""Strings that cannot be mistaken for another type are shown without quotes."""
+LITERALS = frozenset({"nil", "true", "false"})
+READS = frozenset({"read", "get", "r", "dequeue"})
+"""Functions whose result is shown even when it is nil."""
+RELATIONS = frozenset({"=", "!=", "<", ">"})
+
+CELL_COLUMNS = 1000
+"""The longest text of one operation or transaction step in a table."""
+OUTCOMES = {Outcome.OK: "ok", Outcome.FAILED: "failed", Outcome.UNKNOWN: "unknown"}
+OUTCOME_MARKS = {Outcome.OK: "", Outcome.FAILED: " ✗", Outcome.UNKNOWN: " ?"}
+
+
+# Values
+
+
+def value(thing: object) -> str:
+    match thing:
+        case None:
+            return "nil"
+        case bool():
+            return "true" if thing else "false"
+        case str():
+            return thing if UNQUOTED.fullmatch(thing) and thing not in LITERALS else '"' + visible(thing).replace('"', '\\"') + '"'
+        case bytes():
+            try:
+                return value(thing.decode("utf-8"))
+            except UnicodeDecodeError:
+                return "0x" + thing.hex()
+        case tuple() | list():
+            return f"[{', '.join(map(value, thing))}]"
+        case dict():
+            return f"{{{', '.join(f'{value(name)}: {value(item)}' for name, item in thing.items())}}}"
+    return visible(str(thing))
+
+
+def key(thing: str | bytes | int | None) -> str:
+    """Empty for an operation without a key."""
+    return "" if thing is None else value(thing)
+
+
+def fact(thing: object) -> str:
+    """A number or text from the facts of a verdict or history."""
+    match thing:
+        case bool():
+            return value(thing)
+        case int():
+            return f"{thing:,}"
+        case float():
+            return f"{thing:,.3g}"
+        case str():
+            return visible(thing)
+    return value(thing)
+
+
+# Operations
+
+
+def operation(each: Operation, *, with_key: bool = False) -> str:
+    """The request and its result: "write 3", "read → 3", "read y → [1] · append x 1", "cas 1 to 2 ?" with an unknown outcome."""
+    if _is_list_append(each):
+        return " · ".join(operation_lines(each)) + OUTCOME_MARKS[each.outcome]
+    request = [visible(each.function)]
+    if with_key and each.key is not None:
+        request.append(key(each.key))
+    argument = _argument(each)
+    if argument is not None:
+        request.append(argument)
+    return " ".join(request) + (_result(each) if each.outcome is Outcome.OK else OUTCOME_MARKS[each.outcome])
+
+
+def operation_lines(each: Operation, *, with_key: bool = True) -> list[str]:
+    """One line for each step of a list-append transaction; a single line for any other operation."""
+    if not _is_list_append(each):
+        return [operation(each, with_key=with_key)]
+    is_known = each.outcome is Outcome.OK and _are_steps(each.result)
+    steps = each.result if is_known else each.argument
+    assert isinstance(steps, tuple), each
+    return [_step(step, is_known=is_known) for step in steps]
+
+
+def transaction_names(history: History) -> dict[int, str]:
+    """T1, T2, ... for list-append transactions, by the position of the call. The sentences of the checker use the same names."""
+    return {each.called: f"T{number}" for number, each in enumerate(history.operations, 1) if _is_list_append(each)}
+
+
+def _is_list_append(each: Operation) -> bool:
+    """Its steps are tuples such as ("append", key, value). Transactions of the key-value service have another form."""
+    return each.function == "txn" and _are_steps(each.argument)
+
+
+def _are_steps(argument: object) -> bool:
+    return (
+        isinstance(argument, tuple)
+        and bool(argument)
+        and all(isinstance(step, tuple) and step and isinstance(step[0], str) for step in argument)
+    )
+
+
+def _step(step: Sequence[object], *, is_known: bool) -> str:
+    function, rest = str(step[0]), step[1:]
+    if function in READS and len(rest) == 2:
+        return f"read {value(rest[0])} → {value(rest[1])}" if is_known else f"read {value(rest[0])}"
+    return " ".join([visible(function), *map(value, rest)])
+
+
+def _argument(each: Operation) -> str | None:
+    """None where there is no argument."""
+    match each.function, each.argument:
+        case _, None:
+            return None
+        case "cas", (expected, new):
+            return f"{value(expected)} to {value(new)}"
+        case "cas_revision", (int(revision), new):
+            return f"rev {revision} to {value(new)}"
+        case "write", (session, int(sequence), new):
+            return f"{value(new)} as {value(session)}/{sequence}"
+        case (("range" | "delete_range"), (start, end, int(limit))):
+            return _interval(start, end) + _limit(limit)
+        case "prefix", (prefix, int(limit)):
+            return f"{value(prefix)}*{_limit(limit)}"
+        case "transfer", (source, target, amount):
+            return f"{value(amount)} from {value(source)} to {value(target)}"
+        case "watch", (watcher, tuple(selector), start):
+            return f"{value(watcher)} of {_selector(selector)} from rev {value(start)}"
+        case "txn", (tuple(comparisons), tuple(then), tuple(otherwise)):
+            condition = f"if {_joined(comparisons, ' and ')} then " if comparisons else ""
+            alternative = f" else {_joined(otherwise, '; ')}" if otherwise else ""
+            return condition + (_joined(then, "; ") or "nothing") + alternative
+    return value(each.argument)
+
+
+def _result(each: Operation) -> str:
+    """Empty where an operation that reads nothing returned nothing."""
+    match each.function, each.result:
+        case (("put" | "write"), int(revision)):
+            return f" → rev {revision}"
+        case (("delete" | "delete_range"), (int(count), int(revision))):
+            return f" → {count} deleted, rev {revision}"
+        case (("cas" | "cas_revision"), (bool(succeeded), int(revision))):
+            return f" → {value(succeeded)}, rev {revision}"
+        case "get", (found, int(revision), int()):
+            return f" → {value(found)}, rev {revision}"
+        case (("range" | "prefix"), (tuple(items), _, revision)):
+            return f" → {', '.join(map(_item, items)) or 'nothing'}{_revision(revision)}"
+        case "txn", (bool(succeeded), tuple(results), revision):
+            return f" → {'then' if succeeded else 'else'} {value(results)}{_revision(revision)}"
+        case "watch", (first, upto, tuple(events), compacted):
+            lost = "" if compacted is None else f", gone up to {value(compacted)}"
+            return f" → rev {value(first)}-{value(upto)}: {', '.join(map(_event, events)) or 'nothing'}{lost}"
+    return "" if each.result is None and each.function not in READS else f" → {value(each.result)}"
+
+
+def _interval(start: object, end: object) -> str:
+    return f"[{value(start)}, {value(end) if end not in ('', b'') else '∞'})"
+
+
+def _limit(limit: int) -> str:
+    return f" limit {limit}" if limit else ""
+
+
+def _revision(revision: object) -> str:
+    return "" if revision is None else f", rev {revision}"
+
+
+def _item(item: object) -> str:
+    match item:
+        case (name, found, *_):
+            return f"{value(name)}={value(found)}"
+    return value(item)
+
+
+def _selector(selector: tuple[object, ...]) -> str:
+    match selector:
+        case ("key", name):
+            return value(name)
+        case ("prefix", prefix):
+            return f"{value(prefix)}*"
+        case ("range", start, end):
+            return _interval(start, end)
+    return value(selector)
+
+
+def _event(event: object) -> str:
+    match event:
+        case (revision, "put", name, new):
+            return f"{value(name)}={value(new)} @{value(revision)}"
+        case (revision, "delete", name, _):
+            return f"{value(name)} gone @{value(revision)}"
+    return value(event)
+
+
+def _joined(parts: tuple[object, ...], separator: str) -> str:
+    """Comparisons or operations of a transaction of the key-value service."""
+
+    def word(part: object) -> str:
+        return part if isinstance(part, str) and part in RELATIONS else value(part)
+
+    return separator.join(" ".join(map(word, part)) if isinstance(part, tuple) else value(part) for part in parts)
+
+
+# Text
+
+
+def visible(text: str) -> str:
+    """The text with control characters and line breaks escaped."""
+    return "".join(letter if letter.isprintable() else letter.encode("unicode_escape", "backslashreplace").decode() for letter in text)
+
+
+def display_width(text: str) -> int:
+    """How many columns the text takes in a monospaced font."""
+    return sum(2 if east_asian_width(letter) in "WF" else 1 for letter in text)
+
+
+def shorten(text: str, columns_max: int) -> str:
+    """Leaves out the middle: the end of a long list is as interesting as its beginning."""
+    if display_width(text) <= columns_max:
+        return text
+    tail = columns_max // 3
+    return f"{_truncated(text, columns_max - tail - 1)}…{_truncated(text[::-1], tail)[::-1]}"
+
+
+def _truncated(text: str, columns_max: int) -> str:
+    columns = 0
+    for index, letter in enumerate(text):
+        columns += display_width(letter)
+        if columns > columns_max:
+            return text[:index]
+    return text
+
+
+def sentence(text: str) -> str:
+    """With a capital first letter; a quoted name at the beginning stays as it is."""
+    return text[:1].upper() + text[1:]
+
+
+def counted(number: int, noun: str) -> str:
+    """ "1 operation", "2,000 operations"."""
+    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
+
+
+def duration(ns: int) -> str:
+    """ "0 s", "340 ns", "12.4 ms", "3.02 s"."""
+    if ns == 0:
+        return "0 s"
+    for size, unit in ((1_000_000_000, "s"), (1_000_000, "ms"), (1_000, "µs")):
+        if abs(ns) >= size:
+            return f"{ns / size:,.4g} {unit}" if abs(ns) < 10_000 * size else f"{ns / size:,.0f} {unit}"
+    return f"{ns} ns"
+
+
+def left_out(finding: Finding) -> str:
+    """How much the checker omitted from a finding; empty if nothing."""
+    number = finding.omitted
+    if not number:
+        return ""
+    if finding.order or finding.stuck:
+        whose = "the object" if finding.key is None else f"key {key(finding.key)}"
+        return f"{counted(number, 'other operation')} of {whose} not shown: it fails without them."
+    return f"{number:,} more of this kind not shown."

@@ -1,0 +1,71 @@
+"""The only place that reads time, and how a bad clock looks."""
+
+from quorate.clock import BootClock, ManualClock, SkewedClock
+
+
+def test_the_real_clock_never_goes_back() -> None:
+    clock = BootClock()
+    times = [clock.now_ms() for _ in range(100)]
+
+    assert sorted(times) == times
+    assert times[0] > 0
+
+
+def test_a_clock_without_faults_is_the_one_below_it() -> None:
+    manual = ManualClock(5_000)
+    clock = SkewedClock(manual)
+    manual.advance(250)
+
+    assert 5_250 == clock.now_ms()
+
+
+def test_a_clock_jumps_both_ways_from_the_true_time() -> None:
+    manual = ManualClock(5_000)
+    clock = SkewedClock(manual)
+    clock.skew(offset_ms=1_000)
+    manual.advance(10)
+
+    assert 6_010 == clock.now_ms()
+
+    clock.skew(offset_ms=-3_000)
+
+    assert 2_010 == clock.now_ms()
+
+
+def test_a_clock_drifts_from_now_on() -> None:
+    manual = ManualClock()
+    clock = SkewedClock(manual)
+    manual.advance(1_000)
+    clock.skew(offset_ms=7, drift_ppm=100_000)
+    manual.advance(1_000)
+
+    assert 2_107 == clock.now_ms()
+
+    clock.skew(drift_ppm=-500_000)
+    manual.advance(1_000)
+
+    assert 2_500 == clock.now_ms()
+
+    clock.skew()
+
+    assert 3_000 == clock.now_ms()
+
+
+def test_a_clock_says_how_far_it_is_ahead_although_time_passes_while_it_looks() -> None:
+    class Passing(ManualClock):
+        def now_ms(self) -> int:
+            self.advance(1)
+            return super().now_ms()
+
+    clock = SkewedClock(Passing())
+
+    assert [0, 0, 0] == [clock.offset_ms for _ in range(3)]
+
+
+def test_clocks_stand_on_each_other() -> None:
+    manual = ManualClock()
+    twice = SkewedClock(SkewedClock(manual))
+    twice.skew(offset_ms=5)
+    manual.advance(1)
+
+    assert 6 == twice.now_ms()

@@ -1,0 +1,53 @@
+"""`quorate upgrade status` gives the right advice for each combination of releases."""
+
+import json
+from importlib.metadata import version
+
+import pytest
+
+from quorate.cli.cluster import upgrades
+from quorate.cluster.client.status import NodeIdentity
+from tests.support.cli.command import Command
+
+RELEASE = version("quorate")
+KINDS = {
+    "4": NodeIdentity(protocol=4, version="0.1.0"),
+    "5": NodeIdentity(protocol=5, version="0.1.0"),
+    "6": NodeIdentity(protocol=6, version=RELEASE),
+    "finished": NodeIdentity(protocol=6, version=RELEASE, upgrade_finished=True),
+    "compatible": NodeIdentity(protocol=6, version="0.1.9", upgrade_finished=True),
+    "7": NodeIdentity(protocol=7, version="9.0.0", upgrade_finished=True),
+    "silent": None,
+}
+
+
+@pytest.mark.parametrize(
+    ("kinds", "step", "names", "words"),
+    [
+        ("4 4 4", "stop_all", "n1 n2 n3", "Stop all nodes"),
+        ("6 4 silent", "stop_all", "n1 n2 n3", "The release on n2 does not allow a rolling upgrade"),
+        ("5 5 4", "stop_all", "n1 n2 n3", "Stop all nodes"),
+        ("5 5 5", "roll", "n1 n2 n3", "one node at a time"),
+        ("6 5 6", "roll", "n2", "one node at a time"),
+        ("5 5 silent", "start", "n3", "before you restart any other node"),
+        ("6 6 silent", "start", "n3", "Not finished"),
+        ("6 6 6", "finish", "", "`quorate upgrade finish`"),
+        ("finished finished 6", "none", "", "is finished"),
+        ("finished finished silent", "start", "n3", "is finished"),
+        ("finished finished 5", "install", "n3", "refuses n3"),
+        ("finished finished 4", "install", "n3", "refuses n3"),
+        ("finished compatible compatible", "roll", "n2 n3", "No `quorate upgrade finish` is needed"),
+        ("7 finished finished", "use_newer_command", "n1", "of that release"),
+    ],
+)
+def test_the_advice_in_text_and_json(
+    quorate: Command, monkeypatch: pytest.MonkeyPatch, kinds: str, step: str, names: str, words: str
+) -> None:
+    members = {f"n{number}": KINDS[kind] for number, kind in enumerate(kinds.split(), 1)}
+    monkeypatch.setattr(upgrades, "with_client", lambda *_: members)
+
+    text, document = quorate("upgrade", "status").out, json.loads(quorate("upgrade", "status", "--json").out)
+
+    assert (step, names.split(), step == "finish") == (document["next"], document["next_members"], document["can_finish"])
+    assert words in document["advice"] == text.splitlines()[-1]
+    assert (step == "roll") == ("one node at a time" in text)

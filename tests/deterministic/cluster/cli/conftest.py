@@ -1,5 +1,0 @@
-"""The `quorate` command, run in the process of the test."""
-
-from tests.support.cluster.cli.command import quorate
-
-__all__ = ["quorate"]

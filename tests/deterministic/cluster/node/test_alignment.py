@@ -1,0 +1,48 @@
+"""Which change comes next, for the members of a service's group to be those of the default group."""
+
+from dataclasses import replace
+
+import pytest
+
+from quorate.cluster.node.alignment import next_change
+from quorate.protocols.core import AddLearner, Configuration, Member, Promote, Remove
+from tests.support.cluster.node.world import MEMBERS
+
+N4 = Member("n4", 4, "disk-4", peer_address="n4:1", client_address="n4:2")
+LEARNER = replace(N4, voter=False)
+JOINING = replace(N4, voter=False, promote=True)
+FOUR = MEMBERS.with_member(N4)
+
+
+@pytest.mark.parametrize(
+    ("members", "default", "change"),
+    [
+        (MEMBERS, MEMBERS, None),
+        (MEMBERS, FOUR, AddLearner(JOINING)),
+        (MEMBERS, MEMBERS.with_member(LEARNER), AddLearner(LEARNER)),
+        (MEMBERS.with_member(JOINING), FOUR, None),
+        (MEMBERS.with_member(LEARNER), FOUR, Promote("n4")),
+        (FOUR, MEMBERS.with_member(LEARNER), Remove("n4")),
+        (FOUR, MEMBERS, Remove("n4")),
+        (FOUR, MEMBERS.with_member(replace(N4, storage="new disk")), Remove("n4")),
+        (FOUR.without("n4"), FOUR, AddLearner(replace(JOINING, number=5))),
+        (FOUR.without("n1"), FOUR.without("n2"), AddLearner(replace(MEMBERS.members[0], number=5, voter=False, promote=True))),
+    ],
+)
+def test_one_change_follows_another_until_both_are_the_same(members: Configuration, default: Configuration, change: object) -> None:
+    assert change == next_change(members, default)
+
+
+def test_any_two_become_the_same_and_somebody_votes_all_the_while() -> None:
+    members, default = MEMBERS, Configuration((N4, replace(N4, name="n5", number=5), replace(MEMBERS.members[2], storage="new disk")))
+    changes = 0
+    while (change := next_change(members, default)) is not None:
+        match change:
+            case AddLearner(member):
+                members = members.with_member(replace(member, voter=member.promote, promote=False))
+            case Remove(name):
+                members = members.without(name)
+        changes += 1
+        assert members.voters and changes < 10
+
+    assert default.names == members.names

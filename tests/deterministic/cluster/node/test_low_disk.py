@@ -1,0 +1,92 @@
+"""Nodes that are low on disk, in virtual time."""
+
+import pytest
+from msgpack import packb
+
+from quorate import Lock, Overloaded
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
+from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
+from quorate.transactions.coordinator.machine import CoordinatorMachine, stamped
+from quorate.transactions.records import Command
+from quorate.transactions.topics.broker.machine import TopicsMachine
+from quorate.transactions.topics.records import Operation
+from tests.deterministic.cluster.node.steps import do
+
+
+def leave_free(cluster: SimulatedCluster, mib: int, *names: str) -> None:
+    for name in names:
+        cluster.hosts[name].free_bytes = mib << 20
+    cluster.run_for(3 * SECOND)
+
+
+@pytest.mark.parametrize("engine", CONSENSUS)
+def test_one_low_node_hands_over_all_groups_and_stops_nothing(engine: str) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine, reserve_mib=256)) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        assert cluster.run_until(cluster.has_converged, 30 * SECOND)
+        low = cluster.leader()
+        leave_free(cluster, 255, low)
+
+        assert cluster.run_until(lambda: not {low, None} & set(map(cluster.leader, cluster.groups)), 10 * SECOND)
+        assert do(cluster, client.put("key", "value")).revision
+
+
+@pytest.mark.parametrize("low", [("n1", "n2"), ("n1", "n2", "n3")])
+def test_a_low_majority_refuses_new_data_until_there_is_room(low: tuple[str, ...]) -> None:
+    with quiet_cluster(1, RunSettings(reserve_mib=256)) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        do(cluster, client.put("old", "value"))
+        grant = do(cluster, Lock("held", on=client).acquire())
+        leave_free(cluster, 255, *low)
+        terms = [replica.core.status.term for replica in cluster.replicas()]
+
+        with pytest.raises(Overloaded, match=f"low on disk: {', '.join(low)}"):
+            do(cluster, client.put("new", "value"))
+        do(cluster, client.delete("old"))
+        do(cluster, grant.release())
+        assert () == do(cluster, client.range()).items
+        leave_free(cluster, 257, *low)
+        with pytest.raises(Overloaded):
+            do(cluster, client.put("new", "value"))
+        assert terms == [replica.core.status.term for replica in cluster.replicas()]
+
+        leave_free(cluster, 300, *low[1:])
+        assert do(cluster, client.put("new", "value")).revision
+
+
+def test_what_is_deleted_meanwhile_leaves_the_disk() -> None:
+    with quiet_cluster(1, RunSettings(nodes=1, reserve_mib=256)) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        do(cluster, client.put("large", bytes(1 << 20)))
+        do(cluster, client.snapshot())
+        leave_free(cluster, 100, "n1")
+        do(cluster, client.delete("large"))
+        do(cluster, client.compact(2))
+        disk, folder = cluster.hosts["n1"].disk, "/data/snapshots/default"
+        large = set(disk.list(folder))
+
+        assert cluster.run_until(lambda: large.isdisjoint(disk.list(folder)), 20 * SECOND)
+        assert next(cluster.replicas()).snapshots.newest.size < 1_000
+
+
+def test_machines_tell_what_adds_data_from_what_removes_or_finishes() -> None:
+    put, delete = commands.put("k", "v"), commands.delete("k")
+    keys, coordinator, topics = KeyValueMachine(), CoordinatorMachine(), TopicsMachine()
+    for machine, adding, other in (
+        (keys, commands.transaction([], [delete], [put]), commands.transaction([], [delete], [commands.get("k")])),
+        (keys, commands.compare_and_swap("k", 1, ""), commands.compare_and_swap("k", 1, None)),
+        (keys, commands.lease_grant(1_000), commands.lease_revoke(1)),
+        (keys, [commands.LEASE_GRANT_TO], commands.compact(1)),
+        (keys, commands.prepare("b", 0, [], [], [(b"k", b"", 0)]), commands.finish("b", 0, commit=True)),
+        (keys, commands.prepare("b", 0, [], [], [(b"k", None, 0), (b"l", b"v", 0)]), commands.prepare("b", 0, [], [], [(b"k", None, 0)])),
+        (coordinator, [Command.REGISTER, "gid", [bytes(2_000)]], [Command.REGISTER, "gid", [bytes(500)]]),
+        (coordinator, [Command.BEGIN], [Command.DECIDE]),
+        (coordinator, [Command.LOCK, "gid", "worker", 1_000], [Command.LOCK, "gid", "worker", 0]),
+        (topics, [[Operation.DONE], [Operation.SEND]], [[Operation.DONE], [Operation.DECIDE]]),
+    ):
+        tried = [each if machine is keys else stamped(0, each) for each in (packb(adding), packb(other), b"\xc1", b"\x07")]
+
+        assert [True, False, True, True] == list(map(machine.adds_data, tried)), adding

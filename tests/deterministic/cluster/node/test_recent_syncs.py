@@ -1,0 +1,18 @@
+"""How slow the disk is now, and not since the node started."""
+
+from quorate.cluster.node.monitoring.metrics import RECENT_MS, RecentSyncs
+from quorate.cluster.storage.commit import SYNC_NS_BOUNDS, Counters
+
+
+def test_what_was_long_ago_does_not_count() -> None:
+    counters = Counters()
+    recent = RecentSyncs(counters)
+    nothing = recent.p99_us(0)
+    counters.sync_counts[-2] += 50
+    slow = recent.p99_us(1)
+    for minute in range(1, 4):
+        recent.p99_us(minute * RECENT_MS)
+    counters.sync_counts[0] += 10
+
+    assert (0, SYNC_NS_BOUNDS[-1] // 1_000) == (nothing, slow)
+    assert SYNC_NS_BOUNDS[0] // 1_000 == recent.p99_us(4 * RECENT_MS)

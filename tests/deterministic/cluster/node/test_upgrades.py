@@ -1,0 +1,86 @@
+"""The end of an upgrade, and the cluster id, on whole nodes in virtual time. The older code itself runs in process/test_upgrade.py."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, OLDER_COMMANDS_VERSION, OLDER_OWN_GROUPS
+from quorate.errors import ChangeRefused, Unavailable
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
+from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
+from tests.deterministic.cluster.node.steps import GROUP, LIMIT, do, install_words, is_quiet, opened, removed, restart, versions  # noqa: F401
+
+
+@contextmanager
+def unfinished_cluster(settings: RunSettings) -> Iterator[SimulatedCluster]:
+    """Its directories are as the older release leaves them when it has formed a cluster."""
+    with SimulatedCluster(1, settings) as cluster:
+        with ExitStack() as stack:
+            first = {name: stack.enter_context(opened(host)) for name, host in cluster.hosts.items() if not host.config.join}
+            for directory in first.values():
+                directory.record_bootstrap(cluster.hosts["n1"].config.configuration({name: its.storage for name, its in first.items()}))
+        cluster.start()
+        older = {(group, OLDER_COMMANDS_VERSION) for group in (DEFAULT_GROUP, *OLDER_OWN_GROUPS)}
+        assert cluster.run_until(lambda: older <= versions(cluster), LIMIT)
+        yield cluster
+
+
+def told(cluster: SimulatedCluster, field: str) -> set[object]:
+    return {host.node.identity()[field] for host in cluster.hosts.values() if host.node is not None}
+
+
+@pytest.mark.parametrize("engine", [each if each == "raft" else pytest.param(each, marks=pytest.mark.full) for each in CONSENSUS])
+def test_nothing_new_is_written_until_the_upgrade_is_finished_with_all_members(install_words, engine: str) -> None:  # noqa: F811
+    install_words()
+    with unfinished_cluster(RunSettings(engine=engine)) as cluster:
+        client, _ = cluster.client("c1")
+        cluster.hosts["n3"].crash(power_loss=False)
+        with pytest.raises(Unavailable, match=f"group '{GROUP}' is new.*`quorate upgrade finish`"):
+            do(cluster, client.group(GROUP).propose(b"word", timeout=2))
+        with pytest.raises(ChangeRefused, match="n3 is not connected"):
+            do(cluster, client.call("finish_upgrade"))
+        assert {(group, OLDER_COMMANDS_VERSION) for group in (DEFAULT_GROUP, *OLDER_OWN_GROUPS)} == versions(cluster)
+        assert {False} == told(cluster, "upgrade_finished")
+        cluster.hosts["n3"].start()
+        cluster.run_for(SECOND)
+
+        do(cluster, client.call("finish_upgrade"))
+        restart(cluster)  # before the followers have applied it, and the new group is founded
+
+        newest = {(group, COMMANDS_VERSION) for group in cluster.groups}
+        assert cluster.run_until(lambda: is_quiet(cluster) and newest == versions(cluster), LIMIT)
+        assert {True} == told(cluster, "upgrade_finished")
+        do(cluster, client.call("finish_upgrade"))
+
+
+def test_a_new_cluster_is_finished_and_who_joins_it_learns_that_and_its_id_for_good() -> None:
+    with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        client, _ = cluster.client("c1")
+        [cluster_id] = told(cluster, "cluster_id") - {""}
+        do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
+        assert cluster.run_until(lambda: {True} == told(cluster, "upgrade_finished"), LIMIT)
+        cluster.hosts["n2"].crash(power_loss=True)
+
+        with opened(cluster.hosts["n2"]) as directory:
+            assert (cluster_id, True) == (directory.cluster_id, directory.is_upgraded)
+
+
+def test_a_cluster_whose_first_members_left_under_the_older_release_gets_an_id_at_the_end() -> None:
+    with unfinished_cluster(RunSettings(nodes=1, joining=2)) as cluster:
+        client, _ = cluster.client("c1")
+        cluster.hosts["n1"].node._identity.cluster_id = ""  # the older release tells none
+        for name in ("n2", "n3"):
+            do(cluster, client.add_member(name, peer_address=f"{name}:7000", client_address=f"{name}:7001"))
+        assert cluster.run_until(lambda: all(3 == len(replica.core.configuration.voters) for replica in cluster.replicas()), LIMIT)
+        do(cluster, removed(client, "n1"))
+        cluster.hosts["n1"].crash(power_loss=False)
+        do(cluster, client.put("x", "1", timeout=20))
+        assert {""} == told(cluster, "cluster_id")
+
+        do(cluster, client.call("finish_upgrade"))
+        do(cluster, client.put("x", "2", timeout=20))
+
+        [cluster_id] = told(cluster, "cluster_id")
+        assert cluster_id

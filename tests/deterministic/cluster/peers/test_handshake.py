@@ -1,0 +1,168 @@
+"""Who may connect to whom. A node must not vote under its old name with a new disk; strangers are refused by name."""
+
+import pytest
+
+from quorate.cluster.peers.handshake import PeerIdentity
+from quorate.cluster.peers.hello import PROTOCOL_VERSION, Hello, from_row, to_row
+from quorate.errors import BadRequest
+from quorate.protocols.core import Configuration, Member
+
+KNOWN = Configuration((Member("n1", 1, "disk-1"), Member("n2", 2, "disk-2")), index=40)
+
+
+def identity(configuration: Configuration = KNOWN, *, node: str = "n1", storage: str = "disk-1") -> PeerIdentity:
+    return PeerIdentity("demo", node, storage, 7, "127.0.0.1:7101", lambda: configuration, engine="raft")
+
+
+def hello(**changes: object) -> Hello:
+    fields: dict[str, object] = {
+        "protocol": PROTOCOL_VERSION,
+        "cluster": "demo",
+        "source": "n2",
+        "destination": "n1",
+        "incarnation": 1,
+        "storage": "disk-2",
+        "claim": [],
+        "address": "127.0.0.1:7102",
+        "engine": "raft",
+        "group_claims": {},
+    }
+    return Hello(**(fields | changes))  # type: ignore[arg-type]
+
+
+def test_a_known_member_with_its_own_disk_is_let_in() -> None:
+    assert "disk-1" == identity().welcome(hello()).storage
+
+
+@pytest.mark.parametrize(
+    ("changes", "both_sides"),
+    [
+        ({"protocol": 9}, ["protocol 9", f"speaks 5 to {PROTOCOL_VERSION}"]),
+        ({"cluster": "other"}, ["'other'", "'demo'"]),
+        ({"engine": "zab"}, ["n2 runs the engine zab", "n1 runs raft"]),
+        ({"destination": "n3"}, ["n3", "this is n1"]),
+        ({"storage": "disk-9"}, ["disk-9", "disk-2", "quorate member replace n2"]),
+    ],
+)
+def test_a_stranger_is_refused_with_an_error_that_names_both_sides(changes: dict[str, object], both_sides: list[str]) -> None:
+    with pytest.raises(BadRequest) as refused:
+        identity().welcome(hello(**changes))
+
+    assert all(side in refused.value.message for side in both_sides), refused.value.message
+
+
+def test_a_replaced_member_is_let_in_by_a_node_whose_configuration_is_older_than_the_replacement() -> None:
+    """Else the replaced node could lead and never reach those that lag behind its replacement."""
+    assert identity().welcome(hello(storage="disk-9", claim=[0, 41])).storage
+
+
+def test_a_change_that_was_never_committed_does_not_keep_out_a_member_replaced_since() -> None:
+    """It may stand further on in our log than the replacement does in the others'."""
+    stale = KNOWN.proposed_in(3)
+
+    assert identity(stale).welcome(hello(storage="disk-9", claim=[4, 12])).storage
+    with pytest.raises(BadRequest):
+        identity(stale).welcome(hello(storage="disk-9", claim=[2, 41]))
+
+
+def test_a_joiner_answers_the_leader_whose_former_disk_its_old_log_names() -> None:
+    """Seed 13 of wiped disks in the simulator. 1. n2 lost its disk, was replaced, and leads. 2. n1 is replaced too: the log that
+    it is given begins with configurations that name n2's former disk. 3. It must dial n2 all the same, to acknowledge what it
+    was given: else it never gets to the newer configuration. 4. Another disk than the one let in is refused still."""
+    joiner = identity()
+    with pytest.raises(BadRequest):
+        joiner.check_storage("n2", "disk-9")
+    joiner.welcome(hello(storage="disk-9", claim=[0, 41]))
+
+    joiner.check_storage("n2", "disk-9")
+    with pytest.raises(BadRequest):
+        joiner.check_storage("n2", "disk-8")
+
+
+def test_what_a_peer_claimed_counts_no_longer_once_we_know_as_much() -> None:
+    configuration = KNOWN
+    joiner = PeerIdentity("demo", "n1", "disk-1", 7, "127.0.0.1:7101", lambda: configuration, engine="raft")
+    joiner.welcome(hello(storage="disk-9", claim=[0, 41]))
+    configuration = Configuration(KNOWN.members, index=41)
+
+    with pytest.raises(BadRequest):
+        joiner.check_storage("n2", "disk-9")
+
+
+def test_a_wiped_node_cannot_claim_a_newer_configuration() -> None:
+    wiped = identity(Configuration(), node="n2", storage="disk-9")
+
+    assert [] == wiped.hello_to("n1").claim
+
+
+def test_a_member_says_which_configuration_names_its_disk() -> None:
+    assert [0, 40] == identity().hello_to("n2").claim
+    assert [] == identity(storage="disk-8").hello_to("n2").claim
+
+
+def test_a_newcomer_that_no_configuration_names_may_connect() -> None:
+    assert identity().welcome(hello(source="n4", storage="disk-4"))
+
+
+def test_a_disk_that_the_door_lets_in_already_is_not_heard_in_a_group_that_still_counts_the_lost_one() -> None:
+    """1. n2's disk is lost. 2. It is replaced in the default group, so that n2 is let in with its new one. 3. In "orders" its name still
+    stands for the lost disk, which may have voted there: the new one must not vote again. 4. "users" knows it already."""
+    known = Configuration((Member("n2", 2, "disk-2"),), index=5)
+    replaced = Configuration((Member("n2", 4, "disk-9"),), index=8)
+    node = PeerIdentity(
+        "demo", "n1", "disk-1", 7, "h:1", lambda: replaced, engine="raft", groups=lambda: {"orders": known, "users": replaced}
+    )
+
+    node.welcome(hello(storage="disk-9"))
+    assert {"orders"} == node.unrecognized_in(hello(storage="disk-9"))
+    assert set() == node.unrecognized_in(hello(source="n3", storage="disk-3")), "whom a group does not know it may come to know"
+
+
+def test_a_group_hears_a_disk_that_a_newer_configuration_than_ours_names() -> None:
+    """A joiner reads old configurations in the log, and must still hear the leader that gives it the log."""
+    old = Configuration((Member("n2", 2, "disk-2"),), index=5)
+    joiner = PeerIdentity("demo", "n1", "disk-1", 7, "h:1", Configuration, engine="raft", groups=lambda: {"orders": old})
+
+    assert {"orders"} == joiner.unrecognized_in(hello(storage="disk-9", group_claims={"orders": [0, 5]}))
+    assert set() == joiner.unrecognized_in(hello(storage="disk-9", group_claims={"orders": [0, 6]}))
+
+
+def test_a_hello_claims_only_configurations_that_name_our_disk() -> None:
+    groups = {
+        "orders": Configuration((Member("n1", 1, "disk-1"),), index=3),
+        "users": Configuration((Member("n1", 1, "a former disk"),), index=9),
+        "new": Configuration(),
+    }
+    node = PeerIdentity("demo", "n1", "disk-1", 7, "h:1", Configuration, engine="raft", groups=lambda: groups)
+
+    assert {"orders": [0, 3]} == node.hello_to("n2").group_claims
+
+
+def test_the_highest_common_version_is_spoken_and_the_older_one_only_until_the_upgrade_is_finished() -> None:
+    node = identity()
+    later = from_row(Hello, [*to_row(hello(protocol=PROTOCOL_VERSION + 1, oldest_protocol=PROTOCOL_VERSION)), "a later field"])
+    assert PROTOCOL_VERSION == node.welcome(later).protocol
+    assert ["disk-1", b"", False] == to_row(node.welcome(hello(protocol=5)))
+    assert 10 == len(to_row(node.hello_to("n2", 5)))
+
+    node.is_upgraded = True
+    with pytest.raises(BadRequest, match="has finished its upgrade"):
+        node.welcome(hello(protocol=5))
+
+
+@pytest.mark.parametrize("source", ["n2", "n4"])
+@pytest.mark.parametrize("its", [{"cluster_id": "old"}, {"cluster_id": ""}, {"protocol": 5}])
+def test_no_later_configuration_lets_a_node_of_the_old_cluster_into_the_restored_one(source: str, its: dict[str, object]) -> None:
+    restored = identity()
+    restored.cluster_id, restored.is_upgraded = "new", True
+
+    with pytest.raises(BadRequest, match=f"quorate member replace {source}"):
+        restored.welcome(hello(source=source, storage="disk-9", claim=[7, 99], **its))
+
+
+def test_the_cluster_id_is_learned_from_a_member_alone() -> None:
+    joiner = identity()
+    joiner.welcome(hello(source="n4", cluster_id="a stranger's"))
+    joiner.welcome(hello(cluster_id="ours"))
+
+    assert "ours" == joiner.hello_to("n2").cluster_id

@@ -1,0 +1,173 @@
+"""What a group's log says besides commands: the version of those, and groups that begin in it. An unknown command never diverges."""
+
+import pytest
+
+from quorate.cluster.kv.commands import PREPARE, encode, put
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.replica.group_machine import RETRY_MS, GroupMachine, UnknownCommands, found, version_mark
+from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION
+from quorate.errors import BadRequest, Unavailable
+from quorate.protocols.core import Configuration, Member
+from quorate.protocols.shared.sessions import Sessions, Status, in_session, open_session, plain
+from tests.contracts.machine import entry, image, restore, run
+from tests.support.cluster.node.world import MEMBERS, Words
+
+UNKNOWN = encode((99, b"key"))
+OTHERS = Configuration((Member("n4", 4, "disk-4"),))
+KEYS_VERSION = KeyValueMachine.newest_version
+MARK = version_mark(COMMANDS_VERSION, KEYS_VERSION)
+
+
+class NextRelease(KeyValueMachine):
+    """As a release has it that brings operation 99."""
+
+    newest_version = KEYS_VERSION + 1
+
+    @staticmethod
+    def version_of(command: bytes) -> int | None:
+        return KEYS_VERSION + 1 if command == UNKNOWN else KeyValueMachine.version_of(command)
+
+
+def released() -> Sessions:
+    """As release 799a95c had it."""
+    machine = KeyValueMachine()
+    machine.version = 0
+    return Sessions(machine)
+
+
+def test_an_old_log_gives_the_results_and_the_state_that_it_gave_before_versions() -> None:
+    log = [
+        plain(encode(put("x", "1"))),
+        plain(UNKNOWN),
+        plain(encode((PREPARE, *range(5)))),
+        open_session(bytes(16), 5_000),
+        found("_own", MEMBERS),
+        b"",
+        plain(b"\x93"),
+    ]
+    old, new = released(), GroupMachine(KeyValueMachine())
+
+    assert run(old, log) == run(new, log)
+    assert image(old) == image(new)[16:]
+
+
+def test_after_the_mark_an_unknown_command_stops_the_replica() -> None:
+    machine = GroupMachine(KeyValueMachine())
+    machine.apply(entry(1, MARK))
+
+    for command in (plain(UNKNOWN), bytes((99,))):
+        with pytest.raises(UnknownCommands, match="the log has an"):
+            machine.apply(entry(2, command))
+
+
+@pytest.mark.parametrize(
+    ("mark", "complaint"),
+    [
+        (version_mark(COMMANDS_VERSION + 1, 0), f"commands of version {COMMANDS_VERSION + 1}, this release knows them up to"),
+        (version_mark(COMMANDS_VERSION, 7), "commands of version 7 for KeyValueMachine, which knows them up to 2 here: stop all nodes"),
+    ],
+)
+def test_a_version_that_is_not_known_stops_the_replica_naming_both_and_the_remedy(mark: bytes, complaint: str) -> None:
+    machine = GroupMachine(KeyValueMachine())
+
+    with pytest.raises(UnknownCommands, match=complaint):
+        machine.apply(entry(1, mark))
+
+
+def test_a_snapshot_of_a_version_that_is_not_known_is_refused_before_it_changes_anything() -> None:
+    newer, machine = GroupMachine(NextRelease()), GroupMachine(KeyValueMachine())
+    run(newer, [version_mark(COMMANDS_VERSION, KEYS_VERSION + 1), plain(encode(put("x", "1")))])
+    before = image(machine)
+
+    with pytest.raises(UnknownCommands, match="commands of version 3 for KeyValueMachine"):
+        restore(machine, [image(newer)])
+    assert before == image(machine)
+
+
+@pytest.mark.parametrize("enveloped", [plain, lambda command: in_session(1, 1, 0, command)])
+def test_an_unknown_command_is_refused_before_it_is_proposed(enveloped) -> None:
+    machine = GroupMachine(KeyValueMachine())
+    machine.apply(entry(1, MARK))
+
+    machine.check(enveloped(encode(put("x", "1"))))
+    with pytest.raises(BadRequest, match="does not know that command"):
+        machine.check(enveloped(UNKNOWN))
+
+
+def test_a_client_cannot_mark_the_log_nor_found_a_group() -> None:
+    for envelope in (MARK, found("_own", MEMBERS), bytes((99,))):
+        with pytest.raises(BadRequest, match="no request of a client"):
+            GroupMachine(Words()).check(envelope)
+
+
+def test_what_the_check_lets_through_never_stops_a_replica() -> None:
+    """Whoever got such a command into the log would stop all nodes."""
+    machine = GroupMachine(KeyValueMachine())
+    machine.apply(entry(1, MARK))
+    index = 1
+    for first in range(256):
+        for second in range(256):
+            for command in (bytes((first, second)), bytes((first, second, 1, 2))):
+                try:
+                    machine.check(plain(command))
+                except BadRequest:
+                    continue
+                index += 1
+                assert Status.DONE == machine.apply(entry(index, plain(command)))[0]
+    assert index > 100_000
+
+
+def test_a_command_of_this_release_waits_for_its_mark() -> None:
+    machine = GroupMachine(NextRelease())
+    machine.apply(entry(1, MARK))
+    with pytest.raises(Unavailable, match="not marked"):
+        machine.check(plain(UNKNOWN))
+    [mark] = machine.due(0, 1)
+    machine.apply(entry(2, mark))
+
+    machine.check(plain(UNKNOWN))
+    assert KEYS_VERSION + 1 == machine.inner.version
+    assert [] == list(machine.due(0, 1))
+
+
+def test_a_newer_version_of_the_machine_waits_for_the_end_of_the_upgrade() -> None:
+    machine = GroupMachine(NextRelease())
+    machine.is_upgraded = lambda: False
+    older = version_mark(OLDER_COMMANDS_VERSION, KEYS_VERSION)
+    machine.apply(entry(1, older))
+
+    assert ([], [older]) == (list(machine.due(0, 1)), list(machine.opening(0, 2)))
+    with pytest.raises(BadRequest, match="quorate upgrade finish"):
+        machine.check(plain(UNKNOWN))
+
+
+def test_the_leader_marks_the_log_then_founds_what_is_missing_with_the_members_of_that_moment() -> None:
+    present = [MEMBERS]
+    told: list[str] = []
+    machine = GroupMachine(Words(), ("_a", "_b"), lambda: present[0], lambda: told.append("founded"))
+    [mark] = machine.due(0, 1)
+    assert [] == list(machine.due(RETRY_MS - 1, 1)), "it is being replicated"
+    assert [mark] == list(machine.due(RETRY_MS, 1))
+    machine.apply(entry(1, mark))
+    machine.apply(entry(2, found("_a", OTHERS)))
+    [second] = machine.due(RETRY_MS, 1)
+    machine.apply(entry(3, second))
+    machine.apply(entry(4, found("_b", OTHERS)))
+
+    assert {"_a": OTHERS, "_b": MEMBERS} == machine.founded
+    assert ["founded", "founded"] == told
+    assert [] == list(machine.due(RETRY_MS, 2))
+
+
+def test_a_snapshot_carries_the_version_and_the_founded_groups_and_an_old_one_opens() -> None:
+    machine = GroupMachine(KeyValueMachine())
+    run(machine, [MARK, found("_own", MEMBERS), plain(encode(put("x", "1")))])
+    old = released()
+    run(old, [plain(encode(put("y", "2")))])
+    whole = image(machine)
+    new = restore(GroupMachine(KeyValueMachine()), [whole[:3], whole[3:21], whole[21:]])
+
+    assert (COMMANDS_VERSION, {"_own": MEMBERS}, KEYS_VERSION) == (new.version, new.founded, new.inner.version)
+    assert whole == image(new)
+    assert image(old) == image(restore(new, [image(old)]))[16:]
+    assert (0, {}, 0) == (new.version, new.founded, new.inner.version)

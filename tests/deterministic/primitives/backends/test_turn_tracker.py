@@ -1,0 +1,66 @@
+"""The tracker's incremental view of a queue agrees with the rule that a waiter applies to the whole queue."""
+
+import json
+from random import Random
+
+import pytest
+
+from quorate import BadRequest, ManualClock
+from quorate.cluster.kv import commands
+from quorate.primitives.backends.interface import DELETED, prefix_of
+from quorate.primitives.backends.keys.backend import queue_of
+from quorate.primitives.backends.keys.turns import TurnTracker
+from quorate.primitives.backends.memory import MemoryStore
+from quorate.primitives.coordination.survey import line
+
+PREFIX = prefix_of("lock", "x")
+
+
+def description(*, permits: int = 1, is_shared: bool = False) -> str:
+    return json.dumps({"who": "", "task": "", "shared": is_shared, "asked_ms": 0, "entered_ms": 0, "permits": permits, "note": ""})
+
+
+@pytest.mark.parametrize(("permits", "reader_share"), [(1, 0), (1, 0.7), (3, 0)])
+async def test_each_contender_is_notified_exactly_when_its_turn_comes_or_its_key_goes(permits, reader_share):
+    rng, store, answers = Random(permits), MemoryStore(ManualClock()), {}
+    tracker, lease, keys = TurnTracker(store._machine), (await store.lease(ttl=10)).id, []
+
+    def subscribe():
+        tracker.subscribe(lease, lambda *answer: answers.setdefault(*answer) if answer else None)
+
+    subscribe()
+    for _ in range(400):
+        for _ in range(rng.randint(1, 3)):  # one batch of entries
+            if keys and rng.random() < 0.48:
+                key = keys.pop(rng.choice((0, rng.randrange(len(keys)))))
+                store.write(rng.choice((commands.delete(key), commands.put(key, "", lease=lease))))
+                gone = key
+            else:
+                keys.append(PREFIX + rng.randbytes(8).hex().encode())
+                store.write(commands.put(keys[-1], description(permits=permits, is_shared=rng.random() < reader_share), lease=lease))
+                gone = None
+        tracker.advance()
+        if rng.random() < 0.05:
+            tracker.end()
+            subscribe()
+        expected = line("lock", "x", queue_of(await store.range(prefix=PREFIX)))
+        holders = {key: contender.token for key, contender in expected.queue[: expected.holder_count]}
+
+        assert holders == {key: answers[key] for key in keys if key in answers}
+        assert gone is None or gone in answers
+        assert len(keys) == tracker.describe(PREFIX, b"").contender_count
+    assert DELETED in answers.values()
+
+
+@pytest.mark.parametrize("value", ["{", '{"who": "", "task": "", "shared": false, "asked_ms": 1e999}', "[" * 100_000])
+async def test_a_key_with_a_damaged_description_counts_as_an_exclusive_holder(value):
+    store = MemoryStore(ManualClock())
+    store.write(commands.put(PREFIX + b"a", value, lease=(await store.lease(ttl=10)).id))
+
+    assert 1 == TurnTracker(store._machine).describe(PREFIX, b"").exclusive_count
+
+
+@pytest.mark.parametrize("prefix", [b"", b"app/\0", b"_quorate/", PREFIX + b"a"])
+def test_only_the_prefix_of_one_queue_can_be_described(prefix):
+    with pytest.raises(BadRequest, match="prefix of a queue"):
+        TurnTracker(MemoryStore(ManualClock())._machine).describe(prefix, b"")

@@ -1,0 +1,293 @@
+"""The leader tells who is next in a lock, also before the release is committed. In virtual time, with nodes far from each other."""
+
+import asyncio
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from quorate import Busy, Lock, LockLost, Semaphore
+from quorate.primitives.backends.keys.backend import in_order, place_of, prefix_of
+from quorate.primitives.backends.keys.turns import TurnTracker
+from quorate.primitives.coordination import lock_methods
+from quorate.primitives.coordination.lock_methods import LockMethods
+from quorate.testkit.engine_simulator.world.network import Rule
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from tests.deterministic.primitives.coordination.simulated_locks import run_locks
+
+DELAY_NS = 30 * MILLISECOND
+
+
+def lock(client, **more):
+    return Lock("x", on=client, ttl=60, **more)
+
+
+def semaphore(client):
+    return Semaphore("x", permits=1, on=client, ttl=60)
+
+
+def contend(cluster, name, admission=lock):
+    client, process = cluster.client(name)
+    contender = SimpleNamespace(client=client, process=process, grant=process.spawn(admission(client).acquire()))
+    cluster.run_for(SECOND)
+    return contender
+
+
+@contextmanager
+def queue_of_three(admission=lock):
+    """The cluster and three clients. The first is in, and has had to wait."""
+    with quiet_cluster(1) as cluster:
+        gone, *contenders = (contend(cluster, name, admission) for name in ("gone", "holder", "second", "third"))
+        release(gone)
+        cluster.run_for(2 * SECOND)
+        cluster.set(cluster.links(), Rule(DELAY_NS, 0))
+        yield cluster, *contenders
+
+
+def delete_key(cluster, place):
+    """As an operator would, by its place in the queue."""
+    client, process = cluster.client(f"operator{place}")
+
+    async def delete():
+        await client.delete(in_order(await client.range(prefix=prefix_of("lock", "x")))[place].key)
+
+    cluster.run(process.spawn(delete()))
+    cluster.run_for(SECOND)
+
+
+def release(contender):
+    return contender.process.spawn(contender.grant.result().release())
+
+
+def cut_off_leader(cluster):
+    leader = cluster.leader()
+    cluster.cut([link for link in cluster.links() if leader in link])
+    return cluster.hosts[leader]
+
+
+def lose_releases(cluster, *holders):
+    """Each is announced and never committed: its holder dies, and then the leader."""
+    leader = cut_off_leader(cluster)
+    for holder in holders:
+        release(holder)
+        cluster.run_for(DELAY_NS)
+        holder.process.kill()
+    leader.crash(power_loss=True)
+
+
+def test_the_next_one_is_in_before_the_release_is_committed_and_nobody_else():
+    with queue_of_three() as (cluster, holder, second, third):
+        releasing = release(holder)
+        cluster.run_for(DELAY_NS)
+        assert (True, False) == (second.grant.done(), releasing.done())
+        cluster.run_for(SECOND)
+
+        assert (True, False) == (releasing.done(), third.grant.done())
+
+
+@pytest.mark.parametrize("lost_count", [1, 2])
+def test_after_lost_releases_one_is_in_and_is_shown_as_the_holder(lost_count):
+    with queue_of_three() as (cluster, *contenders):
+        holder, *waiting = contenders[lost_count:]
+        lose_releases(cluster, *contenders[:lost_count])
+        cluster.run_for(10 * SECOND)
+        first, *others = cluster.run(holder.process.spawn(place_of(holder.client).contenders("lock", "x")))
+
+        assert (holder.grant.result().token, len(waiting)) == (first.token, len(others))
+        assert not any(each.grant.done() for each in waiting)
+
+
+@pytest.mark.parametrize("admission", [lock, semaphore])
+def test_a_waiter_leaves_a_leader_that_is_cut_off_before_its_next_renewal(admission):
+    with queue_of_three(admission) as (cluster, holder, second, _):
+        cut_off_leader(cluster)
+        cluster.run(holder.process.spawn(holder.client.put("at the new leader", "", timeout=30)))
+        release(holder)
+
+        assert cluster.run_until(second.grant.done, 6 * SECOND)
+
+
+@pytest.mark.parametrize("has_rule", [True, False])
+def test_the_next_one_sees_a_write_that_the_holder_began_and_did_not_wait_for(has_rule, monkeypatch):
+    if not has_rule:
+        monkeypatch.setattr(lock_methods, "would_overtake", lambda connection: False)
+    with queue_of_three() as (cluster, holder, second, _):
+
+        async def write_and_release():
+            writing = asyncio.create_task(holder.client.put("balance", "1"))
+            await holder.grant.result().release()
+            await writing
+
+        holder.process.spawn(write_and_release())
+        assert cluster.run_until(second.grant.done, SECOND)
+
+        assert has_rule == any(b"balance" in replica.machine.store.records for replica in cluster.replicas())
+
+
+@pytest.mark.parametrize(("client_count", "task_count"), [(2, 1), (5, 1), (1, 5)])
+def test_a_lock_goes_round_in_order_with_one_subscription_for_each_client_and_no_watch_or_read(client_count, task_count, monkeypatch):
+    subscribe, leases, tokens = TurnTracker.subscribe, [], []
+    monkeypatch.setattr(TurnTracker, "subscribe", lambda heads, lease, tell: leases.append(lease) or subscribe(heads, lease, tell))
+
+    async def take_often(client):
+        for _ in range(20):
+            async with lock(client) as grant:
+                tokens.append(grant.token)
+                await asyncio.sleep(0.05)
+
+    with quiet_cluster(1) as cluster:
+        tasks = []
+        for number in range(client_count):
+            client, process = cluster.client(f"p{number}")
+            client.watch = client.range = None
+            tasks += [process.spawn(take_often(client)) for _ in range(task_count)]
+        for task in tasks:
+            cluster.run(task)
+
+    assert sorted(set(tokens)) == tokens
+    assert client_count == len(leases)
+
+
+def test_the_leader_keeps_nothing_once_nobody_waits(monkeypatch):
+    async def abort(client):
+        client.abort()
+
+    made, make = [], TurnTracker.__init__
+    monkeypatch.setattr(TurnTracker, "__init__", lambda heads, machine: made.append(heads) or make(heads, machine))
+    with queue_of_three() as (cluster, holder, second, third):
+        (heads,) = made
+        third.process.spawn(abort(third.client))
+        for contender in (holder, second):
+            release(contender)
+            cluster.run_for(SECOND)
+        cluster.run_for(3 * SECOND)
+        assert not heads._subscribers
+        delete_key(cluster, 0)
+
+        assert not heads._queues
+
+
+def test_who_gives_up_lets_nobody_in_and_is_not_waited_for():
+    with queue_of_three() as (cluster, holder, second, third):
+        second.grant.cancel()
+        cluster.run_for(SECOND)
+        assert not third.grant.done()
+        release(holder)
+
+        assert cluster.run_until(third.grant.done, SECOND)
+
+
+def test_who_waits_too_long_is_told_how_many_are_before_it():
+    with queue_of_three() as (cluster, *_):
+        late = contend(cluster, "late", lambda client: lock(client, timeout=2))
+
+        with pytest.raises(Busy, match=r"held by .* since .*; 2 wait before you"):
+            cluster.run(late.grant)
+
+
+def test_a_waiter_whose_key_is_deleted_is_told_so_and_the_next_one_follows_the_holder():
+    with queue_of_three() as (cluster, holder, second, third):
+        delete_key(cluster, 1)
+        assert isinstance(second.grant.exception(), LockLost)
+        assert not third.grant.done()
+        release(holder)
+
+        assert cluster.run_until(third.grant.done, SECOND)
+
+
+def test_a_waiter_whose_key_was_deleted_while_it_had_no_subscription_is_told_so():
+    with queue_of_three() as (cluster, _, second, _):
+        second.process.pause()
+        cluster.hosts[cluster.leader()].crash(power_loss=False)
+        delete_key(cluster, 1)
+        second.process.resume()
+
+        with pytest.raises(LockLost, match="removed this process from the queue"):
+            cluster.run(second.grant)
+
+
+def test_a_subscription_that_arrives_after_its_repetition_does_not_leave_the_waiter_untold():
+    with quiet_cluster(1) as cluster:
+        holder, link = contend(cluster, "holder"), [("waiter", cluster.leader())]
+        client, process = cluster.client("waiter")
+        subscribe = client.subscribe
+
+        def delayed_once(*arguments, **more):
+            client.subscribe = subscribe
+            cluster.set(link, Rule(6 * SECOND, 0))
+            return subscribe(*arguments, **more)
+
+        client.subscribe = delayed_once
+        grant = process.spawn(lock(client).acquire())
+        assert cluster.run_until(lambda: client.subscribe is subscribe, SECOND)
+        given_up = client._leader.connection
+        assert cluster.run_until(lambda: not given_up.is_open, 5 * SECOND)
+        cluster.restore(link)
+        cluster.run_for(10 * SECOND)
+        release(holder)
+
+        assert cluster.run_until(grant.done, SECOND)
+
+
+def test_the_next_one_is_in_when_an_operator_takes_the_lock_away():
+    with queue_of_three() as (cluster, _, second, third):
+        delete_key(cluster, 0)
+
+        assert (True, False) == (second.grant.done(), third.grant.done())
+
+
+def test_waiters_are_told_by_the_next_leader_after_a_hand_over():
+    with queue_of_three() as (cluster, holder, second, _):
+        cluster.run(holder.process.spawn(holder.client.transfer_leadership()))
+        cluster.run(holder.process.spawn(holder.client.put("at the new leader", "")))
+        cluster.run_for(10 * DELAY_NS)
+        releasing = release(holder)
+
+        assert cluster.run_until(second.grant.done, SECOND)
+        assert not releasing.done()
+
+
+def test_a_waiter_outlasts_an_outage_that_is_longer_than_the_timeout_of_requests():
+    with queue_of_three() as (cluster, holder, second, _):
+        cluster.cut(cluster.links())
+        cluster.run_for(20 * SECOND)
+        cluster.heal()
+        release(holder)
+
+        assert holder.grant.result().hold.token < cluster.run(second.grant).token
+
+
+def test_a_crowd_outlasts_a_failover_without_reading_the_queue(monkeypatch):
+    async def take_turn(client):
+        async with semaphore(client):
+            pass
+
+    with queue_of_three(semaphore) as (cluster, *contenders):
+        cluster.restore(cluster.links())
+        client, process = cluster.client("crowd")
+        monkeypatch.setattr("quorate.primitives.backends.keys.backend.read_queue", None)
+        turns = [process.spawn(take_turn(client)) for _ in range(100)]
+        cluster.run_for(SECOND)
+        cluster.hosts[cluster.leader()].crash(power_loss=False)
+        for contender in contenders:
+            cluster.run(contender.grant)
+            cluster.run(release(contender))
+
+        for turn in turns:
+            cluster.run(turn)
+
+
+@pytest.mark.parametrize("permits", [1, 2])
+def test_locks_hold_under_faults_on_nodes_of_the_older_release(monkeypatch, permits):
+    monkeypatch.setattr(LockMethods, "methods", lambda _: {})
+
+    assert run_locks(1, permits, faults=10).entered_count > 10
+
+
+def test_a_seed_finds_two_holders_if_the_leader_goes_by_the_order_of_keys_and_not_of_their_coming(monkeypatch):
+    contenders = TurnTracker._contenders
+    monkeypatch.setattr(TurnTracker, "_contenders", lambda *arguments: sorted(contenders(*arguments), key=lambda each: each[1]))
+
+    with pytest.raises(AssertionError, match="comes in beside"):
+        run_locks(1, 1, faults=10)

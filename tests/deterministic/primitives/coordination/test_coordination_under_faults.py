@@ -1,0 +1,90 @@
+"""Queues, barriers and counters keep their promises while processes, nodes and links fail; without any of their rules a seed finds it."""
+
+from collections.abc import Callable
+
+import pytest
+
+from quorate.cluster.kv.commands import Relation, Target
+from quorate.primitives.coordination.queue import CLAIM
+from quorate.testkit.checkers.verdict import Answer
+from tests.deterministic.primitives.coordination.simulated_coordination import (
+    Holds,
+    World,
+    run_barrier,
+    run_chained_barrier,
+    run_counter,
+    run_queue,
+    run_retries,
+)
+from tests.support.seeds import campaign_seeds
+
+RUNS: dict[str, Callable[[int, int], World]] = {
+    "queue": run_queue,
+    "retries": run_retries,
+    "barrier": run_barrier,
+    "chained barrier": run_chained_barrier,
+    "counter": run_counter,
+}
+
+RULES: dict[str, tuple[Callable[[int, int, Holds], World], Holds, int]] = {
+    "a job is one worker's at a time": (run_queue, lambda comparison: not is_absence_of_claim(comparison), 0),
+    "a worker ends its own jobs only": (run_queue, lambda comparison: comparison[0] != Target.VALUE, 0),
+    "the log counts who puts a job": (run_queue, lambda comparison: comparison[2] != Relation.LESS, 0),
+    "one worker takes a job that is due": (run_retries, lambda comparison: b"\0future/" not in comparison[1], 0),
+    "a dead letter is revived once": (run_retries, lambda comparison: b"\0letter/" not in comparison[1], 0),
+    "so many come into a round and no more": (run_barrier, lambda comparison: comparison[2] != Relation.LESS, 0),
+    "a party goes out once": (run_barrier, lambda comparison: comparison[2:] != (Relation.EQUAL, 1), 0),
+    "a counter is as it was read when it is swapped": (run_counter, lambda comparison: False, 0),
+}
+"""With the conditions that stay when the rule is taken out, and the first seed to try."""
+SEEDS = 4
+
+
+def is_absence_of_claim(comparison: tuple[int, bytes, int, bytes | int]) -> bool:
+    return comparison[0] == Target.VERSION and comparison[1].endswith(CLAIM)
+
+
+def test_each_job_is_done_once_in_its_turn() -> None:
+    """The linearizability checker may give up on a long run, so a short one is judged too. Every run has other checks as well."""
+    worlds = [run_queue(seed, faults=20) for seed in (3, 5)]
+
+    assert Answer.VALID is run_queue(1, faults=6).verdict
+    assert all(world.done_count > 50 for world in worlds)
+
+
+def test_each_job_is_done_once_or_becomes_a_dead_letter() -> None:
+    world = run_retries(1, faults=5)
+
+    assert world.done_count > 10
+    assert world.revivals
+
+
+def test_parties_begin_and_end_together_or_hear_that_they_cannot() -> None:
+    world = run_barrier(1, faults=20)
+
+    assert world.done_count > 30
+    assert world.broken_count
+
+
+def test_a_counter_is_linearizable() -> None:
+    assert run_counter(1, faults=20).done_count > 100
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", RUNS)
+@pytest.mark.parametrize("seed", campaign_seeds(range(100, 120)))
+def test_they_do_in_long_runs_too(seed: int, kind: str) -> None:
+    assert RUNS[kind](seed, 40).done_count > 30
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("rule", RULES)
+def test_without_any_of_the_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
+    run, keeps, first = RULES[rule]
+    for seed in range(first, first + SEEDS):
+        try:
+            run(seed, 20, keeps)
+        except AssertionError:
+            return
+
+    pytest.fail("no seed has found it")

@@ -1,0 +1,110 @@
+"""A latch opens with its last count; a counter loses nothing and counts nothing twice."""
+
+import asyncio
+
+import pytest
+
+from quorate import BadRequest, Busy, Counter, Here, Latch, ManualClock
+from quorate.cluster.kv.commands import put
+from quorate.primitives.coordination.counting import RECHECK_S
+from tests.deterministic.primitives.log_entries import CountingPlace
+from tests.support.cluster.client.fake import spin
+
+
+async def test_a_latch_opens_for_all_with_the_last_count() -> None:
+    here = Here()
+    latch = Latch("migrated", count=3, on=here)
+    waiting = [asyncio.create_task(Latch("migrated", count=3, on=here).wait()) for _ in range(3)]
+    await latch.count_down()
+    await latch.count_down()
+    await spin()
+
+    assert [False] * 3 == [task.done() for task in waiting]
+    assert 1 == await latch.remaining()
+    await latch.count_down()
+    await asyncio.gather(*waiting)
+    await latch.wait(timeout=0)
+    await latch.count_down()
+    assert 0 == await latch.remaining()
+
+
+async def test_who_waits_too_long_for_a_latch_hears_how_many_are_missing() -> None:
+    clock = ManualClock()
+    latch = Latch("migrated", count=3, on=Here(clock=clock))
+    waiting = asyncio.create_task(latch.wait(timeout=60))
+    await spin()
+    await latch.count_down()
+    await spin()
+    clock.advance(59.9)
+    await spin()
+    assert not waiting.done()
+    clock.advance(0.1)
+
+    with pytest.raises(Busy, match="latch migrated is closed: 2 of 3 are still to come"):
+        await waiting
+    with pytest.raises(Busy, match="2 of 3"):
+        await latch.wait(timeout=0)
+
+
+async def test_a_large_latch_opens_at_once_with_the_last_count() -> None:
+    latch = Latch("migrated", count=50, on=Here(clock=ManualClock()))
+    waiting = asyncio.create_task(latch.wait())
+    for _ in range(50):
+        await spin()
+        assert not waiting.done()
+        await latch.count_down()
+    await latch.reset()
+    await spin()
+
+    assert waiting.done()
+
+
+@pytest.mark.parametrize("timeout", [None, 1])
+async def test_a_large_latch_opens_when_clients_of_the_previous_release_count(timeout: float | None) -> None:
+    clock = ManualClock()
+    here = Here(clock=clock)
+    waiting = asyncio.create_task(Latch("migrated", count=50, on=here).wait(timeout=timeout))
+    await spin()
+    await here.store.transaction([], [put("_quorate/latch/migrated\0", "")] * 50)
+    clock.advance(timeout or RECHECK_S)
+
+    await waiting
+
+
+async def test_a_latch_that_was_reset_begins_anew() -> None:
+    latch = Latch("migrated", count=1, on=Here())
+    await latch.count_down()
+    await latch.reset()
+
+    assert 1 == await latch.remaining()
+
+
+async def test_a_counter_adds_up_amounts_of_any_size_and_sign() -> None:
+    here = Here()
+    counter = Counter("hits", on=here)
+    amounts = [1, 1, 5, -3, 0, 2**63 - 1, -(2**63 - 1), 1 - 2**40, 1000]
+    sums = [await counter.add(amount) for amount in amounts]
+
+    assert [sum(amounts[: end + 1]) for end in range(len(amounts))] == sums
+    assert sum(amounts) == await Counter("hits", on=here).get()
+    with pytest.raises(BadRequest, match="at most 63 bits"):
+        await counter.add(2**63)
+
+
+async def test_a_counter_is_swapped_only_if_it_is_as_expected() -> None:
+    counter = Counter("hits", on=Here())
+    await counter.add(7)
+
+    assert not await counter.compare_and_swap(expected=6, value=0)
+    assert await counter.compare_and_swap(expected=7, value=-2)
+    assert -2 == await counter.get()
+
+
+async def test_to_count_is_one_log_entry_and_to_read_is_none() -> None:
+    place = CountingPlace()
+    await place.entries()
+    latch, counter = Latch("migrated", count=2, on=place), Counter("hits", on=place)
+    await asyncio.gather(latch.wait(), latch.count_down(), latch.count_down(), *(counter.add(1_000_003) for _ in range(10)))
+
+    assert 10_000_030 == await counter.get()
+    assert 12 == await place.entries()

@@ -1,0 +1,155 @@
+"""Locks that one process asks for at the same moment share entries of the log, and stay as separate as others."""
+
+import asyncio
+
+import pytest
+
+from quorate import Lock, LockLost, ReadWriteLock, TooLarge, TxnResult
+from quorate.cluster.kv.commands import Comparison, Operation, delete_range, put
+from quorate.primitives.backends.keys.backend import in_order, prefix_of
+from tests.deterministic.primitives.log_entries import CountingPlace
+
+
+async def take(place: CountingPlace, name: str) -> int:
+    async with Lock(name, on=place) as grant:
+        return grant.token
+
+
+async def test_locks_of_one_moment_are_taken_by_one_entry_and_released_by_one() -> None:
+    place = CountingPlace()
+    await place.entries()
+    await asyncio.gather(*(take(place, f"lock {number}") for number in range(50)))
+
+    assert 2 == await place.entries()
+
+
+async def test_two_who_want_the_same_lock_at_one_moment_have_tokens_of_their_own() -> None:
+    place = CountingPlace()
+    tokens = await asyncio.gather(*(take(place, "one") for _ in range(5)))
+
+    assert sorted(set(tokens)) == tokens
+
+
+async def settle() -> None:
+    """Everything that needs no time has happened."""
+    for _ in range(50):
+        await asyncio.sleep(0)
+
+
+async def test_a_release_and_the_next_grant_of_one_moment_are_one_entry() -> None:
+    place = CountingPlace()
+    first = await Lock("one", on=place).acquire()
+    await place.entries()
+    second, _ = await asyncio.wait_for(asyncio.gather(Lock("one", on=place).acquire(), first.release()), 5)
+
+    assert 1 == await place.entries()
+    assert first.token < second.token
+
+
+async def test_the_release_of_a_lock_that_was_taken_away_lets_nobody_in() -> None:
+    place = CountingPlace()
+    first, second, third, fourth = (asyncio.create_task(Lock("one", on=place).acquire()) for _ in range(4))
+    await settle()
+    await first.result().release()
+    await settle()
+    await place.store.delete(in_order(await place.store.range(prefix=prefix_of("lock", "one")))[0].key)
+    await second.result().release()
+    await settle()
+
+    assert (True, False) == (third.done(), fourth.done())
+    assert 2 == len(await place.contenders("lock", "one"))
+    fourth.cancel()
+
+
+async def queue_up(place: CountingPlace, count: int) -> list[asyncio.Task]:
+    """So many contenders. The first is in, and has had to wait."""
+    gone, *tasks = (asyncio.create_task(Lock("one", on=place).acquire()) for _ in range(count + 1))
+    await settle()
+    await gone.result().release()
+    await settle()
+    return tasks
+
+
+async def test_a_task_that_gives_up_does_not_let_the_one_behind_it_in() -> None:
+    place = CountingPlace()
+    holder, leaving, last = await queue_up(place, 3)
+    leaving.cancel()
+    await settle()
+    assert not last.done()
+    await holder.result().release()
+    await settle()
+
+    assert last.done()
+
+
+async def test_tasks_do_not_follow_each_other_once_an_operator_has_cleared_their_queue() -> None:
+    place = CountingPlace()
+    holder, successor = await queue_up(place, 2)
+    await place.store.transaction([], [delete_range(prefix=prefix_of("lock", "one"))])
+    await holder.result().release()
+
+    with pytest.raises(LockLost):
+        await successor
+
+
+async def test_a_key_that_a_client_of_the_older_release_has_emptied_is_not_waited_for() -> None:
+    place = CountingPlace()
+    _, successor = await queue_up(place, 2)
+    key = in_order(await place.store.range(prefix=prefix_of("lock", "one")))[0].key
+    await place.store.transaction([], [put(key, b"", keep_lease=True)])
+    await settle()
+
+    assert successor.done()
+
+
+async def test_a_writer_waits_for_the_reader_between_two_that_leave_as_it_comes() -> None:
+    place = CountingPlace()
+    lock = ReadWriteLock("one", on=place)
+    first, between, last = [await lock.read().acquire() for _ in range(3)]
+    writer = asyncio.create_task(lock.write().acquire())
+    await asyncio.gather(first.release(), last.release())
+    await settle()
+
+    assert not writer.done()
+    await between.release()
+    await writer
+
+
+async def test_who_gives_up_before_its_entry_is_written_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = CountingPlace()
+    await place.entries()
+    is_reached = asyncio.Event()
+    write = place.store.transaction
+
+    async def late(comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None) -> TxnResult:
+        if len(then) == 2:  # the way into the queue
+            await is_reached.wait()
+        return await write(comparisons, then, otherwise)
+
+    monkeypatch.setattr(place.store, "transaction", late)
+    waiting = asyncio.create_task(take(place, "one"))
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    waiting.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await waiting
+    is_reached.set()
+
+    assert 0 < await asyncio.wait_for(take(place, "one"), 5)
+    assert [] == await place.contenders("lock", "one")
+
+
+async def test_a_lock_with_too_many_waiters_keeps_nobody_from_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = CountingPlace()
+    write = place.store.transaction
+
+    async def limited(comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None) -> TxnResult:
+        if any(b"/crowded" in operation[1] for operation in then if isinstance(operation[1], bytes)):
+            raise TooLarge("the answers are over the limit")
+        return await write(comparisons, then, otherwise)
+
+    monkeypatch.setattr(place.store, "transaction", limited)
+    crowded, *free = await asyncio.gather(*(take(place, name) for name in ("crowded", "a", "b")), return_exceptions=True)
+
+    assert isinstance(crowded, TooLarge)
+    assert all(isinstance(token, int) for token in free)

@@ -1,0 +1,61 @@
+"""Nobody is in beside somebody who may still believe to be, and everybody gets in again, whatever fails."""
+
+import pytest
+
+from quorate import Lock
+from quorate.primitives.backends.keys.backend import Rules
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from tests.deterministic.primitives.coordination.simulated_locks import run_locks
+from tests.support.seeds import campaign_seeds
+
+
+@pytest.mark.parametrize(("seed", "permits"), [(1, 1), (2, 1), (3, 2), (4, 3)])
+def test_so_many_are_in_at_once_and_no_more(seed: int, permits: int) -> None:
+    world = run_locks(seed, permits, faults=20)
+
+    assert world.entered_count > 10
+
+
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 10))])
+def test_nor_where_tasks_of_one_client_follow_each_other(seed: int) -> None:
+    assert run_locks(seed, 1, faults=20, tasks=4).entered_count > 10
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("permits", [1, 3])
+@pytest.mark.parametrize("seed", campaign_seeds(range(100, 130)))
+def test_they_are_not_in_long_runs_either(seed: int, permits: int) -> None:
+    assert run_locks(seed, permits, faults=60).entered_count > 10
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("engine", ["zab", "kraft", "multipaxos", "fastpaxos"])
+@pytest.mark.parametrize("seed", campaign_seeds(range(200, 205), 1))
+def test_they_are_not_on_other_engines(seed: int, engine: str) -> None:
+    assert run_locks(seed, 1, faults=20, engine=engine).entered_count > 10
+
+
+@pytest.mark.parametrize("rule", ["waits_for_older", "leaves", pytest.param("counts_time", marks=pytest.mark.full)])
+def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
+    without = type("Without", (Rules,), {rule: lambda self: False})
+    for seed in range(17, 50):  # begins at one that finds the rarest of them
+        try:
+            run_locks(seed, 1, faults=20, rules=without())
+        except AssertionError:
+            return
+
+    pytest.fail("no seed has found it")
+
+
+def test_a_client_that_closes_leaves_nothing_that_others_wait_for() -> None:
+    with quiet_cluster(1) as cluster:
+        client, process = cluster.client("first")
+
+        async def hold_and_close() -> None:
+            await Lock("x", on=client, ttl=60).acquire()
+            await client.close()
+
+        cluster.run(process.spawn(hold_and_close()))
+        other, process = cluster.client("other")
+
+        cluster.run(process.spawn(Lock("x", on=other, timeout=1).acquire()))

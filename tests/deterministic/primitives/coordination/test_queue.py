@@ -1,0 +1,179 @@
+"""Each job goes out in its turn, to one worker, and is done or comes back."""
+
+import asyncio
+
+import pytest
+
+from quorate import Busy, Here, JobLost, ManualClock, Queue
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import put
+from quorate.primitives.coordination.queue import IDS_KEPT, SEGMENT
+from tests.deterministic.primitives.log_entries import CountingPlace
+from tests.support.cluster.client.fake import spin
+from tests.support.primitives.jobs import take_all
+
+
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture
+def here(clock: ManualClock) -> Here:
+    return Here(clock=clock)
+
+
+async def keys(here: Here) -> set[bytes]:
+    """What is kept of queues."""
+    return {item.key.partition(b"\0")[2] for item in (await here.store.range(prefix="_quorate/")).items}
+
+
+async def test_jobs_come_out_in_the_order_in_which_they_went_in(here: Here) -> None:
+    queue = Queue("mail", on=here)
+    values = [b"%d" % number for number in range(3 * SEGMENT + 5)]
+    for value in values:
+        await queue.put(value)
+
+    assert len(values) == await queue.size()
+    assert [(value, 1) for value in values] == await take_all(Queue("mail", on=here))
+    assert 0 == await queue.size()
+    assert {b"count/done", b"count/put"} == await keys(here)
+
+
+async def test_without_a_backoff_a_job_that_fails_is_back_at_its_old_place(here: Here) -> None:
+    queue = Queue("mail", on=here, backoff=0)
+    for value in ("1", "2", "3"):
+        await queue.put(value)
+    async with await queue.get():
+        with pytest.raises(ValueError, match="no address"):
+            async with await queue.get() as second:
+                assert b"2" == second.value
+                raise ValueError("no address")
+        await spin()
+
+        assert [(b"2", 2), (b"3", 1)] == await take_all(queue)
+
+
+async def test_a_job_whose_worker_is_cut_off_goes_to_another_and_the_block_ends(here: Here) -> None:
+    queue = Queue("mail", on=here)
+    await queue.put("1")
+
+    async def work() -> None:
+        async for job in queue:
+            async with job:
+                await asyncio.Event().wait()
+
+    working = asyncio.create_task(work())
+    await spin()
+    with pytest.raises(Busy):
+        await queue.get(timeout=0)
+    here.cut_off()
+
+    assert [(b"1", 2)] == await take_all(Queue("mail", on=here))
+    with pytest.raises(JobLost, match="queue mail: this process was cut off for 10 s"):
+        await working
+
+
+async def test_an_end_that_comes_too_late_does_not_end_the_job_of_another(here: Here) -> None:
+    queue = Queue("mail", on=here)
+    await queue.put("1")
+    with pytest.raises(JobLost):
+        async with await queue.get():
+            here.store.write(commands.lease_revoke(here.store.leases[0].id))  # the worker is not notified
+            again = await Queue("mail", on=here, ttl=20).get()
+
+    assert 1 == await queue.size()
+    async with again:
+        assert 2 == again.attempt
+    assert 0 == await queue.size()
+
+
+async def test_a_job_is_three_log_entries_and_wakes_one_of_those_that_wait() -> None:
+    place = CountingPlace()
+    await place.entries()
+    queue = Queue("mail", on=place)
+    await queue.put("1")
+    await take_all(queue)
+    assert 3 == await place.entries()
+
+    waiting = [asyncio.create_task(Queue("mail", on=place).get()) for _ in range(5)]
+    await spin()
+    assert 5 == await place.entries(), "each stands in line"
+    await queue.put("2")
+    await spin()
+
+    assert 2 == await place.entries()
+    assert 1 == sum(task.done() for task in waiting)
+    for task in waiting:
+        task.cancel()
+
+
+async def test_a_full_queue_makes_its_writers_wait(here: Here, clock: ManualClock) -> None:
+    queue = Queue("mail", on=here, maxsize=2)
+    await queue.put("1")
+    await queue.put("2")
+    with pytest.raises(Busy, match="queue mail is full: 2 jobs are not done"):
+        await queue.put("3", timeout=0)
+    late = asyncio.create_task(queue.put("3", timeout=5))
+    await spin()
+    clock.advance(5)
+    with pytest.raises(Busy, match="is full"):
+        await late
+    waiting = [asyncio.create_task(Queue("mail", on=here, maxsize=2).put(value)) for value in ("4", "5")]
+    await spin()
+    assert 2 == await queue.size()
+    async with await queue.get():
+        pass
+    await spin()
+
+    assert [True, False] == [task.done() for task in waiting]
+    assert 2 == await queue.size()
+    assert [b"2", b"4"] == [value for value, _ in await take_all(queue)]
+    await asyncio.gather(*waiting)
+    assert [(b"5", 1)] == await take_all(queue)
+
+
+async def test_a_job_that_is_put_again_with_its_id_is_one_job_also_when_it_is_done(here: Here) -> None:
+    queue = Queue("mail", on=here)
+    await queue.put("1", id="order/17")
+    await queue.put("1", id="order/17")
+    await queue.put("2", id="order/18")
+
+    assert [(b"1", 1), (b"2", 1)] == await take_all(queue)
+    await queue.put("1", id="order/17")
+    assert 0 == await queue.size()
+
+
+async def test_an_id_is_forgotten_after_so_many_others(here: Here) -> None:
+    """Puts of others are their counts alone."""
+    queue = Queue("mail", on=here)
+    others = [put(f"_quorate/queue/mail\0count/{what}", b"") for what in ("put", "done") for _ in range(256)]
+    for number in range(4 * IDS_KEPT // 256):
+        await queue.put("x", id=f"{number}")
+        await queue.put("x", id=f"{max(0, number - IDS_KEPT // 256 + 1)}")
+        await here.store.transaction([], others)
+
+    assert 4 * IDS_KEPT // 256 == await queue.size()
+    assert (await here.store.range(prefix=b"_quorate/queue/mail\0id/")).total <= 2 * IDS_KEPT // 256
+    await queue.put("x", id="0")
+    assert 4 * IDS_KEPT // 256 + 1 == await queue.size()
+
+
+@pytest.mark.parametrize("turns", range(12))
+async def test_a_cancelled_worker_leaves_nothing_behind(here: Here, turns: int) -> None:
+    queue = Queue("mail", on=here)
+    await queue.put("1")
+    other = await queue.get()
+    task = asyncio.create_task(queue.get())
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    other.give_back()
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    if not task.cancel():
+        task.result().give_back()
+    await asyncio.wait([task])
+    await spin()
+
+    assert [b"1"] == [value for value, _ in await take_all(queue)]
+    assert {b"count/done", b"count/put"} == await keys(here)

@@ -1,0 +1,93 @@
+"""A queue that release 29d1e7e has stored is delivered whole and in order, and that release's workers can read what this one writes.
+
+The fixture holds that release's keys, oldest first, after 36 puts: jobs 0 to 27 are done, 28 is running, and 29 was given back.
+"""
+
+import asyncio
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from quorate import Here, ManualClock, Queue
+from quorate.cluster.kv.commands import delete, put
+from quorate.primitives.coordination.queue import CLAIM, SEGMENT
+from quorate.primitives.coordination.queue.repair import REPAIRED_MAX
+from tests.support.cluster.client.fake import spin
+from tests.support.primitives.jobs import fail, take_all
+
+KEYS = json.loads(Path(__file__).with_name("queue_keys_29d1e7e.json").read_text())
+PREFIX = b"_quorate/queue/mail\0"
+
+
+@pytest.fixture
+async def stored() -> Here:
+    here = Here(clock=ManualClock())
+    lease = await here.store.lease(ttl=10)
+    for each in KEYS:
+        await here.store.transaction([], [put(each["key"], each["value"], lease=lease.id * each["leased"])] * each["version"])
+    return here
+
+
+async def job_keys(here: Here) -> list[bytes]:
+    return [item.key for item in (await here.store.range(prefix=PREFIX + b"job/")).items]
+
+
+async def test_stored_jobs_come_out_in_order_and_before_new_ones(stored: Here) -> None:
+    queue = Queue("mail", on=stored)
+    await queue.put("again", id="order/35")
+    await queue.put("new")
+
+    assert 9 == await queue.size()
+    assert [(b"job 29", 2), *((b"job %d" % number, 1) for number in range(30, 36)), (b"new", 1)] == await take_all(queue)
+    waiting = asyncio.create_task(queue.get())
+    await spin()
+    await stored.store.leases[0].revoke()
+    assert (b"job 28", 2) == ((await waiting).value, waiting.result().attempt)
+
+
+async def test_stored_jobs_are_retried_and_become_dead_letters(stored: Here) -> None:
+    queue = Queue("mail", on=stored, max_attempts=2)
+    await fail(await queue.get())
+    await fail(await queue.get())
+
+    assert [b"job 29"] == [letter.value for letter in await queue.dead_letters()]
+    assert 5 == len(await take_all(queue))
+    stored.store.timing.advance(1)
+    assert [(b"job 30", 2)] == await take_all(queue)
+
+
+async def test_new_jobs_have_the_keys_that_older_workers_expect(stored: Here) -> None:
+    [length] = {len(key) for key in await job_keys(stored) if key.count(0) == 1}
+    here = Here()
+    queue = Queue("mail", on=here)
+    await asyncio.gather(queue.put("later", delay=60), *(queue.put("now") for _ in range(100)))
+    keys = await job_keys(here)
+
+    assert [length] * 101 == [len(key) for key in keys if key != keys[0] + CLAIM]
+    assert max(Counter(key[: length - 17] for key in keys).values()) <= SEGMENT
+
+
+async def test_a_job_that_an_older_worker_holds_is_skipped_until_it_is_free() -> None:
+    here = Here()
+    queue = Queue("mail", on=here)
+    await asyncio.gather(queue.put("1"), queue.put("2"))
+    claim = (await job_keys(here))[0] + CLAIM
+    await here.store.transaction([], [put(claim, "older")])
+
+    assert [(b"2", 1)] == await take_all(queue)
+    await here.store.delete(claim)
+    assert [(b"1", 1)] == await take_all(queue)
+
+
+async def test_the_index_stays_bounded_while_only_older_workers_do_the_jobs() -> None:
+    here = Here()
+    queue = Queue("mail", on=here)
+    for _ in range(20):
+        await asyncio.gather(*(queue.put("1") for _ in range(50)))
+        await here.store.transaction([], [each for key in await job_keys(here) for each in (delete(key), put(PREFIX + b"count/done", ""))])
+
+    assert (await here.store.range(prefix=PREFIX)).total < 2 * REPAIRED_MAX
+    await queue.put("2")
+    assert [(b"2", 1)] == await take_all(queue)

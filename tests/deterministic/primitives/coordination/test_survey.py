@@ -1,0 +1,148 @@
+"""What `quorate locks` tells: who holds, who waits, and who waits for ever."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from quorate import Here, Lock, ManualClock, ReadWriteLock, Semaphore
+from quorate.primitives.coordination.locks import Admission
+from quorate.primitives.coordination.survey import Line, circles, survey, take_away
+
+
+class Tasks:
+    """Each takes one thing, and the others once all have done that. None gives anything back."""
+
+    def __init__(self) -> None:
+        self.here = Here(clock=ManualClock())
+        self._may_go_on = asyncio.Event()
+        self._running: list[asyncio.Task[None]] = []
+
+    async def begin(self, name: str, first: Admission, *others: Admission) -> None:
+        async def take() -> None:
+            await first.acquire()
+            await self._may_go_on.wait()
+            for each in others:
+                await each.acquire()
+            await asyncio.Event().wait()
+
+        self._running.append(asyncio.create_task(take(), name=name))
+        await self.rest()
+
+    async def go_on(self) -> None:
+        self._may_go_on.set()
+        await self.rest()
+
+    async def rest(self) -> None:
+        for _ in range(100):
+            await asyncio.sleep(0)
+
+    async def lines(self) -> dict[str, Line]:
+        lines, has_more = await survey(self.here.store)
+        assert not has_more
+        return {line.name: line for line in lines}
+
+    async def waits(self) -> list[list[tuple[str, str, str]]]:
+        """Who waits for what behind whom."""
+        found = circles(list((await self.lines()).values()))
+        return [[(short(wait.who.task), wait.line.name, short(wait.blocker.task)) for wait in circle] for circle in found]
+
+    async def end(self) -> None:
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+
+
+def short(task: str) -> str:
+    return task.rpartition("/")[2]
+
+
+@pytest.fixture
+async def tasks() -> AsyncIterator[Tasks]:
+    tasks = Tasks()
+    yield tasks
+    await tasks.end()
+
+
+def names(contenders: list[object]) -> list[str]:
+    return [short(each.task) for each in contenders]
+
+
+async def test_holders_come_first_then_those_who_wait(tasks: Tasks) -> None:
+    here = tasks.here
+    for name in ("a", "b", "c"):
+        await tasks.begin(name, Semaphore("gpu", permits=2, on=here))
+    shared = ReadWriteLock("config", on=here)
+    for name, side in (("d", shared.read()), ("e", shared.read()), ("f", shared.write()), ("g", shared.read())):
+        await tasks.begin(name, side)
+    lines = await tasks.lines()
+
+    assert (["a", "b"], ["c"]) == (names(lines["gpu"].holders), names(lines["gpu"].waiting))
+    assert (["d", "e"], ["f", "g"]) == (names(lines["config"].holders), names(lines["config"].waiting))
+    assert [] == await tasks.waits()
+
+
+async def test_two_that_wait_for_each_other_are_a_circle_without_those_behind_them(tasks: Tasks) -> None:
+    a, b = Lock("a", on=tasks.here), Lock("b", on=tasks.here)
+    await tasks.begin("one", a, b)
+    await tasks.begin("two", b, a)
+    await tasks.begin("behind one", a)
+    await tasks.begin("elsewhere", Lock("c", on=tasks.here), a)
+    assert [] == await tasks.waits()
+    await tasks.go_on()
+
+    [circle] = await tasks.waits()
+    assert {("one", "b", "two"), ("two", "a", "one")} == set(circle)
+
+
+async def test_one_that_waits_for_itself_is_a_circle(tasks: Tasks) -> None:
+    lock = Lock("a", on=tasks.here)
+    await tasks.begin("forgot the owner", lock, lock)
+    await tasks.go_on()
+
+    assert [[("forgot the owner", "a", "forgot the owner")]] == await tasks.waits()
+
+
+@pytest.mark.parametrize("is_third_stuck", [False, True])
+async def test_who_waits_for_a_permit_waits_for_ever_only_if_all_holders_do(tasks: Tasks, is_third_stuck: bool) -> None:
+    gpu, a = Semaphore("gpu", permits=2, on=tasks.here), Lock("a", on=tasks.here)
+    await tasks.begin("one", gpu, a)
+    await tasks.begin("three", gpu, *([a] if is_third_stuck else []))
+    await tasks.begin("two", a, gpu)
+    await tasks.go_on()
+
+    found = await tasks.waits()
+    assert ([{("two", "gpu", "one"), ("one", "a", "two")}] if is_third_stuck else []) == [set(circle) for circle in found]
+
+
+async def test_a_reader_behind_a_waiting_writer_is_part_of_a_circle(tasks: Tasks) -> None:
+    config, a = ReadWriteLock("config", on=tasks.here), Lock("a", on=tasks.here)
+    await tasks.begin("reader", config.read(), a)
+    await tasks.begin("writer", config.write())
+    await tasks.begin("late reader", a, config.read())
+    await tasks.go_on()
+
+    [circle] = await tasks.waits()
+    assert {("reader", "a", "late reader"), ("late reader", "config", "writer"), ("writer", "config", "reader")} == set(circle)
+
+
+async def test_what_is_taken_away_goes_to_the_next_and_the_holder_is_told(tasks: Tasks) -> None:
+    await tasks.begin("before", Lock("b", on=tasks.here))
+    lock = Lock("a", on=tasks.here)
+    grant = await lock.acquire()
+    await tasks.begin("next", lock)
+    await take_away(tasks.here.store, (await tasks.lines())["a"])
+    tasks.here.store.timing.advance(0.001)
+    await tasks.rest()
+
+    assert grant.lost.is_set()
+    assert "taken away" in str(grant.loss())
+    assert (["next"], []) == (names((line := (await tasks.lines())["a"]).holders), names(line.waiting))
+
+
+async def test_a_process_that_closes_its_sessions_leaves_nothing_behind(tasks: Tasks) -> None:
+    await tasks.begin("holder", Lock("a", on=tasks.here))
+    await tasks.begin("behind", Lock("a", on=tasks.here))
+    await tasks.here.sessions.close()
+
+    assert {} == await tasks.lines()

@@ -1,0 +1,64 @@
+"""Two- and three-phase commit in virtual time: where the one blocks, the other goes on, and where that goes wrong."""
+
+from collections.abc import Callable
+
+import pytest
+
+from quorate.protocols.textbook.commit_protocols import COORDINATOR, State, World
+
+NAMES = "a", "b", "c"
+POINTS = [f"{point} {name}" for point in ("asked", "pre-committed", "committed") for name in NAMES]
+
+
+def world(phases: int, seed: int = 0, *, needs_majority: bool = False, at: str = "", act: Callable[[World], None] | None = None) -> World:
+    """One in which `act` happens when the coordinator passes the point `at`."""
+    made = World(NAMES, phases=phases, needs_majority=needs_majority, seed=seed)
+
+    def on_point(point: str) -> None:
+        if point == at and act is not None:
+            act(made)
+
+    made.coordinator.on_point = on_point
+    made.coordinator.begin()
+    made.run()
+    return made
+
+
+def crash(world: World) -> None:
+    world.crash(COORDINATOR)
+
+
+def crash_and_part(world: World) -> None:
+    """The coordinator has told a alone to pre-commit; then a is cut off from the others."""
+    world.crash(COORDINATOR)
+    world.after(10, lambda: world.part(["a"], ["b", "c"]))
+
+
+@pytest.mark.parametrize("phases", [2, 3])
+@pytest.mark.parametrize("seed", range(20))
+def test_without_faults_all_commit(phases: int, seed: int) -> None:
+    assert {State.COMMITTED} == set(world(phases, seed).states().values())
+
+
+def test_when_its_coordinator_dies_two_phase_commit_blocks_with_its_locks_held() -> None:
+    assert {State.READY} == set(world(2, at="asked c", act=crash).states().values())
+
+
+@pytest.mark.parametrize("point", POINTS)
+def test_three_phase_commit_goes_on_and_all_end_alike_wherever_its_coordinator_dies(point: str) -> None:
+    for seed in range(50):
+        states = set(world(3, seed, at=point, act=crash).states().values())
+
+        assert states in ({State.COMMITTED}, {State.ABORTED}), (seed, states)
+
+
+def test_it_disagrees_when_the_network_parts_the_participants_as_well() -> None:
+    states = world(3, at="pre-committed a", act=crash_and_part).states()
+
+    assert {"a": State.COMMITTED, "b": State.ABORTED, "c": State.ABORTED} == states
+
+
+def test_if_only_a_majority_may_decide_they_agree_and_the_minority_waits() -> None:
+    states = world(3, needs_majority=True, at="pre-committed a", act=crash_and_part).states()
+
+    assert {"a": State.PRE_COMMITTED, "b": State.ABORTED, "c": State.ABORTED} == states

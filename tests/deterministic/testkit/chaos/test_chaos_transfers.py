@@ -1,0 +1,27 @@
+"""A transfer of the chaos workload takes effect in both places or in neither."""
+
+import pytest
+
+from quorate.testkit.chaos.workloads.transactions.audit import Transfer
+from quorate.testkit.checkers.histories.history import Outcome
+
+
+@pytest.mark.parametrize(
+    ("outcome", "places", "is_right"),
+    [
+        (Outcome.OK, ["bank", "shop"], True),
+        (Outcome.OK, ["bank"], False),
+        (Outcome.OK, [], False),
+        (Outcome.FAILED, [], True),
+        (Outcome.FAILED, ["bank", "shop"], False),
+        (Outcome.UNKNOWN, ["bank", "shop"], True),
+        (Outcome.UNKNOWN, [], True),
+        (Outcome.UNKNOWN, ["shop"], False),
+    ],
+)
+def test_a_transfer_takes_effect_in_both_places_or_in_none_and_as_its_client_was_told(
+    outcome: Outcome, places: list[str], is_right: bool
+) -> None:
+    transfer = Transfer(1, "bank.0", "shop.0", 5, outcome)
+
+    assert is_right == (not transfer.contradiction(places))

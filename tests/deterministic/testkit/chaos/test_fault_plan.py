@@ -1,0 +1,230 @@
+"""Faults carried out: in the plan's order, ended when their node is ready, and those that last to the end left to the healing."""
+
+import asyncio
+from collections.abc import Coroutine, Sequence
+from dataclasses import replace
+from random import Random
+from typing import TypeVar
+
+import pytest
+
+from quorate.errors import Unavailable, Uncertain
+from quorate.testkit.chaos.fault_plan import FaultPlan
+from quorate.testkit.chaos.faults.injection import Injection
+from quorate.testkit.chaos.faults.kinds import Fault
+from quorate.testkit.chaos.faults.vocabulary import parse
+from quorate.testkit.chaos.record import FaultBand
+from quorate.testkit.chaos.schedule import PlannedFault
+from quorate.testkit.engine_simulator.world.schedule import Schedule
+from quorate.testkit.node_simulator.loop import SimulatedLoop
+
+T = TypeVar("T")
+
+
+def in_virtual_time(work: Coroutine[object, object, T]) -> T:
+    loop = SimulatedLoop(Schedule(Random(1)))  # type: ignore[abstract]
+    try:
+        return loop.run_until_complete(work)
+    finally:
+        loop.close()
+
+
+class Fakes:
+    """FaultInjector and observer in one: what was done, in order. Nodes in `silent` are ready when their event is set."""
+
+    def __init__(self) -> None:
+        self.done: list[str] = []
+        self.impossible: set[str] = set()
+        self.uncertain: set[str] = set()
+        self.silent: dict[str, asyncio.Event] = {}
+        self.touches = "processes"
+        self.refused = 0
+        """So many ends fail; who wants to try again has to take the fault over."""
+        self.held: set[str] = set()
+
+    async def begin(self, fault: Fault, *, ttl_s: float, seed: int) -> Injection:
+        if str(fault) in self.impossible:
+            raise Unavailable("nobody leads")
+        self.done.append(f"begin {fault}")
+        if str(fault) in self.uncertain:
+            raise Uncertain("it may have been carried out")
+        words = str(fault).split()
+        links = ("n1>n2",) if words[0] in ("cut", "drop") else ()
+        injection = Injection(f"{seed}", fault, seed, ttl_s, () if links else (words[1],), 0, links)
+        injection.add(self.touches, 1)
+        self.held.add(injection.id)
+        return injection
+
+    async def take_over(self, injection: Injection) -> None:
+        self.held.add(injection.id)
+
+    async def end(self, injection: Injection) -> Injection:
+        self.held.remove(injection.id)
+        if self.refused:
+            self.refused -= 1
+            raise Unavailable("nobody knows the members now")
+        self.done.append(f"end {injection.fault}")
+        return injection
+
+    async def wait_ready(self, name: str, within_s: float) -> None:
+        if name in self.silent:
+            await self.silent[name].wait()
+
+
+def plan(*rows: tuple[str, float, float], drawn: bool = False) -> list[PlannedFault]:
+    return [PlannedFault(number, text, parse(text), at_s, for_s, number, drawn) for number, (text, at_s, for_s) in enumerate(rows, 1)]
+
+
+@pytest.fixture
+def fakes() -> Fakes:
+    return Fakes()
+
+
+def strikes(fakes: Fakes) -> FaultPlan:
+    return FaultPlan(fakes, fakes, ("n1", "n2", "n3"), lambda: float(len(fakes.done)), lambda words: None)
+
+
+def carried_out(fakes: Fakes, planned: Sequence[PlannedFault], duration_s: float) -> FaultPlan:
+    made = strikes(fakes)
+    in_virtual_time(made.carry_out(planned, duration_s))
+    return made
+
+
+def test_faults_begin_and_end_in_the_order_of_the_plan_and_the_last_is_left_to_the_healing(fakes: Fakes) -> None:
+    made = carried_out(fakes, plan(("kill n1", 0, 1), ("kill n2", 2, 1), ("kill n3", 4, 2)), 6)
+
+    assert ["begin kill n1", "end kill n1", "begin kill n2", "end kill n2", "begin kill n3"] == fakes.done
+    assert ["1", "2"] == [band.id for band in made.bands]
+
+    made.close()
+
+    assert ["1", "2", "3"] == [band.id for band in made.bands]
+    assert FaultBand("1", "kill", "kill n1", ("n1",), (), 0.0, 2.0, {"processes": 1}) == made.bands[0]
+
+
+def test_a_fault_waits_for_those_before_it_until_their_nodes_are_ready_again(fakes: Fakes) -> None:
+    """1. n1 is down from 0 to 1 s. 2. It is not ready. 3. n2 is to be killed at 2 s, and is not. 4. n1 is ready at 5 s; n2 is killed."""
+
+    async def slowly() -> tuple[FaultPlan, list[str]]:
+        fakes.silent["n1"] = asyncio.Event()
+        made = strikes(fakes)
+        carrying = asyncio.ensure_future(made.carry_out(plan(("kill n1", 0, 1), ("kill n2", 2, 1)), 60))
+        await asyncio.sleep(5)
+        before = list(fakes.done)
+        assert () == made.bands, "n1 is not ready yet"
+        fakes.silent["n1"].set()
+        await carrying
+        return made, before
+
+    made, before = in_virtual_time(slowly())
+
+    assert ["begin kill n1", "end kill n1"] == before
+    assert ["begin kill n2", "end kill n2"] == fakes.done[2:]
+    assert ["1", "2"] == [band.id for band in made.bands]
+
+
+def test_what_repeats_a_step_is_left_out_at_the_end_of_the_plan_and_told_and_a_step_is_done_late(fakes: Fakes) -> None:
+    """1. n1 is ready again at 10 s, when the plan was over for 4 s. 2. n2 is killed now; that n1 was to be killed again is told."""
+
+    async def slowly() -> FaultPlan:
+        fakes.silent["n1"] = asyncio.Event()
+        made = strikes(fakes)
+        asyncio.get_running_loop().call_later(10, fakes.silent["n1"].set)
+        first, second, again = plan(("kill n1", 0, 1), ("kill n2", 2, 1), ("kill n1", 4, 1))
+        await made.carry_out([first, second, replace(again, repeats=True)], 6)
+        return made
+
+    made = in_virtual_time(slowly())
+
+    assert ["begin kill n1", "end kill n1", "begin kill n2", "end kill n2"] == fakes.done
+    assert ["`kill n1` was planned for 4 s, and earlier faults took until the end."] == made.left_out
+    assert [] == made.troubles
+
+
+def test_the_last_fault_is_never_left_out_however_long_it_has_waited(fakes: Fakes) -> None:
+    """Found by a run on a busy machine: the third of four kills was begun too late for the last, and the load stopped in peace. Here n1 is
+    ready at 10 s, when the plan had been over for 4 s."""
+
+    async def slowly() -> tuple[FaultPlan, float]:
+        loop = asyncio.get_running_loop()
+        fakes.silent["n1"] = asyncio.Event()
+        loop.call_later(10, fakes.silent["n1"].set)
+        made, began_s = strikes(fakes), loop.time()
+        first, second, third = plan(("kill n1", 0, 1), ("kill n2", 2, 1), ("kill n3", 4, 2))
+        await made.carry_out([first, replace(second, repeats=True), replace(third, repeats=True)], 6)
+        return made, loop.time() - began_s
+
+    made, took_s = in_virtual_time(slowly())
+
+    assert ["begin kill n1", "end kill n1", "begin kill n3"] == fakes.done
+    assert 12 == round(took_s, 3)
+    assert ["1"] == [band.id for band in made.bands], "the healing ends it"
+
+
+def test_a_fault_whose_end_is_refused_lasts_until_it_is_not(fakes: Fakes) -> None:
+    """Found by a run in which the leader was killed beside a node with a damaged disk: nobody could replace it then, nor did later."""
+    fakes.refused = 3
+    made = carried_out(fakes, plan(("flip-bit n1", 0, 1), ("kill n2", 2, 1), ("kill n3", 5, 1)), 6)
+
+    assert ["begin flip-bit n1", "end flip-bit n1", "begin kill n2", "end kill n2", "begin kill n3"] == fakes.done
+    assert [] == made.troubles
+
+
+def test_a_fault_that_cannot_be_ended_is_told(fakes: Fakes) -> None:
+    fakes.refused = 1_000
+    made = carried_out(fakes, plan(("flip-bit n1", 0, 1), ("kill n3", 5, 1)), 6)
+
+    assert ["`flip-bit n1` could not be ended: nobody knows the members now."] == made.troubles
+
+
+def test_faults_that_overlap_in_the_plan_do_not_wait(fakes: Fakes) -> None:
+    carried_out(fakes, plan(("kill n1", 0, 2), ("cut --link n1>n2", 1, 2)), 5)
+
+    assert ["begin kill n1", "begin cut --link n1>n2"] == fakes.done[:2]
+
+
+def test_links_make_no_node_of_a_band_faulty(fakes: Fakes) -> None:
+    made = carried_out(fakes, plan(("cut --link n1>n2", 0, 1)), 2)
+
+    assert [((), ("n1>n2",))] == [(band.nodes, band.links) for band in made.bands]
+
+
+def test_the_bands_on_whose_links_nothing_got_through_are_known(fakes: Fakes) -> None:
+    made = carried_out(fakes, plan(("cut --link n1>n2", 0, 1), ("drop 10%", 2, 1), ("kill n1", 4, 1)), 6)
+
+    assert {"1"} == made.severing
+
+
+def test_a_mix_of_which_one_part_did_nothing_is_known(fakes: Fakes) -> None:
+    fakes.touches = "frames delayed"
+    made = carried_out(fakes, plan(("delay 5ms + drop 1%", 0, 1), ("delay 5ms", 2, 1), ("drop 1%", 4, 1)), 6)
+    made.close()
+
+    assert {"1"} == made.idle
+
+
+def test_what_the_scenario_says_must_be_possible_and_what_the_seed_draws_need_not(fakes: Fakes) -> None:
+    fakes.impossible = {"kill n1"}
+    told = carried_out(fakes, plan(("kill n1", 0, 1)), 2)
+    drawn = carried_out(fakes, plan(("kill n1", 0, 1), drawn=True), 2)
+
+    assert (["`kill n1` could not begin: nobody leads."], []) == (told.troubles, told.left_out)
+    assert ([], ["`kill n1` could not begin: nobody leads."]) == (drawn.troubles, drawn.left_out)
+    assert () == told.bands + drawn.bands
+
+
+def test_while_a_fault_may_have_been_done_that_could_not_begin_nobody_counts_as_sound(fakes: Fakes) -> None:
+    """Found by a run in which a follower was taken out just when the leader died: the change was in the log, the two that were left could
+    not elect without the dead one, and the service was called too slow."""
+    fakes.uncertain = {"remove n1"}
+    made = carried_out(fakes, plan(("remove n1", 0, 1), drawn=True), 2)
+    text = "remove n1, which failed half-way"
+
+    assert (FaultBand("1", "remove", text, ("n1", "n2", "n3"), (), 0.0, 1.0, {"attempts": 1}),) == made.bands
+    assert {"1"} == made.drawn
+
+
+def test_the_bands_that_the_seed_drew_are_known(fakes: Fakes) -> None:
+    made = carried_out(fakes, plan(("kill n1", 0, 1), drawn=True), 2)
+
+    assert ({"1"}, ["1"]) == (made.drawn, [band.id for band in made.bands])

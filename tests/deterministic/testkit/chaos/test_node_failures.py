@@ -1,0 +1,65 @@
+"""A node that stopped by itself: which faults explain it, and when."""
+
+import pytest
+
+from quorate.cluster.local.endings import Ending
+from quorate.testkit.chaos.checks.node_failures import SIGHT_NS, explained
+from quorate.testkit.chaos.faults.injection import Injection
+from quorate.testkit.chaos.faults.vocabulary import parse
+
+S = 1_000_000_000
+
+
+def ending(at_s: float) -> Ending:
+    return Ending("n1", round(at_s * S), "its process ended", ())
+
+
+def fault(text: str, *nodes: str) -> Injection:
+    """From 10 s to 20 s."""
+    made = Injection("1", parse(text), 0, 30, nodes or ("n1",), 10 * S)
+    made.ended_ns = 20 * S
+    return made
+
+
+@pytest.mark.parametrize(
+    ("text", "at_s", "expected"),
+    [
+        ("full-disk n1", 9, False),
+        ("full-disk n1", 10, True),
+        ("fail-disk n1", 20 + SIGHT_NS / S, True),
+        ("fail-disk n1", 22, False),
+        ("flip-bit n1", 12, True),
+        ("flip-bit n1", 99, True),
+        ("lying-disk n1", 99, True),
+        ("lying-disk n1", 9, False),
+        ("kill n1", 12, False),
+        ("kill n1 --torn-tail", 20, False),
+        ("stop n1", 12, False),
+        ("wipe-disk n1", 12, False),
+        ("slow-disk n1 5ms", 12, False),
+        ("pause n1", 12, False),
+        ("clock n1 +5s", 12, False),
+        ("corrupt 10%", 12, False),
+    ],
+)
+def test_only_a_disk_that_broke_its_promises_explains_an_end(text: str, at_s: float, expected: bool) -> None:
+    assert (text if expected else "") == explained(ending(at_s), [fault(text)])
+
+
+def test_a_node_whose_address_another_program_took_is_no_bug() -> None:
+    words = 'n1 error cannot run reason="http.listen = 127.0.0.1:26816: error while attempting to bind: address already in use; stop ..."'
+    ended = Ending("n1", 12 * S, "its process ended", ("n1 info starting", words))
+
+    assert "another program, which listens at its address now" == explained(ended, [fault("kill n1")])
+
+
+def test_the_disk_of_another_node_explains_nothing() -> None:
+    assert "" == explained(ending(12), [fault("full-disk n2", "n2")])
+
+
+def test_a_fault_that_lasts_explains_and_so_does_one_that_began_only_half() -> None:
+    """On a node that stopped within the call that filled its disk, `began_ns` is later than the end."""
+    lasting = fault("full-disk n1")
+    lasting.ended_ns, lasting.began_ns = None, 13 * S
+
+    assert "full-disk n1" == explained(ending(12), [lasting]) == explained(ending(99), [lasting])

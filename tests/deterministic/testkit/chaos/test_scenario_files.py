@@ -1,0 +1,167 @@
+"""Scenario files: what they say, and what they are told when they say it wrongly."""
+
+from pathlib import Path
+
+import pytest
+
+from quorate.testkit.chaos import scenario_files
+from quorate.testkit.chaos.faults.kinds import Isolate, Kill
+from quorate.testkit.chaos.scenario import Expectations, Load
+from quorate.testkit.chaos.yaml_tree import BadScenario
+
+GOOD = """\
+name: mine
+doc: >
+  What it
+  shows.
+engine: zab
+cluster:
+  nodes: 5
+  settings: {timing: {election_timeout_ms: 500}}
+duration: 1m
+load: {rate: 300, hot: 50%, timeout: 500ms, exactly_once: false}
+schedule:
+  - {at: 2s, for: 1.5s, fault: kill leader}
+  - {after: 500ms, fault: isolate n5}
+random:
+  faults: [pause random, drop 10%]
+  every: 2s
+  for: 1s..3s
+  together: 1
+expect: {recover_within: 20, converge_within: 1m, snapshots: true, control: true}
+"""
+
+
+def test_a_scenario_says_what_its_file_says() -> None:
+    made = scenario_files.from_text(GOOD, "mine.yaml")
+
+    assert ("mine", "What it shows.", "zab", 5, 60.0) == (made.name, made.doc, made.engine, made.nodes, made.duration_s)
+    assert {"timing": {"election_timeout_ms": 500}} == made.settings
+    assert Load(rate=300, hot=0.5, timeout_s=0.5, exactly_once=False) == made.load
+    assert [(Kill(("leader",)), 2.0, 1.5), (Isolate("n5"), None, 3.0)] == [(step.fault, step.at_s, step.for_s) for step in made.schedule]
+    assert made.random is not None
+    assert ((2.0, 2.0), (1.0, 3.0), 1) == (made.random.every_s, made.random.for_s, made.random.together)
+    assert Expectations(20, 60.0, snapshots=True, control=True) == made.expect
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "complaint"),
+    [
+        (
+            "fault: kill leader",
+            "fault: murder leader",
+            r"mine\.yaml:12: schedule\[0\]\.fault: no fault 'murder'; there are partition, isolate",
+        ),
+        (
+            "fault: isolate n5",
+            "fault: isolate n6",
+            r"mine\.yaml:13: schedule\[1\]\.fault: isolate: no node 'n6'; there are n1, n2",
+        ),
+        ("for: 1.5s", "for: 1.5 parsecs", r"mine\.yaml:12: schedule\[0\]\.for: a duration: 250us, 50ms"),
+        ("for: 1.5s", "fro: 1.5s", r"mine\.yaml:12: schedule\[0\]\.fro: no such field; accepted: fault, at, after, every, for"),
+        ("at: 2s", "at: 2s, every: 3s", r"mine\.yaml:12: schedule\[0\]: one of at, after and every says when; given: at, every"),
+        ("at: 2s", "after: 2s", r"mine\.yaml:12: schedule\[0\]\.after: the first step has no step above it"),
+        ("at: 2s", "every: 1s", r"mine\.yaml:12: schedule\[0\]\.every: a new one would begin before the last has ended"),
+        ("at: 2s", "at: 1m", r"mine\.yaml:12: schedule\[0\]: ends 61\.5s after the faults began, later than duration, 60s"),
+        ("fault: isolate n5", "for: 1m, fault: isolate n5", r"mine\.yaml:13: schedule\[1\]: ends 64s after the faults began"),
+        ("at: 2s", "every: 2s", r"mine\.yaml:13: schedule\[1\]: never reached: the step above it, with every, goes on to the end"),
+        ("for: 1s..3s", "for: 1s..61s", r"mine\.yaml:17: random\.for: a fault of 61s has no room in duration, 60s"),
+        (", fault: kill leader", "", r"mine\.yaml:12: schedule\[0\]: fault is missing"),
+        ("drop 10%", "drop 110%", r"mine\.yaml:15: random\.faults\[1\]: .*share: a share: 10% or 0\.1"),
+        ("for: 1s..3s", "for: 3s..1s", r"mine\.yaml:17: random\.for: from the shorter to the longer, not '3s\.\.1s'"),
+        ("nodes: 5", "nodes: 0", r"mine\.yaml:7: cluster\.nodes: a number from 1 to 7, not '0'"),
+        ("nodes: 5", "nodes: many", r"mine\.yaml:7: cluster\.nodes: a number from 1 to 7, not 'many'"),
+        ("nodes: 5", "nodes: [5]", r"mine\.yaml:7: cluster\.nodes: a number from 1 to 7, not a list"),
+        (
+            "election_timeout_ms: 500",
+            "election_ms: 500",
+            r"mine\.yaml:8: cluster\.settings: .*timing\.election_ms: no such setting; accepted",
+        ),
+        ("election_timeout_ms: 500", "election_timeout_ms: 5", r"mine\.yaml:8: cluster\.settings: .*greater than or equal to 100"),
+        ("engine: zab", "engine: rafft", r"mine\.yaml:5: engine: one of raft, zab, .*not 'rafft'"),
+        ("hot: 50%", "hot: 0", r"mine\.yaml:10: load\.hot: a share"),
+        ("rate: 300", "rate: 0.5", r"mine\.yaml:10: load\.rate: a number from 1"),
+        ("exactly_once: false", "exactly_once: maybe", r"mine\.yaml:10: load\.exactly_once: true or false, not 'maybe'"),
+        ("snapshots: true", "snapshots: 2", r"mine\.yaml:19: expect\.snapshots: true or false, not '2'"),
+        ("duration: 1m", "duration: 1m\nduration: 2m", r"mine\.yaml:10: duration: given twice"),
+        ("name: mine\n", "", r"mine\.yaml:1: name is missing; accepted: name, doc"),
+        ("engine: zab", "engine: [zab", r"mine\.yaml:6: not valid YAML"),
+        ("engine: zab", "engine: &a zab\nload: *a", r"mine\.yaml:6: \*a: aliases are not accepted"),
+        ("schedule:", "schedule: nothing\nrest:", r"mine\.yaml:12: rest: no such field"),
+        ("faults: [pause random, drop 10%]", "faults: nothing", r"mine\.yaml:15: random\.faults: a list is needed here"),
+    ],
+)
+def test_a_mistake_is_told_with_its_line_its_field_and_what_is_accepted(old: str, new: str, complaint: str) -> None:
+    assert old in GOOD
+
+    with pytest.raises(BadScenario, match=complaint):
+        scenario_files.from_text(GOOD.replace(old, new, 1), "mine.yaml")
+
+
+@pytest.mark.parametrize(
+    ("fault", "complaint"),
+    [
+        ("kill client", "kill: no node 'client'; there are n1, n2, n3"),
+        ("isolate client", "isolate: no node 'client'"),
+        ("isolate follower", "isolate: 'follower' means n2, n3 here, but one node is needed"),
+        ("ring", "ring: this shape takes no link of a cluster of this size; a ring, for instance, needs four nodes"),
+        ("partition n1,leader / n2,n1", "partition: n1 is in two groups"),
+        ("drop 10% --only Appendd", "drop: only: no message type 'Appendd'; known: "),
+        ("corrupt 1% --link client>n1", "corrupt: client>n1: client frames have no checksum"),
+        ("duplicate 1% --link n1>client", "duplicate: n1>client is a stream, which neither doubles nor reorders"),
+        ("flapping 1us", "flapping: shape.flapping.half_period_ms: Input should be greater than or equal to 1"),
+    ],
+)
+def test_a_fault_that_no_such_cluster_can_have_is_refused_before_one_starts(fault: str, complaint: str) -> None:
+    """Such a fault began a cluster first; and where the seed drew it, it was skipped each time, and the run passed."""
+    head = "name: x\ndoc: y.\n"
+    for text in (f"{head}schedule: [{{at: 0s, fault: '{fault}'}}]", f"{head}random: {{faults: ['{fault}']}}"):
+        with pytest.raises(BadScenario) as caught:
+            scenario_files.from_text(text, "x.yaml")
+        assert complaint in str(caught.value)
+
+
+@pytest.mark.parametrize("fault", ["corrupt 1% --part forged", "delay 1ms + corrupt 1% --part forged"])
+def test_forged_frames_are_for_runs_that_must_fail(fault: str) -> None:
+    head = "name: x\ndoc: y.\n"
+    for text in (f"{head}schedule: [{{at: 0s, fault: '{fault}'}}]\n", f"{head}random: {{faults: ['{fault}']}}\n"):
+        with pytest.raises(BadScenario, match=r"x\.yaml:1: forged frames are those of a malicious node.*control: true"):
+            scenario_files.from_text(text, "x.yaml")
+        assert scenario_files.from_text(f"{text}expect: {{control: true}}\n", "x.yaml").expect.control
+
+
+@pytest.mark.parametrize("text", ["", "just words", "- a\n- b", "name: x\ndoc: y", "\x00", "[" * 2_000, "a: 1\n---\nb: 2"])
+def test_what_is_no_scenario_is_refused_with_the_file(text: str) -> None:
+    with pytest.raises(BadScenario, match=r"^mine\.yaml"):
+        scenario_files.from_text(text, "mine.yaml")
+
+
+def test_a_name_that_there_is_not_lists_those_that_there_are() -> None:
+    with pytest.raises(BadScenario, match=r"no scenario 'nothing'.*leader-kill-loop"):
+        scenario_files.find("nothing")
+    with pytest.raises(BadScenario, match=r"cannot read .*none\.yaml"):
+        scenario_files.find("./none.yaml")
+
+
+def test_a_file_is_read_where_it_is(tmp_path: Path) -> None:
+    path = tmp_path / "mine.yaml"
+    path.write_text(GOOD)
+
+    assert "mine" == scenario_files.find(str(path)).name
+
+
+@pytest.mark.parametrize("name", scenario_files.names())
+def test_every_scenario_of_the_package_is_sound_and_has_its_files_name(name: str) -> None:
+    made = scenario_files.named(name)
+
+    assert name == made.name
+    assert made.expect.control == name.startswith("control-")
+    assert made.doc.endswith(".")
+
+
+def test_the_scenarios_that_were_promised_are_there() -> None:
+    promised = """leader-kill-loop rolling-pause minority-partition majority-partition one-way bridge majorities-ring flapping
+    jitter-and-reorder drop-and-duplicate corrupt-frames slow-disk full-disk clock-jumps membership-churn snapshot-catch-up
+    all-crash-restart everything control-lying-disks control-no-sessions control-log-shipping"""
+
+    assert set() == set(promised.split()) - set(scenario_files.names())

@@ -1,0 +1,210 @@
+"""End to end: the whole runtime under seeded faults gives histories that the checkers accept; without a safeguard it does not.
+
+Every seed is an ordinary run: no schedule is written for any of them. A failing one prints the command that replays it.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from random import Random
+from typing import Any
+
+import pytest
+
+from quorate.cluster.client.client import Client
+from quorate.cluster.config.settings import EngineName, NodeConfig
+from quorate.cluster.kv.commands import PutResult, Text
+from quorate.cluster.node.engines import options_of
+from quorate.cluster.node.environment import MakeCore
+from quorate.cluster.replicated_log import Consistency
+from quorate.errors import Uncertain
+from quorate.protocols.core import Configuration, Core, Recovered
+from quorate.protocols.raft import Rules
+from quorate.testkit.checkers.checks import check
+from quorate.testkit.checkers.histories.history import History
+from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
+from quorate.testkit.engine_simulator.ablations.raft_rules import AcksBeforeSync, CountsItselfBeforeSync, raft_without
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.node_simulator.run import Result, run
+from quorate.testkit.node_simulator.settings import CONSENSUS, FAULTS, RunSettings, swarm
+from quorate.testkit.node_simulator.workload import MODEL, ClientBehavior
+
+SEEDS = 4
+SEEDS_OF_CAMPAIGN = 12
+"""With --all: so many reach every fault and every branch of recovery."""
+SEEDS_OF_OTHERS = (0, pytest.param(1, marks=pytest.mark.full), pytest.param(2, marks=pytest.mark.full))
+"""For each engine but Raft, on which the runtime itself is tested."""
+ABLATIONS = {AcksBeforeSync: 2, CountsItselfBeforeSync: 7}
+"""Each with a seed of `power_cuts` whose history was rejected when this was written."""
+ABLATED_SEEDS_MAX = 25
+"""About one run in four breaks without a safeguard: so many runs miss it once in a thousand times."""
+
+
+def judged(history: History) -> Verdict:
+    """However long it takes: a busy machine must not change the verdict."""
+    return check(history, MODEL, Budget(seconds=inf))
+
+
+def power_cuts() -> RunSettings:
+    """Slow disks, and a room that loses its power again and again: what was acknowledged before its sync is gone."""
+    return RunSettings(
+        fsync_ns=20 * MILLISECOND,
+        workers=4,
+        keys=2,
+        value_bytes=2_000,
+        think_ns=5 * MILLISECOND,
+        read_share=0.3,
+        faults_ns=6 * SECOND,
+        fault_ns=400 * MILLISECOND,
+        weights={"crash_all": 3, "crash_within": 3, "isolate_leader": 1},
+        repair_ns=150 * MILLISECOND,
+    )
+
+
+def lost_leaders() -> RunSettings:
+    """Leaders go in the middle of requests, so that many have an uncertain end."""
+    return RunSettings(
+        keys=1,
+        think_ns=10 * MILLISECOND,
+        timeout_ms=500,
+        read_share=0.5,
+        faults_ns=4 * SECOND,
+        fault_ns=300 * MILLISECOND,
+        weights={"crash": 3, "isolate_leader": 3, "transfer": 2},
+        repair_ns=150 * MILLISECOND,
+    )
+
+
+@pytest.fixture(scope="module")
+def results(request: pytest.FixtureRequest) -> list[Result]:
+    return [run(seed, check=judged) for seed in range(SEEDS_OF_CAMPAIGN if request.config.getoption("--all") else SEEDS)]
+
+
+def test_histories_of_the_runtime_are_accepted(results: list[Result]) -> None:
+    assert [] == [(result.violation, result.replay) for result in results if result.violation]
+    assert {Answer.VALID} == {result.verdict.answer for result in results if result.verdict is not None}
+
+
+@pytest.mark.full
+def test_the_runs_reach_what_they_are_for(results: list[Result]) -> None:
+    """Not one seed has to, but all together: every fault, recovery in all its branches, uncertain outcomes."""
+    faults, events, operations = Counter[str](), Counter[str](), Counter[str]()
+    for result in results:
+        faults.update(result.faults)
+        events.update(result.events)
+        operations.update(result.operations)
+
+    assert set(FAULTS) - {"ring"} <= set(faults), "all but the one that needs five nodes"
+    for event in (
+        "became leader",
+        "stepped down",
+        "quorum lost",
+        "truncated",
+        "snapshot taken",
+        "compacted",
+        "snapshot installed",
+        "snapshot restored",
+        "replica stopped",
+        "transfer done",
+        "transfer failed",
+    ):
+        assert events[event], event
+    for operation in (
+        "get ok",
+        "get fail",
+        "put ok",
+        "put info",
+        "put fail",
+        "delete ok",
+        "cas ok",
+        "txn ok",
+        "range ok",
+        "lease ok",
+        "snapshot ok",
+    ):
+        assert operations[operation], operation
+    assert sum(result.lives for result in results) > 2 * sum(result.settings.nodes for result in results)
+
+
+@pytest.mark.parametrize("seed", SEEDS_OF_OTHERS)
+@pytest.mark.parametrize("engine", [engine for engine in CONSENSUS if engine != "raft"])
+def test_the_runtime_keeps_its_word_on_every_engine(engine: EngineName, seed: int) -> None:
+    result = run(seed, swarm(seed, engine), check=judged)
+
+    assert "" == result.violation, result.replay
+    assert result.verdict is not None and Answer.VALID is result.verdict.answer
+    assert f"--engine {engine} " in result.replay
+
+
+@pytest.mark.full
+def test_what_is_whole_passes_the_settings_that_ablations_fail_in() -> None:
+    """The control: otherwise the rejections below would say nothing."""
+    cut = [run(seed, power_cuts(), check=judged) for seed in ABLATIONS.values()]
+    led = run(0, lost_leaders(), check=judged)
+
+    assert [""] * 3 == [result.violation for result in (*cut, led)]
+
+
+@pytest.mark.full
+def test_the_real_log_recovers_from_a_write_that_a_power_cut_has_torn() -> None:
+    """Which seed tears a write changes with every timer of a node, so the test searches for one."""
+    for seed in range(20):
+        result = run(seed, power_cuts(), check=judged)
+        assert "" == result.violation, result.replay
+        if any("torn tail cut" in event for event in result.events):
+            return
+    pytest.fail("no seed has torn a write")
+
+
+class Repeats(Client):
+    """Without a session it puts again what had an uncertain end, as if that could do no harm."""
+
+    def __init__(self, client: Client) -> None:
+        self.__dict__ = client.__dict__
+
+    async def put(self, key: Text, value: Text, **options: Any) -> PutResult:
+        for _ in range(20):
+            with suppress(Uncertain):
+                return await super().put(key, value, **options)
+        raise Uncertain("never answered")
+
+
+def without(rules: type[Rules]) -> MakeCore:
+    """Raft but for one rule, in the real runtime."""
+    factory = raft_without(rules).factory
+
+    def make(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered) -> Core:
+        options = options_of(config)
+        return factory(config.node, initial, options, rng, incarnation, recovered.promise, recovered.snapshot, recovered.entries)
+
+    return make
+
+
+def rejected(one_run: Callable[[int], Result], first: int = 0) -> bool:
+    """Whether a seed's history is rejected. `first`: one that was when this was written; the search goes on from there."""
+    for seed in range(first, first + ABLATED_SEEDS_MAX):
+        verdict = one_run(seed).verdict
+        if verdict is not None and verdict.answer is Answer.INVALID:
+            return True
+    return False
+
+
+@pytest.mark.parametrize(("rules", "first"), ABLATIONS.items())
+def test_an_acknowledgement_before_the_sync_is_found_in_the_history(rules: type[Rules], first: int) -> None:
+    assert rejected(lambda seed: run(seed, power_cuts(), check=judged, core=without(rules)), first)
+
+
+def test_a_read_without_a_barrier_is_found_in_the_history() -> None:
+    assert rejected(lambda seed: run(seed, lost_leaders(), check=judged, behavior=ClientBehavior(consistency=Consistency.LOCAL)))
+
+
+@pytest.mark.full
+def test_a_write_repeated_without_a_session_is_found_in_the_history() -> None:
+    assert rejected(lambda seed: run(seed, lost_leaders(), check=judged, behavior=ClientBehavior(client=Repeats, exactly_once=False)))
+
+
+def test_one_node_alone_is_a_cluster() -> None:
+    settings = RunSettings(nodes=1, fault_ns=300 * MILLISECOND, weights={"crash": 1, "crash_within": 1, "pause": 1}, faults_ns=5 * SECOND)
+
+    assert "" == run(3, settings, check=judged).violation

@@ -1,0 +1,19 @@
+"""Databases that share an engine install their SQLAlchemy listeners once, so that no statement is recorded twice."""
+
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from quorate.transactions.at.database import AutomaticDatabase
+
+
+def test_a_second_database_on_an_engine_adds_no_listener() -> None:
+    engine = create_async_engine("sqlite+aiosqlite://")
+    of_dialect, of_engine = engine.sync_engine.dialect.dispatch, engine.sync_engine.dispatch
+
+    def listener_counts() -> list[int]:
+        return [len(listeners) for listeners in (of_dialect.do_execute, of_engine.before_cursor_execute, of_engine.begin)]
+
+    AutomaticDatabase("first", engine)
+    after_first = listener_counts()
+    AutomaticDatabase("second", engine)
+
+    assert [1, 1, 2] == after_first == listener_counts()

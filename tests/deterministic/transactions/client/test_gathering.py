@@ -1,0 +1,103 @@
+"""What transactions do at the same time: commands that wait for each other, and branches that vote together."""
+
+import asyncio
+
+import pytest
+
+from quorate.transactions.client.gathering import OPEN_MIN, TURNS, WAIT_S_MAX, Gathering
+from quorate.transactions.client.participation import together
+
+
+async def leaving_turns(monkeypatch: pytest.MonkeyPatch, *, open_count: int, turn_s: float) -> list[int]:
+    """Of three commands that come in three turns running."""
+    gathering, turn = Gathering(), 0
+    gathering.open_count = open_count
+
+    async def command() -> int:
+        await gathering.wait()
+        return turn
+
+    commands = []
+    with monkeypatch.context() as patched:
+        patched.setattr(asyncio.get_running_loop(), "time", lambda: turn * turn_s)
+        for turn in range(2 * TURNS):
+            if turn < 3:
+                commands.append(asyncio.create_task(command()))
+            await asyncio.sleep(0)
+    return [each.result() for each in commands]
+
+
+async def test_commands_of_few_transactions_leave_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert [0, 1, 2] == await leaving_turns(monkeypatch, open_count=OPEN_MIN - 1, turn_s=0)
+
+
+async def test_commands_of_many_transactions_leave_in_one_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert [TURNS + 1] * 3 == await leaving_turns(monkeypatch, open_count=OPEN_MIN, turn_s=0)
+
+
+async def test_long_turns_end_the_wait_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert 2 == (await leaving_turns(monkeypatch, open_count=OPEN_MIN, turn_s=WAIT_S_MAX))[0]
+
+
+async def test_a_decision_takes_along_what_waits() -> None:
+    gathering = Gathering()
+    gathering.open_count = OPEN_MIN
+    waiting = asyncio.create_task(gathering.wait())
+    await asyncio.sleep(0)
+    gathering.end()
+    await asyncio.sleep(0)
+
+    assert waiting.done()
+
+
+async def test_the_first_error_is_raised_once_all_have_ended() -> None:
+    ended = []
+
+    async def fail(name: str) -> None:
+        await asyncio.sleep(0)
+        ended.append(name)
+        raise ValueError(name)
+
+    with pytest.raises(ValueError, match="first"):
+        await together([fail("first"), fail("second")])
+    assert {"first", "second"} == set(ended)
+
+
+async def test_a_cancellation_reaches_all_and_goes_before_their_errors() -> None:
+    all_began = asyncio.Barrier(3)
+    cancelled = []
+
+    async def fail() -> None:
+        raise ValueError
+
+    async def wait(name: str) -> None:
+        try:
+            await all_began.wait()
+            await asyncio.Event().wait()
+        finally:
+            cancelled.append(name)
+
+    task = asyncio.create_task(together([fail(), wait("second"), wait("third")]))
+    await all_began.wait()
+    task.cancel()
+    await asyncio.wait([task], timeout=5)
+
+    assert task.cancelled()
+    assert {"second", "third"} == set(cancelled)
+
+
+@pytest.mark.parametrize("error", [None, OSError])
+async def test_a_cancellation_reaches_all_also_if_the_first_hides_it(error: type[Exception] | None) -> None:
+    async def hide() -> None:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            if error is not None:
+                raise error from None
+
+    task = asyncio.create_task(together([hide(), asyncio.Event().wait()]))
+    await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task], timeout=5)
+
+    assert task.cancelled()

@@ -1,0 +1,194 @@
+"""Transactions over keys of several groups: what a block sees, and what others see of it. Real nodes in virtual time."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from random import Random
+from typing import TypeVar
+
+import pytest
+
+from quorate.cluster.client import Client
+from quorate.cluster.kv.commands import KeyChanged
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
+from quorate.testkit.node_simulator.settings import RunSettings
+from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.coordinator.service import GROUP
+from quorate.transactions.errors import NoTransaction, Outcome, RolledBack
+
+T = TypeVar("T")
+
+
+class Program:
+    """A process with a Coordinator and the keys of two groups."""
+
+    def __init__(self, cluster: SimulatedCluster, name: str) -> None:
+        self.cluster = cluster
+        self.client: Client
+        self.client, self.process = cluster.client(name)
+        rng = Random(name)
+        self.tx = Coordinator(self.client, make_id=lambda size: rng.randbytes(size).hex())
+        self.orders, self.stock = self.tx.keys("g1"), self.tx.keys("g2")
+
+    def run(self, work: Callable[["Program"], Awaitable[T]]) -> T:
+        async def entered() -> T:
+            async with self.tx:
+                return await work(self)
+
+        task = self.process.spawn(entered())
+        assert self.cluster.run_until(task.done, 60 * SECOND), "it has no end"
+        return task.result()
+
+
+def all_led(cluster: SimulatedCluster) -> bool:
+    return all(cluster.leader(group) is not None for group in (*cluster.groups, GROUP))
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[SimulatedCluster]:
+    with quiet_cluster(1, RunSettings(groups=2)) as cluster:
+        assert cluster.run_until(lambda: all_led(cluster), 10 * SECOND)
+        yield cluster
+
+
+@pytest.fixture
+def program(cluster: SimulatedCluster, request: pytest.FixtureRequest) -> Program:
+    return Program(cluster, request.node.name)
+
+
+def test_all_groups_are_written_or_none(program: Program) -> None:
+    async def work(program: Program) -> None:
+        async with program.tx.begin() as deal:
+            await program.orders.put("all", "1")
+            await program.stock.put("all", "2")
+            assert await program.client.group("g1").get("all") is None
+        assert Outcome.COMMITTED == deal.outcome
+        with pytest.raises(LookupError) as error:
+            async with program.tx.begin():
+                await program.orders.delete("all")
+                await program.stock.put("all", "3")
+                raise LookupError("no such customer")
+        assert "rolled back" in error.value.__notes__[0]
+
+        values = [await program.client.group(group).get("all") for group in ("g1", "g2")]
+        assert ["1", "2"] == [item and item.text for item in values]
+
+    program.run(work)
+
+
+def test_a_block_sees_its_own_writes_and_the_same_each_time(program: Program) -> None:
+    async def work(program: Program) -> None:
+        plain = program.client.group("g1")
+        for number in range(5):
+            await plain.put(f"own/{number}", "old")
+        with pytest.raises(RolledBack) as error:
+            async with program.tx.begin():
+                assert "old" == (await program.orders.get("own/0")).text
+                await plain.put("own/0", "changed by others")
+                assert "old" == (await program.orders.get("own/0")).text, "as before"
+                await program.orders.put("own/0", "mine")
+                assert "mine" == (await program.orders.get("own/0")).text
+                await program.orders.delete("own/1")
+                await program.orders.put("own/9", "mine")
+                assert await program.orders.get("own/1") is None
+                with_mine = await program.orders.range(prefix="own/2", limit=0)
+                assert [b"own/2"] == [item.key for item in with_mine.items]
+        assert isinstance(error.value.__cause__, KeyChanged)
+        assert "begin it again" in str(error.value)
+
+    program.run(work)
+
+
+def test_ranges_have_the_writes_of_the_block_laid_over_them(program: Program) -> None:
+    async def work(program: Program) -> list[object]:
+        plain = program.client.group("g1")
+        for number in range(6):
+            await plain.put(f"range/{number}", "old")
+        found: list[object] = []
+        async with program.tx.begin():
+            orders = program.orders
+            await orders.delete("range/1")
+            await orders.put("range/25", "new")
+            for limit, descending in (2, False), (2, True), (0, False):
+                result = await orders.range(prefix="range/", limit=limit, descending=descending)
+                found.append(([item.key[6:].decode() for item in result.items], result.more))
+            found.append(await orders.delete_range(prefix="range/"))
+            found.append(len((await orders.range(prefix="range/")).items))
+            await orders.put("range/7", "last")
+        found.append([item.key[6:].decode() for item in (await plain.range(prefix="range/")).items])
+        return found
+
+    expected = [(["0", "2"], True), (["5", "4"], True), (["0", "2", "25", "3", "4", "5"], False), 6, 0, ["7"]]
+    assert expected == program.run(work)
+
+
+def test_a_key_that_others_add_to_a_range_that_was_read_refuses_the_commit(program: Program) -> None:
+    async def work(program: Program) -> list[Outcome]:
+        outcomes = []
+        for added in "phantom/5", "phantom/9":
+            deal = program.tx.begin()
+            try:
+                async with deal:
+                    found = await program.orders.range(prefix="phantom/", limit=1)
+                    await program.orders.put(f"phantom/{len(found.items)}", "")
+                    await program.client.group("g1").put(added, "")
+            except RolledBack:
+                pass
+            outcomes.append(deal.outcome)
+            await program.client.group("g1").put("phantom/1", "")
+            await program.client.group("g1").put("phantom/2", "")
+        return outcomes
+
+    assert [Outcome.ROLLED_BACK, Outcome.COMMITTED] == program.run(work), "the second is behind what was read"
+
+
+def test_two_increments_at_once_both_count_or_one_is_refused(program: Program) -> None:
+    async def work(program: Program) -> tuple[int, int]:
+        done = 0
+
+        async def increment() -> None:
+            nonlocal done
+            for _ in range(10):
+                try:
+                    async with program.tx.begin():
+                        for keys in program.orders, program.stock:
+                            item = await keys.get("count")
+                            await keys.put("count", str(int(item.text if item else 0) + 1))
+                    done += 1
+                except RolledBack:
+                    await asyncio.sleep(0.01)
+
+        await asyncio.gather(*(increment() for _ in range(5)))
+        one, two = [await program.client.group(group).get("count") for group in ("g1", "g2")]
+        assert one is not None and two is not None and one.text == two.text
+        return done, int(one.text)
+
+    done, counted = program.run(work)
+    assert done == counted
+    assert done >= 10
+
+
+def test_conditions_and_leases(program: Program) -> None:
+    async def work(program: Program) -> None:
+        plain = program.client.group("g1")
+        async with plain.lease(ttl=10) as lease:
+            async with program.tx.begin():
+                assert await program.orders.compare_and_swap("if/a", expected=None, value="1")
+                assert not await program.orders.compare_and_swap("if/a", expected="2", value="3")
+                await program.orders.put("if/b", "2", lease=lease)
+            item = await plain.get("if/b")
+            assert item is not None and item.lease == lease.id
+            async with program.tx.begin():
+                assert await program.orders.compare_and_swap("if/b", expected=item.mod_revision, value="4")
+                await program.orders.put("if/b", "5", keep_lease=True)
+        assert [b"if/a", b"if/b"] == [item.key for item in (await plain.range(prefix="if/")).items], "a swap takes the key off its lease"
+
+    program.run(work)
+
+
+def test_keys_outside_of_a_transaction_are_refused(program: Program) -> None:
+    async def work(program: Program) -> None:
+        with pytest.raises(NoTransaction):
+            await program.orders.put("x", "1")
+
+    program.run(work)

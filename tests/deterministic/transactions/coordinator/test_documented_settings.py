@@ -1,0 +1,16 @@
+"""The settings in docs/transactions-operation.md are accepted."""
+
+import tomllib
+
+from quorate.transactions.coordinator.settings import TransactionsSettings
+from tests.support.documentation.pages import blocks, page
+
+PAGE = "docs/transactions-operation.md"
+
+
+def test_the_settings_of_the_page_are_accepted() -> None:
+    sections = [tomllib.loads(block.body)["services"]["transactions"] for block in blocks(page(PAGE), "toml")]
+    read = [TransactionsSettings(**section) for section in sections]
+
+    assert [{"stock": "http://10.0.0.8:8080"}, {}] == [settings.services for settings in read]
+    assert [(), ("quorate.example.com",)] == [settings.hosts for settings in read]

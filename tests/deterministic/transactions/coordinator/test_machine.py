@@ -1,0 +1,313 @@
+"""The coordinator's rules, by seed: commands come twice, late and in any order, as a network and impatient clients deliver them.
+
+Each rule is taken out once, and then a seed must find what goes wrong.
+"""
+
+from random import Random
+
+import pytest
+from msgpack import packb, unpackb
+
+from quorate.protocols.core import Entry, Kind
+from quorate.transactions.coordinator.machine import BRANCHES_MAX, CoordinatorMachine, Rules, stamped
+from quorate.transactions.coordinator.outcomes import REMEMBERED_MAX, REMEMBERED_MS
+from quorate.transactions.coordinator.row_locks import KEYS_MAX
+from quorate.transactions.records import Answer, BranchState, Command, Mode, Query, State
+
+NOW_MS = 1_700_000_000_000
+SEEDS = range(300)
+ROWS = [b"r1", b"r2", b"r3"]
+REGISTERED, ALL = 4, 6
+"""Numbers of transactions: those that the log knows from their begin, and with them those that it learns of by their decision."""
+
+
+def gid(number: int, began_ms: int = NOW_MS) -> str:
+    return f"{began_ms:012x}{number:020x}"
+
+
+def branch(name: str) -> tuple[object, ...]:
+    return name, Mode.XA, name, "", b"", b"", "w1", ""
+
+
+def writing_branch(name: str) -> tuple[object, ...]:
+    return name, Mode.AT, "shop", "", b"", b"", "w1", ""
+
+
+class Log:
+    """One replica, and the time that its commands bear."""
+
+    def __init__(self, rules: Rules | None = None) -> None:
+        self.machine = CoordinatorMachine(rules)
+        self.now_ms = NOW_MS
+        self.index = 0
+
+    def write(self, *command: object) -> list[object]:
+        self.index += 1
+        entry = Entry(self.index, 1, self.index, Kind.COMMAND, stamped(self.now_ms, packb(command)))
+        answer: list[object] = unpackb(self.machine.apply(entry))
+        return answer
+
+    def ask(self, *query: object) -> list[object]:
+        answer: list[object] = unpackb(self.machine.query(packb(query)))
+        return answer
+
+
+FIRST_SNAPSHOT = (
+    "9501a263310200019299d9203031386263666535363830303030303030303030303030303030303030303032a27731cf0000018bcfe56800cf0000018bcfe57b"
+    "8802919aa16101a161a0c400c400a27731a000a001cf0000018bcfe56800a099d9203031386263666535363830303030303030303030303030303030303030303033"
+    "a27731cf0000018bcfe56800cf0000018bcfe57b8802919aa16101a161a0c400c400a27731a000a00000a09192d920303138626366653536383030303030303030"
+    "3030303030303030303030303031cf000003179fcad000"
+)
+"""One transaction rolled back, one committed, one undecided."""
+
+
+class World:
+    """Two callers each with their transactions, and a network that repeats what it has delivered."""
+
+    def __init__(self, seed: int, rules: Rules | None = None) -> None:
+        self.rng = Random(seed)
+        self.log = Log(rules)
+        self.delivered: list[tuple[object, ...]] = []
+        self.outcomes: dict[str, State] = {}
+        """What somebody was told."""
+        self.voted: dict[str, set[str]] = {}
+        self.registered: dict[str, set[str]] = {}
+
+    def run(self) -> None:
+        for step in range(60):
+            if self.delivered and self.rng.random() < 0.4:
+                self.deliver(self.rng.choice(self.delivered))
+            else:
+                number = self.rng.randrange(ALL)
+                command = self.new_command(gid(number), f"b{step}") if number < REGISTERED else self.new_short_command(gid(number))
+                self.delivered.append(command)
+                self.deliver(command)
+            self.log.now_ms += self.rng.choice((0, 10, 2_000))
+
+    def new_command(self, gid: str, name: str) -> tuple[object, ...]:
+        open_branches = sorted(self.registered.get(gid, ()))
+        match self.rng.choice(("begin", "register", "lock", "lock", "vote", "commit", "roll back", "finish", "expire")):
+            case "begin":
+                return Command.BEGIN, gid, "w1", 5_000, 2, [branch(name)]
+            case "register":
+                return Command.REGISTER, gid, [branch(name)]
+            case "lock":
+                keys = self.rng.sample(ROWS, self.rng.randrange(1, len(ROWS)))
+                return Command.LOCK, gid, "w1", 5_000, 2, writing_branch(name), keys
+            case "vote" | "commit":
+                votes = open_branches if self.rng.random() < 0.7 else open_branches[1:]
+                return Command.DECIDE, gid, True, votes, [], ""
+            case "roll back":
+                return Command.DECIDE, gid, False, [], [], "no"
+            case "expire":
+                return Command.EXPIRE, [(gid, "")]
+            case _:
+                state = self.outcomes.get(gid, State.COMMITTED)
+                done = BranchState.COMMITTED if state == State.COMMITTED else BranchState.ROLLED_BACK
+                return Command.FINISH, [(gid, each, done, "") for each in open_branches]
+
+    def new_short_command(self, gid: str) -> tuple[object, ...]:
+        """Of a transaction that the log does not know before it is decided."""
+        match self.rng.choice(("commit", "roll back", "expire")):
+            case "commit":
+                return Command.COMMIT, gid, "w1", [branch("b1"), branch("b2")]
+            case "roll back":
+                return Command.DECIDE, gid, False, [], [], "no"
+            case _:
+                return Command.EXPIRE, [(gid, "")]
+
+    def deliver(self, command: tuple[object, ...]) -> None:
+        answer = self.log.write(*command)
+        assert answer[0] != Answer.REFUSED, answer
+        if command[0] in (Command.BEGIN, Command.REGISTER) and answer[0] == Answer.OK:
+            rows = command[-1]
+            assert isinstance(rows, list)
+            self.registered.setdefault(str(command[1]), set()).update(row[0] for row in rows)
+        if command[0] == Command.LOCK and answer[0] == Answer.OK:
+            self.registered.setdefault(str(command[1]), set()).add(str(command[5][0]))
+        if command[0] == Command.DECIDE and command[2] and command[1] not in self.outcomes:
+            votes = command[3]
+            assert isinstance(votes, list)
+            self.voted[str(command[1])] = set(votes)
+        if command[0] == Command.COMMIT:
+            self.voted[str(command[1])] = {"b1", "b2"}
+        if command[0] == Command.DECIDE and answer[0] == Answer.UNKNOWN:
+            self.outcomes[str(command[1])] = State.ROLLED_BACK
+        for number in range(ALL):
+            self.check(gid(number))
+        self.check_locks()
+
+    def check(self, gid: str) -> None:
+        """Whoever asks is told the same for ever, and a commit has the votes of all that may have been done."""
+        answer = self.log.ask(Query.OUTCOME, gid)
+        state = State(int(str(answer[1]))) if answer[0] in (Answer.OK, Answer.CLOSED) else State.ACTIVE
+        told = self.outcomes.get(gid)
+        assert told is None or told == state, f"{gid} was {told!r}, and is {state!r}"
+        if state != State.ACTIVE:
+            self.outcomes[gid] = state
+        if state == State.COMMITTED:
+            missing = self.registered.get(gid, set()) - self.voted[gid]
+            assert not missing, f"{gid} is committed without {missing}"
+
+    def check_locks(self) -> None:
+        """A row is locked by a branch that is known, until that has committed or been undone."""
+        for holder, name in self.log.machine.locks.branches:
+            transaction = self.log.machine.unfinished.get(holder)
+            assert transaction is not None, f"{holder} has ended, and has locks"
+            assert transaction.state != State.COMMITTED, f"{holder} is committed, and has locks"
+            assert any(each.id == name for each in transaction.branches), f"{holder} has locks of {name}, which is not registered"
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_transaction_has_one_outcome_and_commits_only_with_every_vote(seed: int) -> None:
+    World(seed).run()
+
+
+@pytest.mark.parametrize(
+    "rule", ["decides_once", "counts_votes", "closes", "remembers", "remembers_rollbacks", "locks_all_or_none", "frees_rows"]
+)
+def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
+    without = type("Without", (Rules,), {rule: lambda self: False})
+    caught = 0
+    for seed in SEEDS:
+        try:
+            World(seed, without()).run()
+        except AssertionError:
+            caught += 1
+
+    assert caught > 0
+
+
+def test_a_snapshot_holds_everything() -> None:
+    log, restored = Log(), CoordinatorMachine()
+    log.write(Command.IDENTIFY, "c1")
+    for number in range(1_200):
+        log.write(Command.BEGIN, gid(number), "w1", 5_000, 2, [branch("a"), branch("b")])
+        if number % 2:
+            log.write(Command.DECIDE, gid(number), True, ["a", "b"], [], "")
+        if number % 4 == 1:
+            log.write(Command.FINISH, [(gid(number), name, BranchState.COMMITTED, "") for name in "ab"])
+
+    for _ in restored.restore(log.machine.freeze()()):
+        pass
+
+    assert log.machine.unfinished == restored.unfinished
+    assert [log.machine.outcomes.get(gid(number)) for number in range(1_200)] == [
+        restored.outcomes.get(gid(number)) for number in range(1_200)
+    ]
+    assert b"".join(log.machine.freeze()()) == b"".join(restored.freeze()())
+
+
+def test_a_snapshot_of_large_arguments_is_written_in_small_chunks() -> None:
+    log = Log()
+    for number in range(60):
+        log.write(Command.BEGIN, gid(number), "w1", 5_000, 2, [("a", Mode.XA, "a", "", bytes(60_000), b"", "w1", "")])
+
+    _, *chunks = log.machine.freeze()()
+
+    assert max(map(len, chunks)) < 1_200_000
+    assert packb(list(log.machine.unfinished.values())) == b"".join(chunks), "the digest of a backup depends on these bytes"
+
+
+def test_a_snapshot_of_the_first_release_is_read() -> None:
+    restored = CoordinatorMachine()
+    for _ in restored.restore([bytes.fromhex(FIRST_SNAPSHOT)]):
+        pass
+
+    assert ("c1", [gid(2), gid(3)]) == (restored.id, list(restored.unfinished))
+    assert State.ROLLED_BACK == restored.outcomes.get(gid(1))
+    assert FIRST_SNAPSHOT == b"".join(restored.freeze()()).hex()  # without locks it can still be read there
+
+
+def test_locks_are_in_the_snapshot() -> None:
+    log, restored = Log(), CoordinatorMachine()
+    log.write(Command.LOCK, gid(1), "w1", 5_000, 2, writing_branch("a"), ROWS[:2])
+    for _ in restored.restore(log.machine.freeze()()):
+        pass
+
+    assert log.machine.locks.branches == restored.locks.branches
+    assert log.machine.query(packb((Query.TAKEN, gid(2), ROWS))) == restored.query(packb((Query.TAKEN, gid(2), ROWS)))
+
+
+def test_a_row_is_free_again_with_the_commit_or_once_it_is_undone() -> None:
+    log = Log()
+
+    def lock(number: int, name: str, *rows: bytes) -> list[object]:
+        return log.write(Command.LOCK, gid(number), "w1", 5_000, 2, writing_branch(name), list(rows))
+
+    assert [Answer.OK, 0] == lock(1, "a", b"r1")
+    assert [Answer.OK, 1] == lock(1, "b", b"r1", b"r2")  # its own
+    assert [Answer.TAKEN, gid(1), State.ACTIVE, NOW_MS, b"r2"] == lock(2, "a", b"r2", b"r3")
+    assert [Answer.OK, 0] == lock(3, "a", b"r3")  # nobody has it
+    log.write(Command.DECIDE, gid(3), True, ["a"], [], "")
+    log.write(Command.DECIDE, gid(1), False, [], [], "")
+    assert [Answer.TAKEN, gid(1), State.ROLLED_BACK, NOW_MS, b"r2"] == lock(2, "a", b"r2", b"r3")
+    log.write(Command.FINISH, [(gid(1), "b", BranchState.ROLLED_BACK, "")])
+    assert [Answer.OK, 0] == lock(2, "a", b"r2", b"r3")
+    assert Answer.TAKEN == lock(2, "b", b"r1")[0]  # the first branch's, which is still to be undone
+
+
+def test_what_was_forgotten_is_said_to_be_and_never_taken_for_rolled_back() -> None:
+    log = Log()
+    log.write(Command.BEGIN, gid(1), "w1", 5_000, 2, [branch("a")])
+    log.write(Command.DECIDE, gid(1), True, ["a"], [], "")
+    log.write(Command.FINISH, [(gid(1), "a", BranchState.COMMITTED, "")])
+    log.now_ms += REMEMBERED_MS
+    log.write(Command.BEGIN, gid(2, log.now_ms), "w1", 5_000, 2, [])
+    log.write(Command.DECIDE, gid(2, log.now_ms), False, [], [], "")
+
+    assert [Answer.FORGOTTEN] == log.ask(Query.OUTCOME, gid(1))
+    assert [Answer.FORGOTTEN] == log.write(Command.BEGIN, gid(1), "w1", 5_000, 2, [])
+    assert [Answer.UNKNOWN] == log.ask(Query.OUTCOME, gid(3, log.now_ms))
+    assert len(log.machine.outcomes) <= REMEMBERED_MAX
+
+
+def test_a_branch_that_did_otherwise_is_kept_until_somebody_has_looked_at_it() -> None:
+    log = Log()
+    log.write(Command.BEGIN, gid(1), "w1", 5_000, 2, [branch("a"), branch("b")])
+    log.write(Command.DECIDE, gid(1), True, ["a", "b"], [], "")
+    log.write(Command.FINISH, [(gid(1), "a", BranchState.COMMITTED, ""), (gid(1), "b", BranchState.ROLLED_BACK, "")])
+
+    assert [BranchState.COMMITTED, BranchState.HEURISTIC] == [each.state for each in log.machine.unfinished[gid(1)].branches]
+    log.write(Command.RESOLVE, gid(1), "b", "repaid by hand")
+    assert {} == log.machine.unfinished
+
+
+def test_a_transaction_is_rolled_back_at_its_deadline_or_when_its_caller_is_gone_and_not_before() -> None:
+    log = Log()
+    for number in 1, 2:
+        log.write(Command.BEGIN, gid(number), f"w{number}", 5_000, 2, [])
+
+    log.write(Command.EXPIRE, [(gid(1), ""), (gid(1), "w2"), (gid(2), "w2")])
+    assert [gid(1)] == list(log.machine.unfinished)
+    log.now_ms += 5_000
+    log.write(Command.EXPIRE, [(gid(1), "")])
+    assert {} == log.machine.unfinished
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        (),
+        ("x",),
+        (99,),
+        (Command.BEGIN, "short", "w1", 5_000, 2, []),
+        (Command.BEGIN, gid(1), "w1", 0, 2, []),
+        (Command.BEGIN, gid(1), "w1", 5_000, 2, [("a",)]),
+        (Command.BEGIN, gid(1), "w1", 5_000, 2, [branch(f"b{number}") for number in range(BRANCHES_MAX + 1)]),
+        (Command.FINISH, [(gid(1), "a")]),
+        (Command.EXPIRE, ["x"]),
+        (Command.DECIDE, gid(1), True, "a", [], ""),
+        (Command.LOCK, gid(1), "w1", 5_000, 2, writing_branch("a"), [b"r"] * (KEYS_MAX + 1)),
+        (Command.LOCK, gid(1), "w1", 5_000, 2, writing_branch("a"), ["r"]),
+        (Command.LOCK, gid(1), "w1", 5_000, 2, ["a"], [b"r"]),
+    ],
+)
+def test_a_command_that_makes_no_sense_is_refused_in_a_sentence_and_changes_nothing(command: tuple[object, ...]) -> None:
+    log = Log()
+
+    answer = log.write(*command)
+
+    assert Answer.REFUSED == answer[0]
+    assert len(str(answer[1])) > 10
+    assert {} == log.machine.unfinished

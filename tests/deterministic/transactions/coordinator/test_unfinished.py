@@ -1,0 +1,114 @@
+"""What operators are told of unfinished transactions: at chosen times, and by real nodes in virtual time."""
+
+from random import Random
+
+from msgpack import packb, unpackb
+
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from quorate.transactions.client.administration import Administration
+from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.coordinator.metrics import samples
+from quorate.transactions.coordinator.unfinished import EXAMINED_MAX, Survey, survey
+from quorate.transactions.records import Branch, BranchState, Command, Mode, State
+from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
+from tests.support.transactions.memory_database import MemoryDatabase, Server
+
+
+def told(world: World, at_ms: int) -> Survey:
+    """As it arrives at a client."""
+    found = survey(world.machine, world.driver, limit=10, now_ms=at_ms, unix_ms=NOW_MS + at_ms)
+    return Survey.from_row(unpackb(packb(found)))
+
+
+def test_who_is_awaited_is_told_with_the_attempts_the_next_one_and_the_last_error() -> None:
+    world = World(branch("a"), workers=("other",))
+    world.write(0, Command.DECIDE, GID, True, ["a"], [], "")
+    world.look(100)
+    world.driver.on_failed(GID, "a", "the disk is full")
+    [found] = told(world, 200).shown
+    [awaited] = found.awaited
+
+    assert ("database a", 1, 1, "the disk is full") == (awaited.participant, awaited.worker_count, awaited.attempt_count, awaited.why)
+    assert NOW_MS + 100 < awaited.next_ms
+    assert 1 == world.driver.retry(200, database="a")
+    assert NOW_MS + 200 == told(world, 200).shown[0].awaited[0].next_ms
+
+
+def test_what_an_operator_has_to_resolve_comes_first_and_what_is_undecided_last() -> None:
+    world = World(branch("a"), workers=())
+    awaited, heuristic = (GID[:-1] + digit for digit in "23")
+    for gid in awaited, heuristic:
+        world.write(0, Command.BEGIN, gid, "", 60_000, 2, [branch("a")])
+        world.write(1, Command.DECIDE, gid, True, ["a"], [], "")
+    world.write(2, Command.FINISH, [(heuristic, "a", BranchState.ROLLED_BACK, "")])
+    found = told(world, 10)
+
+    assert [heuristic, awaited, GID] == [each.transaction.gid for each in found.shown]
+    assert ["heuristic: rolled back, against the decision", "no connected process can finish it", ""] == [each.why for each in found.shown]
+    values = {(name, *labels.values()): value for name, _, _, labels, value in samples(world.machine, NOW_MS + 3_000)}
+    assert {
+        ("quorate_transactions_unfinished", "undecided"): 1,
+        ("quorate_transactions_unfinished", "committed"): 2,
+        ("quorate_transactions_unfinished", "rolled_back"): 0,
+        ("quorate_transactions_oldest_unfinished_seconds",): 3,
+        ("quorate_transactions_awaited_branches", "database a"): 1,
+        ("quorate_transactions_heuristic_branches",): 1,
+        ("quorate_transactions_decisions", "committed"): 2,
+        ("quorate_transactions_decisions", "rolled_back"): 0,
+    } == values
+
+
+def test_of_very_many_the_oldest_are_looked_at_and_long_ones_that_are_undecided_hide_none() -> None:
+    world = World(workers=())
+    [undecided] = world.machine.unfinished.values()
+    stuck = undecided._replace(state=State.COMMITTED, decided_ms=NOW_MS, branches=(Branch("a", Mode.XA, "a"),))
+    for number, made in enumerate([undecided, stuck] * (EXAMINED_MAX + 1)):
+        gid = f"{NOW_MS:012x}{number:020x}"
+        world.machine.unfinished[gid] = made._replace(gid=gid)
+    counts = {name: value for name, _, _, _, value in samples(world.machine, NOW_MS)}
+
+    assert {State.COMMITTED} == {each.transaction.state for each in told(world, 10).shown}
+    assert EXAMINED_MAX == counts["quorate_transactions_awaited_branches"]
+
+
+def test_a_node_that_does_not_lead_tells_what_its_log_has_and_claims_nothing_about_workers() -> None:
+    world = World(branch("a"), workers=("other",))
+    world.write(0, Command.DECIDE, GID, True, ["a"], [], "")
+    found = survey(world.machine, None, limit=10, now_ms=0, unix_ms=NOW_MS)
+
+    assert ["database a"] == [each.waits_for for each in found.shown]
+    assert None is found.shown[0].awaited[0].worker_count
+    assert "no connected process" not in found.shown[0].why
+
+
+def test_a_database_that_is_away_is_named_until_it_is_back() -> None:
+    server = Server({"a": 0})
+    server.is_up = False
+    with quiet_cluster(1) as cluster:
+        client, operator = cluster.client("c1")
+        log = Administration(client, lambda size: Random(1).randbytes(size).hex())
+        other, process = cluster.client("c2")
+        tx = Coordinator(other, make_id=lambda size: Random(2).randbytes(size).hex())
+        tx._participants.add_resource(MemoryDatabase("one", server))
+
+        async def leave() -> str:
+            gid = await log.begin_without_caller(lasts=60)
+            await log.register(gid, [Branch("one", Mode.XA, "one")], timeout=5)
+            await log.decide(gid, commit=False, timeout=5)
+            return gid
+
+        async def ask(gid: str) -> Survey:
+            return await log.survey(gid=gid, limit=1)
+
+        gid = cluster.run(operator.spawn(leave()))
+        process.spawn(tx.__aenter__())
+        cluster.run_for(2 * SECOND)
+        away = cluster.run(operator.spawn(ask(gid)))
+        server.is_up = True
+        cluster.run(operator.spawn(log.retry(gid=gid)))
+        cluster.run_for(SECOND)
+        back = cluster.run(operator.spawn(ask(gid)))
+
+    assert [("database one", "Unavailable: one is down")] == [(each.waits_for, each.why) for each in away.shown]
+    assert ((), 0) == (back.shown, back.total)

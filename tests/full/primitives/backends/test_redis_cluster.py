@@ -1,0 +1,164 @@
+"""Locks on a Redis Cluster keep the contract, and survive slot migrations and failovers, as do locks behind a Sentinel."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import AsyncExitStack
+from itertools import count
+
+import pytest
+from redis.asyncio import Redis, RedisCluster, Sentinel
+from redis.crc import key_slot
+
+from quorate import Busy, Forbidden, Lock, RedisPlace, Refused, Unavailable
+from quorate.primitives.backends.redis.scripts import keys_of
+from tests.contracts.places import LONG_S, PlaceContract, line_up, lock, name
+from tests.support.databases import Server
+from tests.support.ports import reserved_port
+from tests.support.primitives.backends import RedisClusterWorld, entered
+from tests.support.redis_topologies import SERVICE, SLOT_COUNT, command, node_id, redis_cluster, redis_sentinel, wait_for_replication
+from tests.support.waiting import PATIENCE_S, until
+
+__all__ = ["entered", "name"]
+
+
+@pytest.fixture(scope="module")
+def servers() -> Iterator[list[Server]]:
+    with redis_cluster() as servers:
+        yield servers
+
+
+@pytest.fixture
+def world(entered: AsyncExitStack, servers: list[Server]) -> RedisClusterWorld:
+    return RedisClusterWorld(entered, servers)
+
+
+def slot_of(name: str) -> int:
+    return key_slot(keys_of("lock", name, is_tagged=True)[0].encode())
+
+
+def name_on(primary_index: int, name: str) -> str:
+    first = SLOT_COUNT * primary_index // 3
+    return next(f"{name}/{number}" for number in count() if first <= slot_of(f"{name}/{number}") < first + SLOT_COUNT // 3)
+
+
+async def hand_over(world: RedisClusterWorld, name: str, **options: object) -> None:
+    place, other = await world.place(**options), await world.place(**options)
+    hold = await place.enter(lock(name))
+    waiting = await line_up(other, lock(name))
+    await hold.release()
+    await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
+
+
+class TestRedisCluster(PlaceContract):
+    pass
+
+
+@pytest.mark.parametrize("primary_index", range(3))
+async def test_a_release_on_any_primary_wakes_the_waiter(world: RedisClusterWorld, name: str, primary_index: int) -> None:
+    await hand_over(world, name_on(primary_index, name))
+
+
+async def test_names_with_braces_are_locks_of_their_own(world: RedisClusterWorld) -> None:
+    place = await world.place()
+    names = ["{", "}", "{}", "}{", "{a}", "{a}b", "a}", "a", "{{a}}"]
+    holds = [await place.enter(lock(each, timeout=0)) for each in names]
+    for each, hold in zip(names, holds):
+        with pytest.raises(Busy):
+            await place.enter(lock(each, timeout=0))
+        await hold.release()
+
+
+async def test_a_crowd_needs_one_connection_for_each_primary_and_one_more(world: RedisClusterWorld, name: str) -> None:
+    place = await world.place(max_connections=1)
+
+    async def turn(number: int) -> None:
+        await (await place.enter(lock(f"{name}/{number % 30}"))).release()
+
+    await asyncio.gather(*(turn(number) for number in range(600)))
+
+    assert sum(len(each.connections) for each in world.relays[place]) <= 4
+
+
+async def test_a_user_without_channels_is_served_by_polling(world: RedisClusterWorld, servers: list[Server], name: str) -> None:
+    for server in servers:
+        command(server, "ACL", "SETUSER", "plain", "on", ">secret", "~quorate:*", "resetchannels", "+@all")
+    await hand_over(world, name, username="plain", password="secret")
+    with pytest.raises(Forbidden, match="password"):
+        await (await world.place(username="plain", password="wrong")).enter(lock(name))
+
+
+async def test_a_client_for_a_single_server_is_told_to_use_that_for_a_cluster(servers: list[Server], name: str) -> None:
+    async with RedisPlace(Redis(port=servers[0].port)) as place:
+        with pytest.raises(Refused, match="RedisCluster"):
+            await place.enter(lock(name))
+
+
+async def test_a_cluster_that_cannot_be_reached_is_reported(name: str) -> None:
+    async with RedisPlace(RedisCluster("127.0.0.1", reserved_port())) as place:
+        with pytest.raises(Unavailable, match="Redis Cluster at"):
+            await place.enter(lock(name))
+
+
+@pytest.mark.parametrize("moved_count", [0, 2, 4])
+async def test_a_lock_is_handed_over_while_its_slot_migrates(entered: AsyncExitStack, name: str, moved_count: int) -> None:
+    servers = entered.enter_context(redis_cluster())
+    place, name = await RedisClusterWorld(entered, servers).place(), name_on(0, name)
+    (source, target, _), slot = servers, slot_of(name)
+    holds = [await place.enter(lock(name))]
+    waiting = await line_up(place, lock(name))
+
+    def move(key_count: int) -> None:
+        if keys := command(source, "CLUSTER", "GETKEYSINSLOT", slot, key_count):
+            command(source, "MIGRATE", "127.0.0.1", target.port, "", 0, 10_000, "KEYS", *keys)
+
+    async def take_turns() -> None:
+        await holds[-1].release()
+        holds.append(await waiting)
+        await holds[-1].release()
+        holds.append(await place.enter(lock(name)))
+
+    command(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", node_id(source))
+    command(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", node_id(target))
+    move(moved_count)
+    turns = asyncio.create_task(take_turns())
+    if moved_count != 2:  # All keys are on one node.
+        await until(waiting.done)
+    await until(lambda: any("TRYAGAIN" in command(server, "INFO", "errorstats") for server in servers), "a request has to be repeated")
+    move(4)
+    for server in (target, source, servers[2]):
+        command(server, "CLUSTER", "SETSLOT", slot, "NODE", node_id(target))
+    await asyncio.wait_for(turns, PATIENCE_S)
+
+    assert [1, 2, 3] == [hold.token for hold in holds]
+    assert [3] == [contender.token for contender in await place.contenders("lock", name)]
+
+
+async def test_holder_and_waiter_follow_a_failover(entered: AsyncExitStack, name: str) -> None:
+    primary, *_, replica = entered.enter_context(redis_cluster(has_replica=True))
+    place, name = await entered.enter_async_context(RedisPlace(RedisCluster("127.0.0.1", primary.port))), name_on(0, name)
+    hold = await place.enter(lock(name))
+    waiting = await line_up(place, lock(name))
+    wait_for_replication(replica, primary)
+    primary.kill()
+    trying = asyncio.create_task(place.contenders("lock", name))
+    await asyncio.sleep(0)
+    command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+
+    assert [1, 2] == [contender.token for contender in await trying]
+    await hold.release()
+    assert 2 == (await asyncio.wait_for(waiting, PATIENCE_S)).token
+
+
+async def test_holder_and_waiter_follow_a_failover_by_a_sentinel(entered: AsyncExitStack, name: str) -> None:
+    sentinel, primary, replica = entered.enter_context(redis_sentinel())
+    place = await entered.enter_async_context(RedisPlace(Sentinel([("127.0.0.1", sentinel.port)]).master_for(SERVICE)))
+    grant = await Lock(name, on=place, ttl=LONG_S).acquire()
+    waiting = await line_up(place, lock(name))
+    wait_for_replication(replica, primary)
+    command(sentinel, "SENTINEL", "FAILOVER", SERVICE)
+    await until(lambda: str(replica.port) in command(sentinel, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", SERVICE))
+    primary.kill()
+    await grant.release()
+
+    assert 2 == (await asyncio.wait_for(waiting, PATIENCE_S)).token
+    assert SERVICE in repr(place)

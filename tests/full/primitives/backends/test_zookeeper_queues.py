@@ -1,0 +1,221 @@
+"""Long ZooKeeper queues, in which waiters probe instead of listing: they stay exclusive and fair, and their cost does not grow."""
+
+import asyncio
+import random
+from contextlib import AsyncExitStack
+
+import pytest
+from kazoo.security import make_acl
+
+from quorate import Busy, LockLost
+from quorate.primitives.backends.interface import Hold, Place, Wanted
+from quorate.primitives.backends.zookeeper.queue import SHORT_COUNT, folder_of
+from tests.contracts.places import LONG_S, PlaceContract, line_up, lock, name
+from tests.contracts.scaling import WAITERS_PER_PROCESS, Crowd, ScalingContract, semaphore
+from tests.contracts.scaling import lock as crowded_lock
+from tests.support.databases import Server
+from tests.support.lock_servers import own_zookeeper
+from tests.support.primitives.backends import ZooKeeperWorld, entered
+from tests.support.primitives.costs import Cost, assert_constant_cost
+from tests.support.relay import Lost
+from tests.support.waiting import PATIENCE_S, until
+
+__all__ = ["entered", "name", "own_zookeeper"]
+
+LONG_COUNT = SHORT_COUNT + 10
+
+
+@pytest.fixture
+def world(entered: AsyncExitStack, own_zookeeper: Server) -> ZooKeeperWorld:
+    return ZooKeeperWorld(entered, own_zookeeper)
+
+
+@pytest.fixture
+def never_short(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.primitives.backends.zookeeper.queue.SHORT_COUNT", -1)
+
+
+async def operate(place: Place, operation):
+    """Makes a request as an operator would."""
+    return await (await place._pool.get(LONG_S)).ask(operation)
+
+
+async def pass_through(waiting: "list[asyncio.Task[Hold]]") -> None:
+    for index, each in enumerate(waiting):
+        hold = await asyncio.wait_for(each, PATIENCE_S)
+        assert not any(later.done() for later in waiting[index + 1 :])
+        await hold.release()
+
+
+class TestScaling(ScalingContract):
+    @pytest.mark.parametrize("is_spread", [False, True])
+    async def test_a_turn_of_a_wide_semaphore_costs_the_same_in_any_crowd(self, world: ZooKeeperWorld, name: str, is_spread: bool) -> None:
+        """A waiter watches one node for each permit, so here the permits do not grow with the crowd. Neighbours in one process share
+        their watches, so the processes line up one after another, which gives both crowds the same share of such neighbours."""
+
+        async def take_turn(place: Place, wanted: Wanted) -> None:
+            await (await place.enter(wanted)).release()
+
+        async def measure(count: int) -> Cost:
+            wanted = Wanted("semaphore", f"{name}/{count}", LONG_S, None, permits=50)
+            share = WAITERS_PER_PROCESS if is_spread else count
+            holder, *places = [await world.place() for _ in range(1 + count // share)]
+            sessions = [await place._pool.get(LONG_S) for place in places]
+            holds = [await holder.enter(wanted) for _ in range(wanted.permits)]
+            began, turns = await world.cost(), []
+            for place, session in zip(places, sessions):
+                turns += [asyncio.create_task(take_turn(place, wanted)) for _ in range(share)]
+                await until(lambda session=session: len(session.own_paths) == share)
+            for hold in holds:
+                await hold.release()
+            await asyncio.gather(*turns)
+            return (await world.cost() - began).per(count)
+
+        await assert_constant_cost(measure)
+
+
+@pytest.mark.usefixtures("never_short")
+class TestProbing(PlaceContract):
+    pass
+
+
+@pytest.mark.parametrize("order", ["oldest first", "shuffled"])
+@pytest.mark.parametrize(("want", "is_spread"), [(crowded_lock, False), (semaphore, True)])
+async def test_timing_out_one_by_one_costs_the_same_in_any_crowd(
+    world: ZooKeeperWorld, name: str, want, is_spread: bool, order: str
+) -> None:
+    async def measure(count: int) -> Cost:
+        crowd = Crowd(world, want, name, count)
+        await crowd.line_up(is_spread=is_spread)
+        for waiter in crowd.waiters if order == "oldest first" else random.Random(1).sample(crowd.waiters, count):
+            waiter.cancel()
+            for _ in range(4):  # Its successor has time to react.
+                await operate(crowd.place, lambda client: client.exists_async("/"))
+        await crowd.give_up()
+        return (await world.cost() - crowd.began).per(count)
+
+    await assert_constant_cost(measure)
+
+
+@pytest.mark.parametrize(("permits", "seed"), [(1, 1), (1, 2), (3, 3), (8, 4)])
+async def test_a_crowd_with_cancellations_never_exceeds_the_permits(world: ZooKeeperWorld, name: str, permits: int, seed: int) -> None:
+    places, rng = [await world.place() for _ in range(4)], random.Random(seed)
+    wanted, holds, tokens = Wanted("semaphore", name, LONG_S, None, permits=permits), set(), []
+
+    async def turn(place: Place, length: int) -> None:
+        hold = await place.enter(wanted)
+        holds.add(hold)
+        tokens.append(hold.token)
+        try:
+            assert len(holds) <= permits
+            for _ in range(length):
+                await operate(place, lambda client: client.exists_async("/"))
+        finally:
+            holds.remove(hold)
+            await hold.release()
+
+    turns = []
+    for _ in range(400):
+        turns.append(asyncio.create_task(turn(rng.choice(places), rng.choice([0, 1, 5, 10 * permits]))))
+        if rng.random() < 0.4:
+            rng.choice(turns).cancel()
+            await operate(places[0], lambda client: client.exists_async("/"))
+    await asyncio.wait_for(asyncio.wait(turns), PATIENCE_S)
+
+    assert [] == [each.exception() for each in turns if not each.cancelled() and each.exception()]
+    assert permits > 1 or tokens == sorted(tokens)
+
+
+async def test_a_foreign_node_deep_in_a_long_queue_is_waited_for(world: ZooKeeperWorld, name: str) -> None:
+    place = await world.place()
+    hold = await place.enter(lock(name))
+    before = [await line_up(place, lock(name)) for _ in range(LONG_COUNT)]
+    foreign = await operate(place, lambda client: client.create_async(f"{folder_of('lock', name)}/{'f' * 32}-", sequence=True))
+    behind = [await line_up(place, lock(name)) for _ in range(LONG_COUNT)]
+    await hold.release()
+    await pass_through(before)
+    with pytest.raises(Busy):
+        await place.enter(lock(name, timeout=0))
+
+    assert not any(each.done() for each in behind)
+    await operate(place, lambda client: client.delete_async(foreign))
+    await pass_through(behind)
+
+
+async def test_the_waiters_of_a_dead_process_are_passed_over(world: ZooKeeperWorld, name: str) -> None:
+    place, dying = await world.place(), await world.place()
+    hold = await place.enter(lock(name))
+    dead = [await line_up(dying, lock(name)) for _ in range(LONG_COUNT)]
+    waiting = [await line_up(place, lock(name)) for _ in range(3)]
+    await dying.close()
+
+    assert {LockLost} == {type(error) for error in await asyncio.gather(*dead, return_exceptions=True)}
+    assert 4 == len(await place.contenders("lock", name))
+    assert not any(each.done() for each in waiting)
+    await hold.release()
+    await pass_through(waiting)
+
+
+@pytest.mark.usefixtures("never_short")
+async def test_a_waiter_whose_node_was_deleted_does_not_acquire(world: ZooKeeperWorld, name: str) -> None:
+    place, folder = await world.place(), folder_of("lock", name)
+    hold = await place.enter(lock(name))
+    removed, last = [await line_up(place, lock(name)) for _ in range(2)]
+    node = sorted(await operate(place, lambda client: client.get_children_async(folder)))[1]
+    await operate(place, lambda client: client.delete_async(f"{folder}/{node}"))
+    await hold.release()
+
+    with pytest.raises(LockLost, match="removed"):
+        await asyncio.wait_for(removed, PATIENCE_S)
+    await pass_through([last])
+
+
+@pytest.mark.usefixtures("never_short")
+async def test_nothing_of_a_deleted_folder_affects_its_successor(world: ZooKeeperWorld, name: str) -> None:
+    place, folder = await world.place(), folder_of("lock", name)
+    stale = await place.enter(lock(name))
+    for _ in range(3):  # The cache notes that the first numbers are gone.
+        (await line_up(place, lock(name))).cancel()
+    waiting = await line_up(place, lock(name))
+    for node in sorted(await operate(place, lambda client: client.get_children_async(folder)))[:-1]:
+        await asyncio.gather(operate(place, lambda client, node=node: client.delete_async(f"{folder}/{node}")), return_exceptions=True)
+    await pass_through([waiting])
+    await operate(place, lambda client: client.delete_async(folder))
+
+    hold = await place.enter(lock(name))
+    await stale.release()  # Its node had the same sequence number.
+    waiting = await line_up(place, lock(name))
+    assert 2 == len(await place.contenders("lock", name))
+    assert not waiting.done()
+    await hold.release()
+    await pass_through([waiting])
+
+
+@pytest.mark.parametrize("lost", Lost)
+async def test_a_connection_lost_in_a_burst_leaves_one_node_for_each_waiter(world: ZooKeeperWorld, name: str, lost: Lost) -> None:
+    place = await world.place()
+    hold = await place.enter(lock(name))
+    world.relays[place][0].lose(lost, '"who"')
+    waiting = [asyncio.create_task(place.enter(lock(name))) for _ in range(100)]
+
+    async def have_joined() -> bool:
+        return len(await place.contenders("lock", name)) > 100
+
+    await until(have_joined)
+    await hold.release()
+    for each in asyncio.as_completed(waiting, timeout=PATIENCE_S):
+        await (await each).release()
+
+    assert world.relays[place][0].has_lost
+    assert [] == await place.contenders("lock", name)
+
+
+async def test_a_folder_without_the_right_to_write_it_still_serves(world: ZooKeeperWorld, name: str) -> None:
+    place = await world.place()
+    await (await place.enter(lock(name))).release()
+    acl = make_acl("world", "anyone", read=True, create=True, delete=True)
+    await operate(place, lambda client: client.set_acls_async(folder_of("lock", name), [acl]))
+    hold = await place.enter(lock(name))
+    waiting = [await line_up(place, lock(name)) for _ in range(LONG_COUNT)]
+    await hold.release()
+    await pass_through(waiting)

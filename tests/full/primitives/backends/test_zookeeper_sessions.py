@@ -1,0 +1,135 @@
+"""The sessions of the ZooKeeper backend: kazoo stays off the event loop, outages are bounded, and nothing is left behind."""
+
+import asyncio
+import sys
+import threading
+from contextlib import AsyncExitStack
+
+import pytest
+from kazoo.handlers.threading import SequentialThreadingHandler
+from kazoo.security import make_digest_acl
+
+from quorate import Busy, Election, Forbidden, Lock, Unavailable, ZooKeeperPlace
+from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.zookeeper.session import IN_FLIGHT_MAX
+from tests.contracts.places import LONG_S, line_up, lock, name
+from tests.support.databases import Server
+from tests.support.lock_servers import own_zookeeper
+from tests.support.primitives.backends import ZooKeeperWorld, entered
+from tests.support.waiting import PATIENCE_S, until, wait_until
+
+__all__ = ["entered", "name", "own_zookeeper"]
+
+SESSION_MS_MAX = 60_000
+"""The `maxSessionTimeout` of the test's server."""
+THREADS_PER_SESSION = 4
+
+
+@pytest.fixture
+def world(entered: AsyncExitStack, own_zookeeper: Server) -> ZooKeeperWorld:
+    return ZooKeeperWorld(entered, own_zookeeper)
+
+
+async def hand_over(place: Place, name: str) -> None:
+    hold = await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)
+    waiting = await line_up(place, lock(name))
+    await hold.proclaim("a note")
+    await hold.release()
+    await (await waiting).release()
+
+
+async def test_no_function_of_kazoo_runs_on_the_event_loop(own_zookeeper: Server, name: str) -> None:
+    called = set()
+
+    def note(frame, event: str, _: object) -> None:
+        if event == "call" and "/kazoo/" in frame.f_code.co_filename:
+            called.add(frame.f_code.co_qualname)
+
+    sys.setprofile(note)  # It applies to this thread only.
+    try:
+        async with ZooKeeperPlace(f"localhost:{own_zookeeper.port}") as place:
+            await hand_over(place, name)
+            await anext(Election(name, on=place).observe())
+    finally:
+        sys.setprofile(None)
+
+    assert set() == called
+
+
+@pytest.mark.parametrize("options", [{}, {"handler": SequentialThreadingHandler()}])
+async def test_a_holder_relies_only_on_the_session_timeout_that_the_server_grants(world: ZooKeeperWorld, name: str, options: dict) -> None:
+    place = await world.place(**options)
+    hold = await place.enter(lock(name, ttl=LONG_S))
+    assert hold.is_certain
+    timing = (await place._pool.get(LONG_S)).timing
+    awake_ms = timing.now_ms
+    timing.now_ms = lambda: awake_ms() + SESSION_MS_MAX
+
+    assert not hold.is_certain
+
+
+@pytest.mark.parametrize("outage", ["down", "silent"])
+async def test_attempts_end_during_an_outage_and_succeed_after_it(own_zookeeper: Server, name: str, outage: str) -> None:
+    begin, end = (own_zookeeper.kill, own_zookeeper.start) if outage == "down" else (own_zookeeper.pause, own_zookeeper.resume)
+    async with ZooKeeperPlace(own_zookeeper.url()) as place:
+        hold = await place.enter(lock(name))
+        session, thread_count = await place._pool.get(LONG_S), threading.active_count()
+        begin()
+        try:
+            attempts = [place.enter(lock(f"{name}/{number}", timeout=0.1 * (number % 2))) for number in range(1_000)]
+            released, *errors = await asyncio.wait_for(asyncio.gather(hold.release(), *attempts, return_exceptions=True), PATIENCE_S)
+
+            assert (None, {Unavailable}, {Busy}) == (released, set(map(type, errors[::2])), set(map(type, errors[1::2])))
+            assert threading.active_count() <= thread_count
+            assert len(session._backlog) + len(session._urgent) + len(session._in_flight) <= IN_FLIGHT_MAX + 2
+        finally:
+            await asyncio.to_thread(end)
+        await hand_over(place, name)
+
+
+async def test_a_session_with_a_silent_server_leaves_no_thread(world: ZooKeeperWorld, name: str) -> None:
+    place, before = await world.place(), set(threading.enumerate())
+    with world.cut_off(place):
+        for _ in range(20):
+            with pytest.raises(Busy):
+                await place.enter(lock(name, timeout=0.01))
+        assert len(set(threading.enumerate()) - before) <= THREADS_PER_SESSION
+        await place.close()
+        await until(lambda: set(threading.enumerate()) <= before, "the threads have ended")
+
+
+async def test_computed_ttls_leave_one_session(world: ZooKeeperWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.primitives.backends.session_pool.SWEEP_MS", 200)
+    place, before = await world.place(), set(threading.enumerate())
+    # All are held until the end, so that on a slow machine no sweep makes room for further exact ttls.
+    holds = [await place.enter(lock(f"{name}/{number}", ttl=40 + number / 10)) for number in range(100)]
+    for hold in holds:
+        await hold.release()
+    [through] = world.relays[place]
+
+    await until(lambda: len(set(threading.enumerate()) - before) <= THREADS_PER_SESSION, "the threads have ended")
+    await until(lambda: sum(not connection.done() for connection in through.connections) == 1, "the connections are closed")
+    assert len(through.connections) < 20
+
+
+def test_a_declared_backend_serves_one_event_loop_after_another(own_zookeeper: Server, name: str) -> None:
+    before = set(threading.enumerate())
+    declared = Lock(name, on=ZooKeeperPlace(own_zookeeper.url()), ttl=LONG_S, timeout=PATIENCE_S)
+    first, second = [asyncio.run(declared.acquire()) for _ in range(2)]
+
+    assert first.hold.token < second.hold.token
+    assert first.lost.is_set()
+    wait_until(lambda: set(threading.enumerate()) <= before, "the threads have ended")
+
+
+async def test_refusals_are_reported_as_such(world: ZooKeeperWorld, name: str) -> None:
+    await hand_over(await world.place(), f"{name}/creates the parents")
+    owner = await world.place(auth_data=[("digest", "app:secret")], default_acl=[make_digest_acl("app", "secret", all=True)])
+    await hand_over(owner, name)
+
+    with pytest.raises(Forbidden, match="NoAuthError"):
+        await (await world.place()).enter(lock(name))
+    with pytest.raises(Forbidden, match="AuthFailedError"):
+        await (await world.place(auth_data=[("unknown", "scheme")])).enter(lock(name))
+    with pytest.raises(TypeError, match="unexpected keyword"):
+        await (await world.place(misspelled=True)).enter(lock(name))

@@ -1,0 +1,188 @@
+"""A holder that stands still, wherever it does, harms nobody after it: on a real cluster, a real Redis and a real ZooKeeper server.
+
+What it writes late is refused by a resource that knows a larger token, its block is cancelled and raises LockLost, and what it still sends
+to renew or release its lock leaves the next holder alone.
+"""
+
+import asyncio
+import os
+import secrets
+import signal
+import sys
+from asyncio.subprocess import PIPE
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from quorate import Lock, connect
+from quorate.cluster.local import LocalCluster
+from quorate.primitives.backends.keys.backend import place_of
+from tests.support.cluster.processes import running_cluster
+from tests.support.databases import Server
+from tests.support.lock_servers import redis_server, zookeeper_server
+from tests.support.paths import ROOT
+from tests.support.paused_holders import IN_BLOCK, IN_RELEASE, place_at
+from tests.support.waiting import PATIENCE_S, until
+
+__all__ = ["redis_server", "zookeeper_server"]
+
+
+ASKING, NEVER = 1, 1_000_000
+"""The first turn of the request for the lock, and a turn that no holder reaches."""
+SOME = (IN_BLOCK, ASKING, 4, 14, 18)
+ALL = (IN_BLOCK, IN_RELEASE, *range(ASKING, 60), NEVER)
+"""The named turns give one holder in each phase, however many turns the phases take on this machine."""
+WAITS, WORKS, LEAVES, ENDED, EXPIRED = "waits", "works", "leaves", "ended", "expired"
+EVERY_PHASE = {WAITS, WORKS, LEAVES, ENDED}
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[LocalCluster]:
+    """A cluster of one, which is up soon; it becomes ready while the other servers start."""
+    with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
+        cluster.start()
+        yield cluster
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path / "cluster") as cluster:
+        yield cluster
+
+
+class Event(NamedTuple):
+    """What a holder told."""
+
+    name: str
+    token: int
+
+
+class FencedCell:
+    """Refuses what comes with a smaller token than it has seen."""
+
+    def __init__(self) -> None:
+        self.highest = 0
+
+    def takes(self, token: int) -> bool:
+        self.highest = max(self.highest, token)
+        return token == self.highest
+
+
+Told = dict[int, list[Event]]
+
+
+@asynccontextmanager
+async def holders(kind: str, address: str, name: str, turns: tuple[int, ...]) -> AsyncIterator[asyncio.subprocess.Process]:
+    words = ("-m", "tests.support.paused_holders", kind, address, name, *map(str, turns))
+    process = await asyncio.create_subprocess_exec(sys.executable, *words, stdin=PIPE, stdout=PIPE, cwd=ROOT, start_new_session=True)
+    try:
+        yield process
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+
+
+async def told(process: asyncio.subprocess.Process, turns: tuple[int, ...]) -> Told:
+    """What happens until all stand still or have ended."""
+    assert process.stdout is not None
+    found: Told = {turn: [] for turn in turns}
+    while words := (await process.stdout.readline()).split():
+        found[int(words[0])].append(Event(words[1].decode(), int(words[2])))
+    return found
+
+
+async def pause(kind: str, address: str, turns: tuple[int, ...], meanwhile: Callable[[], Awaitable[None]] | None = None) -> set[str]:
+    """Stop a holder in each of these turns, let another in, and the first one go on. Gives what they were doing. `meanwhile` comes between
+    the two grants."""
+    name = f"paused/{secrets.token_hex(4)}"  # what a test that fails leaves behind is in nobody's way
+    async with place_at(kind, address) as on, holders(kind, address, name, turns) as process:
+        before = await told(process, turns)
+        if meanwhile is not None:
+            await meanwhile()
+        grants = await asyncio.gather(*(Lock(f"{name}/{turn}", on=on, ttl=30).acquire() for turn in turns))
+        assert process.stdin is not None
+        process.stdin.write(b"\n")
+        after = await told(process, turns)
+
+        phases = set()
+        for turn, grant in zip(turns, grants, strict=True):
+            phases.add(phase := judge(before[turn], after[turn], grant.token))
+            inside = await place_of(on).contenders("lock", f"{name}/{turn}")
+            assert [grant.token] == [contender.token for contender in inside], (turn, phase)
+        await asyncio.gather(*(grant.release() for grant in grants))
+        return phases
+
+
+async def pause_in(
+    phases: set[str], kind: str, address: str, turns: tuple[int, ...], meanwhile: Callable[[], Awaitable[None]] | None = None
+) -> None:
+    """Repeats `pause` until holders were stopped in all these phases. On a busy machine a lock can expire before its holder is stopped."""
+    seen: set[str] = set()
+
+    async def has_seen_all() -> bool:
+        seen.update(await pause(kind, address, turns, meanwhile))
+        return phases <= seen
+
+    await until(has_seen_all, f"holders on {kind} are stopped in the phases {sorted(phases)}", patience_s=3 * PATIENCE_S)
+
+
+def judge(before: list[Event], after: list[Event], next_token: int) -> str:
+    """What the holder was doing when it stopped, after a look at how it went on."""
+    cell = FencedCell()
+    assert all(cell.takes(event.token) for event in before if event.name == "writes")
+    assert all(event.token < next_token for event in before)
+    assert cell.takes(next_token)
+    assert not any(cell.takes(event.token) for event in after if event.name == "writes")
+    match [event.name for event in before], [event.name for event in after]:
+        case ["stopped"], ["Busy" | "LockLost"]:
+            return WAITS
+        case ["entered", "stopped"], ["cancelled", "writes", "LockLost"]:
+            return WORKS
+        case ["entered", "writes", "stopped"], ["released"]:
+            return LEAVES
+        case ["entered", "writes", "released"] | ["Busy"], []:
+            return ENDED
+        case [*_, "LockLost"], []:
+            return EXPIRED
+        case ["entered", "cancelled", "writes", "stopped"], ["LockLost"]:
+            return EXPIRED
+    raise AssertionError(f"{before}, and then {after}")
+
+
+async def test_a_holder_that_stood_still_harms_nobody(node: LocalCluster, redis_server: Server, zookeeper_server: Server) -> None:
+    await asyncio.to_thread(node.wait_ready)
+    places = {"cluster": node.endpoints, "redis": redis_server.url(), "zookeeper": zookeeper_server.url()}
+    await asyncio.gather(*(pause_in({WAITS, WORKS}, kind, address, SOME) for kind, address in places.items()))
+
+
+async def test_it_does_not_in_any_turn_on_a_cluster(cluster: LocalCluster) -> None:
+    await pause_in(EVERY_PHASE, "cluster", cluster.endpoints, ALL)
+
+
+async def test_nor_where_snapshots_a_dead_leader_and_restarts_lie_between_two_grants(cluster: LocalCluster) -> None:
+    async def trouble() -> None:
+        async with connect(cluster.endpoints) as client:
+            for name in cluster.names:
+                await client.snapshot(name)
+        leader = cluster.wait_leader()
+        cluster.kill(leader)
+        await asyncio.to_thread(cluster.wait_leader)
+        cluster.start(leader)
+        await asyncio.to_thread(cluster.wait_ready)
+        cluster.kill()
+        cluster.start()
+        await asyncio.to_thread(cluster.wait_ready)
+
+    await pause_in({WAITS, WORKS}, "cluster", cluster.endpoints, SOME, trouble)
+
+
+async def test_it_does_not_in_any_turn_on_redis(redis_server: Server) -> None:
+    await pause_in(EVERY_PHASE, "redis", redis_server.url(), ALL)
+
+
+async def test_it_does_not_in_any_turn_on_zookeeper(zookeeper_server: Server) -> None:
+    await pause_in(EVERY_PHASE, "zookeeper", zookeeper_server.url(), ALL)

@@ -1,0 +1,53 @@
+"""During a rolling upgrade, clients of the latest release and of this one share one limit, on the nodes of either."""
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from quorate import SharedLimiter, connect
+from quorate.cluster.local import LocalCluster
+from tests.support.older_release import LATEST_RELEASE, install_older_release
+from tests.support.waiting import PATIENCE_S, until
+
+MODES = ("owner", "quota", "strict")
+KEYS = ("ada", "x" * 300)
+OLDER_CLIENT = f"""
+import asyncio, json, sys
+from quorate import SharedLimiter, connect
+from quorate.primitives.ratelimit import shared
+
+assert not hasattr(shared, "Contact"), shared.__file__
+
+async def main():
+    async with connect(sys.argv[1], timeout={PATIENCE_S}) as client:
+        limiters = [SharedLimiter(mode, rate="10/h", on=client, mode=mode, timeout={PATIENCE_S}) for mode in {MODES}]
+        allowed = [sum([(await limiter.take(key)).allowed for _ in range(6)]) for limiter in limiters for key in {KEYS}]
+        print(json.dumps([allowed, [limiter._share.parts for limiter in limiters]]))
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("nodes", ["older", "newer"])
+async def test_clients_of_both_releases_share_a_limit(nodes: str, tmp_path: Path) -> None:
+    older = install_older_release(tmp_path / "older", LATEST_RELEASE)
+    with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
+        cluster.start(environment=older if nodes == "older" else None)
+        cluster.wait_ready(timeout_s=PATIENCE_S)
+        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
+            limiters = [SharedLimiter(mode, rate="10/h", on=client, mode=mode, timeout=PATIENCE_S) for mode in MODES]
+
+            async def take_six() -> list[int]:
+                return [sum([(await limiter.take(key)).allowed for _ in range(6)]) for limiter in limiters for key in KEYS]
+
+            assert [6] * 6 == await take_six()
+            command = [sys.executable, "-c", OLDER_CLIENT, cluster.endpoints]
+            printed = await asyncio.to_thread(subprocess.check_output, command, env=os.environ | older, cwd=tmp_path)
+            assert [[4] * 6, [2] * 3] == json.loads(printed)
+            assert [0] * 6 == await take_six()
+            await until(lambda: all(limiter._share.parts == 1 for limiter in limiters), "the older client has left")

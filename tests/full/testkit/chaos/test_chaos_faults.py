@@ -1,0 +1,389 @@
+"""Each kind of live fault on real nodes behind a real proxy: what it does, whom it hits, and that it is taken back."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+from quorate import connect
+from quorate.cluster.local import LocalCluster
+from quorate.errors import BadRequest
+from quorate.testkit.chaos.faults.injector import FaultInjector
+from quorate.testkit.chaos.faults.units import NotAFault
+from quorate.testkit.chaos.faults.vocabulary import parse
+from tests.support.chaos import quiet, until_touched, while_it_lasts, write
+from tests.support.cluster.processes import FAULTY, running_cluster
+from tests.support.waiting import PATIENCE_S, doubling, until
+from tests.support.workload import Workload
+
+SETTINGS = FAULTY | {"timing": {"election_timeout_ms": 2_000, "heartbeat_ms": 50, "lease_ms": 100}}
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path, proxied=True, engine=engine, settings=SETTINGS) as made:
+        yield made
+
+
+@pytest.fixture
+async def injector(cluster: LocalCluster) -> AsyncIterator[FaultInjector]:
+    async with FaultInjector(cluster) as made:
+        yield made
+        healed = await made.heal()
+        assert healed.healed, healed
+
+
+@pytest.mark.parametrize(
+    ("text", "touched"),
+    [
+        ("jitter 3ms±3ms", "frames delayed"),
+        ("drop 10%", "frames dropped"),
+        ("duplicate 50%", "frames duplicated"),
+        ("reorder 50% 20ms", "frames overtaken"),
+        ("corrupt 5%", "frames damaged"),
+        ("bandwidth 1MB/s", "frames delayed"),
+        ("tear 5%", "frames torn"),
+        ("slicer 64B 100us", "frames sliced"),
+        ("limit-data 10kB", "connections closed"),
+        ("reset --after 50ms", "connections reset"),
+        ("half-open --link one-follower:leader", "frames dropped"),
+        ("black-hole --link one-follower:leader", "frames dropped"),
+        ("refuse --link one-follower:leader", "connections reset"),
+        ("cut --link leader:one-follower", "frames dropped"),
+        ("flapping 50ms --link leader:one-follower", "frames dropped"),
+        ("swizzle 300ms --link leader:one-follower", "frames dropped"),
+        ("drop 100% --only Append,Proposal,Fetched,Accept --first 1 --link leader:*", "frames dropped"),
+    ],
+)
+async def test_a_fault_of_links_touches_frames(cluster: LocalCluster, injector: FaultInjector, text: str, touched: str) -> None:
+    injection = await while_it_lasts(cluster, injector, text)
+
+    assert injection.touched[touched] > 0, injection.touched
+    assert not injection.had_no_effect
+    assert all(link.state == "open" for link in (await injector.status()).links.values())
+
+
+async def test_the_end_of_a_connection_is_told_late(cluster: LocalCluster, injector: FaultInjector) -> None:
+    injection = await injector.begin(parse("slow-close 50ms"), ttl_s=60)
+    await injector.end(await injector.begin(parse("kill one-follower")))
+    await injector.end(injection)
+
+    assert injection.touched["connections closed"] > 0
+
+
+async def test_a_mix_touches_with_each_of_its_parts_or_it_touched_nothing(cluster: LocalCluster, injector: FaultInjector) -> None:
+    injection = await injector.begin(parse("delay 1ms + duplicate 100%"))
+    await until_touched(cluster, injector, injection)
+    await write(cluster)
+    await injector.end(injection)
+    assert not injection.had_no_effect
+
+    injection = await injector.begin(parse("delay 1ms + duplicate 0.0001%"))
+    await until_touched(cluster, injector, injection)
+    await injector.end(injection)
+
+    assert 0 == injection.touched["frames duplicated"]
+    assert injection.had_no_effect
+
+
+async def test_the_isolated_leader_is_another_node_s_follower_soon_and_named_in_the_fault(
+    cluster: LocalCluster, injector: FaultInjector
+) -> None:
+    leader = await asyncio.to_thread(cluster.wait_leader)
+    injection = await injector.begin(parse("isolate leader"), ttl_s=60)
+    await asyncio.to_thread(cluster.wait_leader, other_than=leader)
+    await write(cluster, without=leader)
+    await injector.end(injection)
+
+    assert {f"{leader}>{name}" for name in cluster.names if name != leader} <= set(injection.links)
+    assert f"isolate leader ({leader})" == injection.text
+    assert injection.touched["frames dropped"] > 0
+
+
+async def test_what_touched_nothing_says_so(cluster: LocalCluster, injector: FaultInjector) -> None:
+    injection = await injector.end(await injector.begin(parse("drop 100% --only Snapshot --link client:n1")))
+
+    assert {"frames dropped": 0, "frames held": 0} == injection.touched
+    assert injection.had_no_effect
+
+
+async def test_a_time_to_live_is_kept_by_the_proxy_and_what_was_touched_is_told_afterwards(
+    cluster: LocalCluster, injector: FaultInjector
+) -> None:
+    for ttl_s in doubling(0.2, "frames are delayed"):
+        injection = await injector.begin(parse("delay 1ms"), ttl_s=ttl_s)
+        await write(cluster)
+        await quiet(injector)
+        await injector.end(injection)
+        if injection.touched["frames delayed"] > 0:
+            break
+
+
+async def test_the_newer_of_two_faults_rules_the_link_that_both_name(cluster: LocalCluster, injector: FaultInjector) -> None:
+    older = await injector.begin(parse("delay 1ms --link n1:*"))
+    newer = await injector.begin(parse("cut --link n1:n2"))
+    links = (await injector.status()).links
+    ruled = {name: view.by for name, view in links.items() if view.by}
+    await injector.end(newer)
+    after = (await injector.status()).links["n1>n2"].by
+
+    assert {"n1>n2": newer.id, "n1>n3": older.id} == ruled
+    assert {older.id: ("n1>n2",)} == newer.took_over
+    assert older.id == after
+
+
+# -- processes
+
+
+async def test_a_killed_node_is_started_at_the_end(cluster: LocalCluster, injector: FaultInjector) -> None:
+    injection = await injector.begin(parse("kill leader"))
+    [dead] = injection.nodes
+    assert not cluster.is_running(dead)
+    await write(cluster, without=dead)
+    await injector.end(injection)
+    await asyncio.to_thread(cluster.wait_ready, dead)
+
+    assert {"processes": 1} == injection.touched
+    assert f"kill leader ({dead})" == injection.text
+
+
+async def test_all_are_killed_and_healed_and_remember(cluster: LocalCluster, injector: FaultInjector) -> None:
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
+        await client.put("kept", "yes")
+    injection = await injector.begin(parse("kill all"))
+    assert not any(map(cluster.is_running, cluster.names))
+    healed = await injector.heal()
+    async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
+        found = await client.get("kept")
+
+    assert healed.healed, healed
+    assert {"processes": 3} == injection.touched
+    assert found is not None and b"yes" == found.value
+
+
+async def test_a_paused_node_stands_still_until_the_end(cluster: LocalCluster, injector: FaultInjector) -> None:
+    injection = await injector.begin(parse("pause one-follower"), ttl_s=60)
+    [name] = injection.nodes
+    assert "paused" == (await injector.status()).nodes[name].process
+    await write(cluster, without=name)
+    await injector.end(injection)
+
+    assert "running" == (await injector.status()).nodes[name].process
+
+
+async def test_a_paused_node_goes_on_when_its_time_is_over_whoever_forgot_it(cluster: LocalCluster) -> None:
+    async with FaultInjector(cluster) as forgetful:
+        [name] = (await forgetful.begin(parse("pause random"), ttl_s=0.3, seed=3)).nodes
+        await until(lambda: not cluster.record.nodes[name].paused, f"{name} goes on", blocking=True)
+
+
+async def test_heal_finds_what_others_have_broken(cluster: LocalCluster, injector: FaultInjector) -> None:
+    await asyncio.to_thread(cluster.pause, "n1")
+    await asyncio.to_thread(cluster.kill, "n2")
+    await asyncio.to_thread(cluster.call, "n3", "fault_clock", 700, 0, 0, "", timeout_s=PATIENCE_S)
+    async with FaultInjector(cluster) as others:
+        await others.begin(parse("cut --link n1:n3"))
+    healed = await injector.heal()
+    again = await injector.heal()
+
+    assert healed.healed, healed
+    assert (["n1"], ["n2"], ["n3"], 1) == (healed.resumed, healed.started, healed.clocks, len(healed.links))
+    assert 9 == healed.probed
+    assert (True, [], [], [], []) == (again.healed, again.links, again.resumed, again.started, again.clocks)
+
+
+async def test_a_power_cut_loses_what_was_not_synced_and_nothing_that_was_acknowledged(
+    cluster: LocalCluster, injector: FaultInjector
+) -> None:
+    """Torn: the beginning of the last write reached the disk, and the node says so when it starts."""
+    async with Workload(cluster.endpoints) as load:
+        for how in ("--lose-unsynced", "--torn-tail"):
+            await load.progress(100)
+            injection = await injector.begin(parse(f"kill leader {how}"), seed=5)
+            await injector.end(injection)
+            await asyncio.to_thread(cluster.wait_ready, *injection.nodes)
+            assert injection.touched["bytes not synced"] > 0
+        await load.progress(100)
+        await load.stop()
+
+        assert [] == await load.verify()
+    assert "torn tail cut" in cluster.log_path(injection.nodes[0]).read_text("utf-8")
+
+
+# -- clocks and disks
+
+
+@pytest.mark.parametrize(("text", "offset"), [("clock n3 +5s", 5_000), ("clock n3 -2s", -2_000)])
+async def test_a_clock_is_wrong_until_the_end(cluster: LocalCluster, injector: FaultInjector, text: str, offset: int) -> None:
+    injection = await injector.begin(parse(text))
+    wrong = (await injector.status()).nodes["n3"].devices
+    await injector.end(injection)
+    right = (await injector.status()).nodes["n3"].devices
+
+    assert wrong is not None and offset == wrong.clock_offset_ms
+    assert 0 < wrong.clock_ends_in_ms <= 30_000
+    assert right is not None and right.is_healthy
+    assert {"clocks": 1} == injection.touched
+
+
+async def test_a_node_ends_its_faults_by_itself(cluster: LocalCluster, injector: FaultInjector) -> None:
+    await injector.begin(parse("clock n1 drift 200000ppm"), ttl_s=0.05)
+    await injector.begin(parse("slow-disk n1 5ms"), ttl_s=0.05)
+
+    await quiet(injector)
+
+
+@pytest.mark.parametrize(
+    ("text", "touched"),
+    [
+        ("slow-disk all 5ms", "fsyncs slowed"),
+        ("stall-disk one-follower", "fsyncs slowed"),
+        ("lying-disk all", "fsyncs skipped"),
+        ("full-disk leader", "writes refused"),
+        ("fail-disk leader", "writes refused"),
+    ],
+)
+async def test_a_bad_disk_is_felt_and_the_node_is_back_at_the_end(
+    cluster: LocalCluster, injector: FaultInjector, text: str, touched: str
+) -> None:
+    injection = await injector.begin(parse(text), ttl_s=60)
+    await write(cluster, without=injection.nodes[0] if len(injection.nodes) == 1 else "")
+    await injector.end(injection)
+    await asyncio.to_thread(cluster.wait_ready)
+
+    assert injection.touched[touched] > 0, injection.touched
+    assert all(node.devices is not None and node.devices.is_healthy for node in (await injector.status()).nodes.values())
+
+
+@pytest.mark.parametrize(("first", "second"), [("slow-disk n1 5ms", "slow-disk n1 7ms"), ("clock n1 +5s", "clock n1 +2s")])
+async def test_the_newer_of_two_faults_of_a_device_rules_and_the_end_of_the_older_changes_nothing(
+    cluster: LocalCluster, injector: FaultInjector, first: str, second: str
+) -> None:
+    older = await injector.begin(parse(first))
+    newer = await injector.begin(parse(second))
+    before = (await injector.status()).nodes["n1"].devices
+    await injector.end(older)
+    between = (await injector.status()).nodes["n1"].devices
+    await injector.end(newer)
+    after = (await injector.status()).nodes["n1"].devices
+
+    assert before is not None and between is not None and after is not None
+    assert (before.disk, before.clock_offset_ms) == (between.disk, between.clock_offset_ms)
+    assert after.is_healthy and not between.is_healthy
+
+
+async def test_a_flipped_bit_is_refused_and_the_member_is_replaced_by_heal(cluster: LocalCluster, injector: FaultInjector) -> None:
+    """Whose disk is set aside beside those that were damaged before."""
+    await write(cluster)
+    injection = await injector.begin(parse("flip-bit one-follower"))
+    [name] = injection.nodes
+    (cluster.directory.node_path(name) / "data.damaged.1").mkdir()
+    assert not cluster.is_running(name)
+    assert "refuses to start" in injection.notes[-1] and "quorate member replace" in injection.notes[-1], injection.notes
+    async with FaultInjector(cluster) as others:
+        healed = await others.heal()
+
+    storage = cluster.status(name, timeout_s=PATIENCE_S).storage
+    await injector.end(injection)
+
+    assert healed.healed, healed
+    assert [name] == healed.replaced
+    assert storage == cluster.status(name, timeout_s=PATIENCE_S).storage  # what is healed already is left alone
+    assert (cluster.directory.node_path(name) / "data.damaged.2" / "wal").is_dir()
+
+
+async def test_a_node_whose_disk_was_wiped_does_not_vote_until_it_is_replaced(cluster: LocalCluster, injector: FaultInjector) -> None:
+    injection = await injector.begin(parse("wipe-disk one-follower"))
+    [name] = injection.nodes
+    await until(lambda: cluster.statuses()[name] is not None, f"{name} answers", blocking=True)
+    assert not cluster.status(name, timeout_s=PATIENCE_S).ready
+    await injector.end(injection)
+    await asyncio.to_thread(cluster.wait_ready, name)
+
+    assert {"disks lost": 1} == injection.touched
+
+
+@pytest.mark.parametrize("text", ["wipe-disk n1,n2", "flip-bit n1,n2"])
+async def test_disks_are_not_lost_where_the_others_are_no_quorum(cluster: LocalCluster, injector: FaultInjector, text: str) -> None:
+    """And refusing it costs nobody a disk or a process."""
+    before = [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
+    with pytest.raises(NotAFault, match="that is no quorum"):
+        await injector.begin(parse(text))
+
+    assert before == [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
+
+
+async def test_what_cannot_be_killed_is_not_started_either(cluster: LocalCluster, injector: FaultInjector) -> None:
+    await asyncio.to_thread(cluster.kill, "n3")
+    with pytest.raises(NotAFault, match="n3 is not running"):
+        await injector.begin(parse("kill n1,n3"))
+
+    assert (True, False) == (cluster.is_running("n1"), cluster.is_running("n3"))
+
+
+# -- members
+
+
+@pytest.mark.parametrize("text", ["remove one-follower", "remove leader", "learner one-follower"])
+async def test_a_member_leaves_or_only_learns_and_votes_again_at_the_end(cluster: LocalCluster, injector: FaultInjector, text: str) -> None:
+    injection = await injector.begin(parse(text))
+    [name] = injection.nodes
+    others = ",".join(cluster.client_address(each) for each in cluster.names if each != name)
+    async with connect(others, timeout=PATIENCE_S) as client:
+        before = {member.name: member.voter for member in await client.members()}
+        await injector.end(injection)
+        healed = await injector.heal()
+        after = {member.name: member.voter for member in await client.members()}
+
+    assert before.get(name) is (False if text.startswith("learner") else None)
+    assert healed.healed, healed
+    assert dict.fromkeys(cluster.names, True) == after
+
+
+async def test_the_leadership_is_handed_over(cluster: LocalCluster, injector: FaultInjector) -> None:
+    leader = await asyncio.to_thread(cluster.wait_leader)
+    injection = await injector.begin(parse("transfer one-follower"))
+
+    assert injection.ended_ns is not None
+    assert leader not in injection.nodes
+
+
+# -- what cannot be
+
+
+@pytest.mark.parametrize(
+    ("text", "complaint"),
+    [
+        ("isolate n9", "no node 'n9'"),
+        ("cut --link n1:n1", "no link n1>n1; there are: n1>n2"),
+        ("cut --link n1:client", ""),
+        ("ring", "a ring, for instance, needs four nodes"),
+        ("corrupt 1% --link client:n1", "without corrupt"),
+        ("partition minority / n1,n2,n3", "stands on both sides"),
+    ],
+)
+async def test_a_fault_that_cannot_be_changes_nothing(cluster: LocalCluster, injector: FaultInjector, text: str, complaint: str) -> None:
+    if not complaint:
+        await injector.begin(parse(text))
+        return
+    with pytest.raises(BadRequest, match=complaint):
+        await injector.begin(parse(text))
+
+    assert not injector.ongoing
+    assert all(link.state == "open" for link in (await injector.status()).links.values())
+
+
+async def test_a_cluster_without_proxy_or_switches_says_how_to_begin_with_them(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, nodes=1) as plain:
+        async with FaultInjector(plain) as injector:
+            with pytest.raises(BadRequest, match="quorate up --proxy"):
+                await injector.begin(parse("drop 1%"))
+            with pytest.raises(BadRequest, match="quorate up --faults"):
+                await injector.begin(parse("slow-disk n1 5ms"))
+            with pytest.raises(BadRequest, match="quorate up --faults"):
+                await injector.begin(parse("kill n1 --torn-tail"))
+            with pytest.raises(NotAFault, match="follower selects no node"):
+                await injector.begin(parse("kill follower"))
+
+            assert plain.is_running("n1")

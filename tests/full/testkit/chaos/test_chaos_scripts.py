@@ -1,0 +1,146 @@
+"""The programs of scripts/chaos against real nodes: each breaks something, prints its table and ends with the checker's verdict."""
+
+import ast
+import json
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.local import LocalCluster
+from quorate.testkit.chaos import scenario_files
+from quorate.testkit.chaos.record import RunVerdict
+from quorate.testkit.chaos.schedule import schedule
+from tests.full.testkit.chaos.scripts import FOLDER, play
+from tests.support.cluster.processes import running_cluster
+from tests.support.runs import CONCLUSIVE_S, require_passed
+
+PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in ("copies", "laboratory", "matrix"))
+"""`laboratory` is what they share; `copies` is half of `cap`; `matrix` does whole runs."""
+
+
+@pytest.fixture
+def running(tmp_path: Path) -> Iterator[Path]:
+    """The directory of a cluster that the program must leave whole."""
+    directory = tmp_path / "cluster"
+    with running_cluster(directory, proxied=True) as cluster:
+        yield directory
+        cluster.wait_ready()
+
+
+def rows(said: str, heading: str) -> list[list[str]]:
+    """The cells below the line of headings."""
+    lines = said[said.index(heading) :].split("\n\n")[0].splitlines()[1:]
+    return [re.split(r" {2,}", line.strip()) for line in lines]
+
+
+def test_a_minority_gives_no_answer_and_a_majority_gives_all(running: Path) -> None:
+    done = play("cap", "--data", str(running))
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+    answers = {row[0]: row[1:] for row in rows(done.stdout, "ASKED") if len(row) == 3}
+    assert ["done", '"new"', '"new"'] == [inside for inside, _ in answers.values()]
+    assert answers["write"][1].startswith("no answer: ")
+    assert answers["linearizable read"][1].startswith("no answer: ")
+    assert '"old", which is out of date' == answers["local read"][1]
+    assert 'answers a linearizable read with "new".' in done.stdout
+
+
+def test_gossip_answers_on_both_sides_differs_and_becomes_equal(running: Path) -> None:
+    done = play("cap", "--data", str(running))
+
+    write, read, after, _ = rows(done.stdout, "GOSSIP")
+    assert ["write", "done", "done", "basically available"] == write
+    assert ["read", '"majority", visits: 1', '"minority", visits: 1', "soft state"] == read
+    assert (True, True) == (after[1] == after[2], after[1].endswith("visits: 2"))
+
+
+@pytest.mark.parametrize(
+    ("name", "words", "heading", "count"),
+    [
+        ("jitter", ("--seconds", "0.5"), "PHASE", 4),
+        ("reordering", ("--seconds", "1"), "PHASE", 3),
+        ("leader_kill", ("--rounds", "1"), "ROUND", 1),
+        ("soak", ("--minutes", "0.001", "--seed", "2"), "ROUND", 1),
+    ],
+)
+def test_what_is_broken_is_counted_and_what_clients_were_told_is_linearizable(
+    name: str, words: tuple[str, ...], heading: str, count: int, running: Path
+) -> None:
+    done = play(name, "--data", str(running), *words)
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+    assert count == len(rows(done.stdout, heading)), done.stdout
+    assert "\nVALID: " in done.stdout
+
+
+def test_a_soak_says_which_node_died_and_calls_no_history_wrong_for_it(running: Path) -> None:
+    words = [sys.executable, str(FOLDER / "soak.py"), "--data", str(running), "--seed", "2"]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as soaking:
+        assert soaking.stdout is not None
+        assert soaking.stdout.readline().startswith("ROUND")
+        LocalCluster.open(running, attached=False).signal("n2", signal.SIGABRT)
+        said = soaking.stdout.read()
+
+    assert 2 == soaking.returncode, said
+    assert "\nUNKNOWN: n2 stopped by itself: its process ended. Its log ends:\n" in said
+
+
+def test_two_primaries_lose_what_one_of_them_acknowledged_and_the_checker_sees_it() -> None:
+    done = play("split_brain", "--seconds", "1")
+
+    assert 1 == done.returncode, done.stdout + done.stderr
+    (former, acknowledged, gone), (promoted, kept, none) = rows(done.stdout, "PRIMARY")
+    assert (former.endswith(", cut off"), promoted.endswith(", promoted by hand")) == (True, True)
+    assert acknowledged == gone
+    assert acknowledged != "0" != kept
+    assert "0" == none
+    assert "\nINVALID: " in done.stdout
+
+
+@pytest.mark.parametrize(("algorithm", "scenario"), [("fastpaxos", "minority-partition"), ("zab", "leader-kill-loop")])
+def test_the_matrix_runs_what_is_asked_for_and_ends_with_its_verdict(algorithm: str, scenario: str, tmp_path: Path) -> None:
+    words = ["--engines", algorithm, "--scenarios", scenario, "--duration", f"{CONCLUSIVE_S}s", "--first-seed", "5"]
+    done = play("matrix", *words, "--out", str(tmp_path / "matrix"), "--json")
+    [made] = json.loads(done.stdout)
+
+    require_passed(RunVerdict(made["verdict"]), made["reasons"])
+    assert (0, algorithm, scenario, 5) == (done.returncode, made["engine"], made["scenario"], made["seed"])
+    assert 1 <= made["faults"] <= len(schedule(scenario_files.named(scenario), 5, CONCLUSIVE_S))
+    assert made["operations"] > 0
+    assert {"run.json", "report.html"} == {path.name for path in Path(made["directory"]).iterdir()}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_every_program_says_what_it_is_and_is_short(name: str) -> None:
+    text = (FOLDER / f"{name}.py").read_text("utf-8")
+
+    assert "Exit code: " in (ast.get_docstring(ast.parse(text)) or "")
+    assert "run(__doc__, " in text
+    assert len(text.splitlines()) < 120
+
+
+def test_help_says_what_a_program_shows_and_takes() -> None:
+    done = play("leader_kill", "--help")
+
+    assert 0 == done.returncode, done.stderr
+    assert all(words in done.stdout for words in ("Kill the leader again and again", "--rounds ROUNDS", "default: 3", "--data DIR"))
+
+
+def test_a_directory_without_a_cluster_is_named(tmp_path: Path) -> None:
+    done = play("cap", "--data", str(tmp_path))
+
+    assert 64 == done.returncode
+    assert str(tmp_path) in done.stderr
+
+
+def test_a_cluster_without_a_fault_proxy_is_refused_with_what_to_do(tmp_path: Path) -> None:
+    LocalCluster.create(tmp_path / "cluster")
+    done = play("jitter", "--data", str(tmp_path / "cluster"))
+
+    assert 64 == done.returncode, done.stdout
+    assert "quorate up --proxy" in done.stderr

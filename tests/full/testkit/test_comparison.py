@@ -1,0 +1,69 @@
+"""`quorate compare` on real nodes: they are driven, killed and measured, and none is left behind."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+
+from quorate.testkit.databases.servers import PostgreSQL
+from tests.support.paths import ROOT
+
+RUN_WITHIN_S = 540.0
+ONCE = ("--rounds", "1", "--trials", "1", "--seconds", "2")
+"""An engine that finishes nothing in that time is left out, so it is longer than a pause of a busy disk."""
+
+
+def compared(folder: Path, *words: str) -> dict[str, Any]:
+    """The rows that the command measured. It leaves nothing else behind."""
+    figures = folder / "figures.json"
+    command = [sys.executable, "-m", "quorate.cli.main", *words, "--json", str(figures)]
+    environment = {"TMPDIR": str(folder), "PATH": "/usr/bin:/bin", "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=RUN_WITHIN_S, env=environment)
+    assert 0 == done.returncode, done.stderr + done.stdout
+    assert [figures] == list(folder.iterdir())
+    rows: dict[str, Any] = json.loads(figures.read_text())["rows"]
+    return rows
+
+
+def test_live_nodes_are_measured_in_turns_and_end_with_the_command(tmp_path: Path) -> None:
+    words = ["compare", "--live-only", "--engines", "raft,zab", *ONCE]
+    rows = compared(tmp_path, *words)
+
+    for in_flight in (1, 16, 64, 256):
+        assert rows[f"live.rate.{in_flight}"]["engines"]["raft"]["median"] > 0
+        assert rows[f"live.p99.{in_flight}"]["engines"]["zab"]["median"] >= rows[f"live.p50.{in_flight}"]["engines"]["zab"]["median"]
+    # Heartbeats add to each figure, and the more the slower the machine is: only what a majority needs for a write of 100 bytes is certain.
+    for cost, least in (("fsyncs", 2), ("messages", 2), ("bytes", 100), ("log", 2 * 100)):
+        assert least <= rows[f"live.{cost}.1"]["engines"]["raft"]["median"]
+    for shared in ("fsyncs", "messages"):
+        assert rows[f"live.{shared}.256"]["engines"]["raft"]["median"] < rows[f"live.{shared}.1"]["engines"]["raft"]["median"]
+    assert ["zab"] == list(rows["live.ratio.64"]["engines"])
+    assert {"raft", "zab"} == set(rows["live.gap"]["engines"])
+
+
+def test_live_nodes_are_measured_under_the_workload_of_a_service(tmp_path: Path) -> None:
+    words = ["compare", "--live-only", "--workload", "keys", "--engines", "raft", *ONCE]
+    rows = compared(tmp_path, *words)
+
+    assert all(row.startswith("workload.") for row in rows)
+    for in_flight in (1, 16, 64, 256):
+        assert rows[f"workload.rate.{in_flight}"]["engines"]["raft"]["median"] > 0
+    assert rows["workload.gap"]["engines"]["raft"]["median"] > 0
+
+
+@pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql")
+@pytest.mark.timeout(600)
+def test_every_kind_of_transaction_makes_the_same_transfer_and_only_without_one_money_is_lost() -> None:
+    with TemporaryDirectory() as folder:
+        Path(folder).chmod(0o755)  # the database server is another user's
+        rows = compared(Path(folder), "compare", "--transactions", "--rounds", "1", "--trials", "1", "--seconds", "0.5")
+
+    kinds = {"xa", "3pc", "tcc", "saga", "at", "outbox", "messages"}
+    assert {"none", *kinds} == set(rows["transfer.rate.16"]["engines"])
+    assert kinds <= set(rows["crash.ms"]["engines"])
+    assert set(rows.get("crash.never", {"engines": {}})["engines"]) <= {"none"}
+    assert rows["transfer.locked"]["engines"]["xa"]["median"] > 0

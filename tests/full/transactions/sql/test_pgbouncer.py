@@ -1,0 +1,147 @@
+"""PostgreSQL behind PgBouncer in transaction mode, which hands each transaction to another server connection."""
+
+import asyncio
+import os
+import shutil
+import socket
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+from sqlalchemy import make_url, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from quorate.transactions import Outbox, OutboxMessage
+from quorate.transactions.outbox.inbox import Inbox
+from quorate.transactions.outbox.relay import RelaySettings
+from quorate.transactions.resources import Finished
+from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.database import SqlDatabase
+from tests.contracts.resource_manager import COORDINATOR, new_branch
+from tests.support.databases import Server, running
+from tests.support.lock_servers import PlainServer
+from tests.support.transactions.outbox.backlog import send, until_empty
+from tests.support.transactions.sql.ledger import Ledger, on, spend
+from tests.support.waiting import PATIENCE_S, until
+
+SERVER_CONNECTION_COUNT = 4
+ASYNCPG = {"statement_cache_size": 0, "prepared_statement_cache_size": 0, "prepared_statement_name_func": lambda: f"s{uuid.uuid4().hex}"}
+"""What SQLAlchemy's manual recommends for PgBouncer."""
+
+
+class Stop(Exception):
+    pass
+
+
+@pytest.fixture(scope="module")
+def pgbouncer(postgresql: Server) -> Iterator[Server]:
+    class PgBouncer(PlainServer):
+        kind = package = binary = "pgbouncer"
+
+        @classmethod
+        def program(cls, name: str) -> str | None:
+            return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin")
+
+        def _command(self) -> list[str]:
+            (self.folder / "users.txt").write_text('"admin" "secret"\n')
+            (self.folder / "pgbouncer.ini").write_text(
+                f"[databases]\n* = host=127.0.0.1 port={postgresql.port}\n"
+                f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\n"
+                "auth_type = trust\nauth_file = users.txt\npool_mode = transaction\nserver_round_robin = 1\n"
+            )
+            return [str(self.program(self.binary)), "pgbouncer.ini"]
+
+        def _answers(self) -> bool:
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", self.port)) == 0
+
+    with running(PgBouncer, uuid.uuid4().hex) as server:
+        yield server
+
+
+@pytest.fixture(params=["url", "psycopg url", "engine"])
+async def pooled(request: pytest.FixtureRequest, ledger: Ledger, pgbouncer: Server) -> AsyncIterator[Any]:
+    """What the application passes. The pooler has several idle server connections, and takes them in turn."""
+    url = make_url(ledger.url).set(port=pgbouncer.port)
+    engine = create_async_engine(url, connect_args=ASYNCPG)
+    async with AsyncExitStack() as stack:
+        for _ in range(SERVER_CONNECTION_COUNT):
+            await (await stack.enter_async_context(engine.begin())).execute(text("SELECT 1"))
+    scheme = "postgresql+psycopg" if request.param == "psycopg url" else "postgres"
+    yield engine if request.param == "engine" else url.set(drivername=scheme).render_as_string(hide_password=False)
+    await engine.dispose()
+
+
+@on("postgresql")
+async def test_transactions_commit_and_roll_back(ledger: Ledger, way: str, pooled: Any) -> None:
+    async def work(session: AsyncSession) -> None:
+        await spend(session)
+        assert [1, 2] == [number async for number in await session.stream_scalars(text("SELECT generate_series(1, 2)"))]
+
+    async def is_settled() -> bool:
+        return 20 == await ledger.balance()
+
+    async with ledger.application(way, pooled) as application:
+        for _ in range(8):  # psycopg prepares a statement after its fifth use.
+            await application.commit(work)
+        with pytest.raises(Stop):
+            async with application.tx.begin():
+                await application.work(work)
+                raise Stop
+        await until(is_settled)
+
+
+@pytest.mark.parametrize("ledger", ["postgresql"], indirect=True)
+async def test_another_process_finishes_a_prepared_branch(ledger: Ledger, pooled: Any) -> None:
+    first, second = SqlDatabase("bank", pooled), SqlDatabase("bank", pooled)
+    await asyncio.gather(first.open(COORDINATOR), second.open(COORDINATOR))
+    for commit in (True, False):
+        work = await first.begin(branch := new_branch(), timeout=PATIENCE_S)
+        await spend(work.session)
+        await work.prepare()
+
+        assert [branch] == await second.prepared()
+        for _ in range(2):
+            assert (Finished.COMMITTED if commit else Finished.ROLLED_BACK) is await second.finish(branch, commit=commit, details={})
+    await first.close()
+    await second.close()
+
+    assert 90 == await ledger.balance()
+
+
+@pytest.mark.parametrize("ledger", ["postgresql"], indirect=True)
+async def test_a_direct_connection_keeps_its_prepared_statements(ledger: Ledger) -> None:
+    async def work(session: AsyncSession) -> None:
+        assert await session.scalar(text("SELECT count(*) FROM pg_prepared_statements"))
+
+    async with ledger.application("xa") as application:
+        await application.commit(work)
+
+
+@pytest.mark.parametrize("ledger", ["postgresql"], indirect=True)
+async def test_a_relay_notices_the_messages_of_other_processes_and_the_inbox_works(pooled: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.transactions.outbox.relay.LOOK_S", 3_600)  # Only being woken makes the relay look.
+    monkeypatch.setattr("quorate.transactions.outbox.notices.PAUSE_S", 3_600)  # An error while polling would end it for good.
+    relaying, billed = Connections("bank", pooled), []
+    sending, inbox = Connections("bank", relaying.engine.url), Inbox(relaying)
+
+    async def bill(topic: str, message: OutboxMessage) -> None:
+        for _ in range(2):
+            async with relaying.engine.begin() as connection:
+                if await inbox.first(connection, "billing", message.id):
+                    billed.append(message.body)
+
+    settings = RelaySettings(attempts=1, lease_s=60, pause_s_max=1)
+    relay, sender = Outbox(relaying, bill, settings), Outbox(sending, None, settings)
+    async with AsyncExitStack() as stack:
+        for connections, outbox in (relaying, relay), (sending, sender):
+            stack.push_async_callback(connections.close)
+            await outbox.start()
+            stack.push_async_callback(outbox.stop)
+        for number in range(8):
+            await send(sender, sending, number)
+            await until_empty(sending)
+
+        assert (list(range(8)), 0) == (billed, (await relay.survey()).dead)

@@ -1,0 +1,72 @@
+"""`quorate chaos run` and `scenarios` without a cluster: mistakes end with 64 before anything starts, for 2 is a verdict."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.local import LocalCluster
+from quorate.testkit.chaos import scenario_files
+from quorate.testkit.chaos.cluster_under_test import FAULTS_ON
+from tests.support.cli.command import Command
+
+BAD = "name: mine\ndoc: x.\nschedule:\n  - {at: 0s, fault: kill n9}\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "complaint"),
+    [
+        ([], "name a SCENARIO: one of `quorate chaos scenarios`, or a file *.yaml"),
+        (["nothing"], "no scenario 'nothing' and no such file; scenarios: all-crash-restart"),
+        (["leader-kill-loop", "--engine", "rafft"], "--engine is one of raft, zab"),
+        (["control-log-shipping", "--engine", "raft"], "control-log-shipping is about logship"),
+        (["leader-kill-loop", "--duration", "long"], "--duration: a duration: 250us"),
+        (["leader-kill-loop", "--duration", "25h"], "from 1s to 24h"),
+        (["full-disk", "--duration", "10s"], "--duration: full-disk takes 16s for each of its faults to have its time; 10s would leave"),
+        (["leader-kill-loop", "--sed", "3"], "No such option"),
+        (["bad.yaml"], "bad.yaml:4: schedule[0].fault: kill: no node 'n9'; there are n1, n2, n3"),
+        (["leader-kill-loop", "--out", "used"], "holds the history of another run; give --out a new directory"),
+    ],
+)
+def test_a_mistake_ends_with_64_and_nothing_is_started(
+    quorate: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: list[str], complaint: str
+) -> None:
+    (tmp_path / "bad.yaml").write_text(BAD)
+    (tmp_path / "used").mkdir()
+    (tmp_path / "used" / "history.jsonl").write_text("")
+    monkeypatch.chdir(tmp_path)
+    ran = quorate("chaos", "run", *words)
+
+    assert 64 == ran.code
+    assert complaint in " ".join(ran.err.split())
+    assert {"bad.yaml", "used"} == {path.name for path in tmp_path.iterdir()}
+
+
+@pytest.mark.parametrize(
+    ("options", "complaint"),
+    [
+        ({}, "has no fault proxy, takes no faults of disks and clocks;"),
+        ({"proxied": True}, "takes no faults of disks and clocks;"),
+        ({"proxied": True, "nodes": 5, "settings": FAULTS_ON}, "has 5 nodes, not 3;"),
+        ({"proxied": True, "engine": "zab", "settings": FAULTS_ON}, "runs zab, not raft;"),
+    ],
+)
+def test_a_local_cluster_that_cannot_suffer_the_scenario_is_refused_with_the_command_that_begins_one_that_can(
+    quorate: Command, tmp_path: Path, options: dict[str, object], complaint: str
+) -> None:
+    LocalCluster.create(tmp_path / "cluster", **options)  # type: ignore[arg-type]
+    words = ["--data", str(tmp_path / "cluster"), "--engine", "raft", "--out", str(tmp_path / "out")]
+    ran = quorate("chaos", "run", "leader-kill-loop", *words)
+
+    assert 5 == ran.code
+    assert complaint in ran.err
+    assert "with `quorate up --proxy --faults --nodes 3 --engine raft --data DIR`, or leave out --data" in ran.err
+
+
+def test_the_scenarios_are_listed_with_what_they_are_for(quorate: Command) -> None:
+    shown, told = quorate("chaos", "scenarios"), quorate("chaos", "scenarios", "--json")
+    listed = {each["name"]: each for each in json.loads(told.out)}
+
+    assert set(scenario_files.names()) == set(listed)
+    assert {name for name in listed if name.startswith("control-")} == {name for name, each in listed.items() if each["control"]}
+    assert all(name in shown.out for name in listed)

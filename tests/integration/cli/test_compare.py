@@ -1,0 +1,61 @@
+"""`quorate compare`: what it prints, writes and exits with."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.cli.command import Command
+
+
+def test_a_quick_run_prints_the_table_and_writes_page_and_figures(quorate: Command, tmp_path: Path) -> None:
+    page, figures = tmp_path / "page.html", tmp_path / "figures.json"
+    ran = quorate("compare", "--engines", "zab", "--quick", "--seeds", "1", "--workers", "1", "--html", page, "--json", figures)
+    told = json.loads(figures.read_text())
+
+    assert 0 == ran.code, ran.err
+    assert f"wrote {figures}\nwrote {page}\n" == ran.err
+    assert ["messages", "of", "a", "lone", "write", "6", "8"] in [line.split() for line in ran.out.splitlines()]
+    assert "a follower 100,000 writes behind: --quick" in ran.out
+    assert "raft did not run" in ran.out
+    assert 6 == told["rows"]["write.messages"]["engines"]["zab"]["median"]
+    assert {"date", "machine", "Python", "commit", "timing", "simulated"} <= set(told["facts"])
+    assert "<title>zab - quorate compare</title>" in page.read_text()
+
+
+def test_elections_are_compared_with_and_without_a_log(quorate: Command, tmp_path: Path) -> None:
+    page, figures = tmp_path / "page.html", tmp_path / "figures.json"
+    words = ("--engines", "raft,logship", "--seeds", "1", "--workers", "1", "--html", page, "--json", figures)
+    ran = quorate("compare", "--elections", *words)
+    told = json.loads(figures.read_text())
+
+    assert 0 == ran.code, ran.err
+    assert ["bully", "chang-roberts", "hirschberg-sinclair", "raft"] == told["engines"]
+    assert [["logship", "an operator promotes its next leader"]] == [list(each.values()) for each in told["not_measured"]]
+    assert "two leaders at once (bully, chang-roberts, hirschberg-sinclair): yes" in ran.out
+    assert "two leaders at once (raft): no" in ran.out
+    # Of the four that are left each asks all above it, the dead one too; all but the highest are answered; the winner tells all.
+    assert (4 + 3 + 2 + 1) + (3 + 2 + 1) + 4 == told["rows"]["succession.messages.5"]["engines"]["bully"]["median"]
+    assert "Until all agree on the next leader" in page.read_text()
+
+
+@pytest.mark.parametrize(
+    ("words", "says"),
+    [
+        (("--engines", "raft,chain"), "there is no engine 'chain'; there are raft, zab, "),
+        (("--engines", ","), "--engines names no engine; there are raft, zab, "),
+        (("--live-only", "--simulated-only"), "--live-only leaves the simulator out"),
+        (("--live-only", "--quick"), "--live-only leaves the simulator out"),
+        (("--elections", "--live-only"), "--elections is simulated"),
+        (("--quick", "--workload", "keys"), "--workload is for live nodes"),
+        (("--live-only", "--workload", "orders"), "no workload 'orders'; known: keys"),
+        (("--quick", "--html", "nowhere/page.html"), "nowhere/page.html cannot be written: give a file in an existing folder"),
+        (("--quick", "--json", "."), ". cannot be written"),
+    ],
+)
+def test_what_cannot_be_done_is_said_before_anything_is_measured(quorate: Command, words: tuple[str, ...], says: str) -> None:
+    ran = quorate("compare", *words)
+
+    assert 2 == ran.code
+    assert says in ran.err
+    assert "" == ran.out

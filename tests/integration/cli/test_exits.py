@@ -1,0 +1,237 @@
+"""Exit codes, errors in words, and which cluster a command means."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from typer.main import get_command
+
+from quorate.cli.application import app
+from quorate.cli.cluster.node_start import parse_settings
+from quorate.cli.exits import Exit, UsageError, exit_code, explain
+from quorate.cli.invocation import Invocation
+from quorate.cli.output import Column, duration, plain_table, text_of
+from quorate.cluster.config.settings import ConfigError
+from quorate.cluster.local import NoLocalCluster, NotReady
+from quorate.errors import (
+    REGISTRY,
+    BadRequest,
+    ChangeRefused,
+    LeaseNotFound,
+    NotLeader,
+    Overloaded,
+    QuorateError,
+    SessionExpired,
+    TooLarge,
+    Unavailable,
+    Uncertain,
+)
+from tests.support.cli.command import Command
+from tests.support.packages import install
+from tests.support.ports import reserved_address
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (BadRequest(), Exit.USAGE),
+        (UsageError(), Exit.USAGE),
+        (ConfigError(), Exit.USAGE),
+        (Unavailable(), Exit.UNAVAILABLE),
+        (NotLeader(), Exit.UNAVAILABLE),
+        (NoLocalCluster(), Exit.UNAVAILABLE),
+        (NotReady(), Exit.UNAVAILABLE),
+        (Uncertain(), Exit.UNCERTAIN),
+        (SessionExpired(), Exit.UNCERTAIN),
+        (LeaseNotFound(), Exit.NO),
+        (TooLarge(), Exit.REFUSED),
+        (Overloaded(), Exit.REFUSED),
+        (ChangeRefused(), Exit.REFUSED),
+    ],
+)
+def test_the_exit_code_says_what_kind_of_error_it_was(error: QuorateError, code: Exit) -> None:
+    assert code == exit_code(error)
+
+
+def test_only_what_may_have_happened_is_called_uncertain() -> None:
+    for kind in REGISTRY.values():
+        error = kind.__new__(kind)  # some kinds take more than words
+        QuorateError.__init__(error, "it broke")
+        assert kind.definite == explain(error).startswith("error: it broke")
+        assert kind.definite == (exit_code(error) is not Exit.UNCERTAIN)
+
+
+def test_an_error_says_what_to_do_next_once() -> None:
+    assert "error: busy\n  next: repeat it after a pause" == explain(Overloaded("busy."))
+    assert "error: gone\n  next: start n2" == explain(Unavailable("gone"), "start n2")
+    assert "error: gone; start n2" == explain(Unavailable("gone; start n2"), "start n2")
+    assert explain(Uncertain("lost")).startswith("uncertain: lost\n  next: read the key")
+
+
+def test_the_cluster_that_is_named_nearest_to_the_command_is_meant(tmp_path: Path) -> None:
+    here = Invocation(environment={"QUORATE_ENDPOINTS": "e:1", "QUORATE_LOCAL": str(tmp_path), "HOME": "/nowhere"})
+
+    assert "o:1" == here.named_endpoints("o:1")
+    assert "e:1" == here.named_endpoints(None)
+    assert here.named_endpoints(None, "some/directory") is None
+    here.endpoints = "g:1"
+    assert "g:1" == here.named_endpoints(None)
+    assert tmp_path == here.directory(None)
+    assert Path("/other") == here.directory("/other")
+
+
+def test_the_default_directory_follows_the_custom_of_the_system() -> None:
+    assert Path("/h/.local/state/quorate/local") == Invocation(environment={"HOME": "/h"}).directory(None)
+    assert Path("/s/quorate/local") == Invocation(environment={"HOME": "/h", "XDG_STATE_HOME": "/s"}).directory(None)
+
+
+def test_without_any_cluster_the_error_names_all_ways_to_one(quorate: Command) -> None:
+    ran = quorate("get", "k")
+
+    assert 3 == ran.code
+    for words in ("quorate up", "--endpoints", "QUORATE_ENDPOINTS"):
+        assert words in ran.err
+
+
+@pytest.mark.parametrize(
+    "words", [("frobnicate",), ("get",), ("get", "k", "--colour"), ("bench", "juggle"), ("watch", "--prefix"), ("kill",)]
+)
+def test_a_command_that_cannot_be_understood_exits_with_2(quorate: Command, words: tuple[str, ...]) -> None:
+    ran = quorate(*words)
+
+    assert 2 == ran.code
+    assert "Traceback" not in ran.err
+
+
+def test_endpoints_that_are_none_are_named(quorate: Command) -> None:
+    ran = quorate("get", "k", "--endpoints", "nonsense")
+
+    assert (2, True) == (ran.code, 'write "host:port"' in ran.err)
+
+
+def test_an_unreachable_cluster_is_3_and_names_the_address(quorate: Command) -> None:
+    address = reserved_address()
+    ran = quorate("put", "k", "v", "--endpoints", address, "--timeout", "0.2")
+
+    assert 3 == ran.code
+    assert address in ran.err
+
+
+def test_every_command_shows_how_it_is_used(quorate: Command) -> None:
+    command = get_command(app)
+    groups: dict[str, list[str]] = {name: list(getattr(each, "commands", ())) for name, each in command.commands.items()}  # type: ignore[attr-defined]
+    names = [(name,) for name in groups] + [(group, name) for group, below in groups.items() for name in below]
+
+    for words in names:
+        ran = quorate(*words, "--help")
+        assert 0 == ran.code
+        assert "Example" in ran.out, words
+
+
+def with_package(folder: Path, text: str, group: str, point: str, *words: str) -> "subprocess.CompletedProcess[str]":
+    """A command where a package is installed that has this entry point."""
+    install(folder, "greeting", text, {group: {"hello": point}})
+    command = [sys.executable, "-m", "quorate.cli.main", *words]
+    return subprocess.run(command, env={**os.environ, "PYTHONPATH": str(folder)}, capture_output=True, text=True, check=False)
+
+
+def test_an_installed_package_adds_a_command(tmp_path: Path) -> None:
+    text = "def add(app):\n    app.command('hello')(lambda: print('hello to you'))\n"
+    done = with_package(tmp_path, text, "quorate.commands", "greeting:add", "hello")
+
+    assert (0, "hello to you\n", "") == (done.returncode, done.stdout, done.stderr)
+
+
+def test_a_service_that_cannot_be_imported_is_told_and_the_help_works(tmp_path: Path) -> None:
+    done = with_package(tmp_path, "import nowhere", "quorate.services", "greeting:Hello", "--help")
+
+    assert (0, True) == (done.returncode, "Usage" in done.stdout)
+    assert "warning: service 'hello' (greeting:Hello) cannot be imported: No module named 'nowhere'" in done.stderr
+
+
+def test_version(quorate: Command) -> None:
+    assert quorate("--version").out.startswith("quorate ")
+
+
+def test_settings_are_nested_and_typed_as_in_a_file() -> None:
+    assert {"timing": {"lease_ms": 200, "heartbeat_ms": 50}, "faults": {"files": True}, "node": "n1"} == parse_settings(
+        ["timing.lease_ms=200", "timing.heartbeat_ms = 50", "faults.files=true", "node=n1"]
+    )
+
+
+@pytest.mark.parametrize("setting", ["lease_ms", "=3", "timing.=3", ".x=3"])
+def test_a_setting_that_is_none_is_refused(setting: str) -> None:
+    with pytest.raises(UsageError, match="--set takes NAME=VALUE"):
+        parse_settings([setting])
+    with pytest.raises(UsageError, match="timing has a value already"):
+        parse_settings(["timing=1", "timing.lease_ms=2"])
+
+
+def test_durations_are_read_at_a_glance() -> None:
+    assert ["340 ms", "12 s", "3 min 4 s", "2 h", "4 d 3 h"] == [
+        duration(ms) for ms in (340, 12_345, 184_000, 7_200_000, (4 * 24 + 3) * 3_600_000)
+    ]
+
+
+def test_text_never_carries_what_a_terminal_would_obey() -> None:
+    assert "a\\x1b[31m\\n\\xff é" == text_of(b"a\x1b[31m\n" + b"\xff" + " é".encode())
+
+
+def test_numbers_stand_to_the_right() -> None:
+    assert "NAME   N\na     10\nlong   9" == plain_table([Column("NAME"), Column("N", number=True)], [["a", "10"], ["long", "9"]])
+
+
+def _command(*words: str, **more: object) -> "subprocess.CompletedProcess[bytes]":
+    """In a process of its own, because it is about what a process inherits."""
+    return subprocess.run([sys.executable, "-m", "quorate.cli.main", *words], stderr=subprocess.PIPE, check=False, **more)  # type: ignore[call-overload, no-any-return]
+
+
+def test_a_full_output_is_no_mistake_of_quorate(tmp_path: Path) -> None:
+    with open("/dev/full", "w") as full:
+        ran = _command("chaos", "scenarios", stdout=full)
+
+    assert (Exit.SYSTEM, b"error: standard output: No space left on device\n") == (ran.returncode, ran.stderr)
+
+
+def test_letters_that_the_output_cannot_hold_are_escaped() -> None:
+    environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
+    ran = _command("get", "käse", "--endpoints", "größe", env=environment, stdout=subprocess.PIPE)
+
+    assert (Exit.USAGE, True) == (ran.returncode, b"gr\\xf6\\xdfe" in ran.stderr), ran.stderr
+
+
+def test_a_mistyped_variable_is_told_before_another_cluster_is_asked(quorate: Command) -> None:
+    ran = quorate("get", "k", environment={"QUORATE_ENDPOINT": "10.0.0.1:7001"})
+
+    assert "warning: QUORATE_ENDPOINT is no setting and has no effect; the nearest is QUORATE_ENDPOINTS\nerror: no cluster" in ran.err
+
+
+def test_a_home_that_is_unknown_is_said_in_a_sentence(quorate: Command) -> None:
+    ran = quorate("up", "--detach", environment={"HOME": "~nobody-of-this-name"})
+
+    assert (Exit.USAGE, "error: this user has no home directory to keep a local cluster in; give a directory with --data\n") == (
+        ran.code,
+        ran.err,
+    )
+
+
+def test_a_folder_that_is_gone_is_said_in_a_sentence(tmp_path: Path) -> None:
+    (tmp_path / "gone").mkdir()
+    command = f"cd {tmp_path}/gone && rmdir {tmp_path}/gone && exec {sys.executable} -m quorate.cli.main get x --data relative"
+    ran = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False)
+
+    expected = "error: the folder that this command was started in no longer exists; change to another one\n"
+    assert (Exit.SYSTEM, expected) == (ran.returncode, ran.stderr)
+
+
+@pytest.mark.parametrize("below", ["", "/cluster"])
+def test_data_that_names_a_file_is_said_in_a_sentence(quorate: Command, tmp_path: Path, below: str) -> None:
+    (tmp_path / "file").write_text("")
+    ran = quorate("up", "--detach", "--data", f"{tmp_path}/file{below}")
+
+    assert (Exit.REFUSED, f"error: {tmp_path}/file{below}: a file stands there or on the way; give a directory with --data\n") == (
+        ran.code,
+        ran.err,
+    )

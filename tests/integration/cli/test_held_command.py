@@ -1,0 +1,98 @@
+"""A command ends before somebody else may get in, whatever it does about signals. Its lease is made up; its processes are real."""
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from quorate.cli.primitives.held_command import TO_END_SHARE, Ended, Signals, run_held
+from tests.support.waiting import until
+
+TTL_S = 3_600.0
+STARTS_DEAF_CHILD = "trap '' TERM; sleep 600 & echo $! > child"
+
+
+class Held:
+    """A lease whose time the command decides: it is about to expire once the file `ready` exists, and expires with the file `expire`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    @property
+    def left_ms(self) -> int:
+        if (self._folder / "expire").exists():
+            return 1
+        return round(TTL_S * 1000 * (TO_END_SHARE if (self._folder / "ready").exists() else 1))
+
+    @property
+    def is_certain(self) -> bool:
+        return self.left_ms > 1
+
+
+@pytest.fixture(autouse=True)
+def looks_at_the_lease_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cli.primitives.held_command.LOOK_SHARE", 0.01 / TTL_S)
+
+
+async def run(folder: Path, script: str) -> Ended:
+    with Signals() as signals:
+        return await run_held(["sh", "-c", f"cd {folder}; {script}"], Held(folder), ttl=TTL_S, environment=os.environ, signals=signals)
+
+
+def is_alive(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+async def test_a_command_that_ends_by_itself_is_not_touched(tmp_path: Path) -> None:
+    ended = await run(tmp_path, "sleep 0.01; exit 3")
+
+    assert Ended(3, is_lost=False) == ended
+
+
+async def test_a_command_killed_by_a_signal_has_the_code_that_shells_give(tmp_path: Path) -> None:
+    assert Ended(128 + signal.SIGKILL, is_lost=False) == await run(tmp_path, "kill -9 $$")
+
+
+async def test_it_is_told_while_the_lease_still_lives(tmp_path: Path) -> None:
+    ended = await run(tmp_path, "sleep 600 & trap 'echo told >> notes; exit 0' TERM; : > ready; wait")
+
+    assert Ended(0, is_lost=True) == ended
+    assert "told\n" == (tmp_path / "notes").read_text()
+
+
+async def test_one_that_does_not_listen_is_killed_with_its_children_when_the_lease_ends(tmp_path: Path) -> None:
+    ended = await run(tmp_path, f"{STARTS_DEAF_CHILD}; trap 'echo told >> notes; : > expire' TERM; : > ready; wait; wait")
+
+    assert Ended(128 + signal.SIGKILL, is_lost=True) == ended
+    assert "told\n" == (tmp_path / "notes").read_text()
+    await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
+
+
+async def test_what_a_command_leaves_behind_when_it_is_told_to_end_is_killed(tmp_path: Path) -> None:
+    ended = await run(tmp_path, f"{STARTS_DEAF_CHILD}; trap 'exit 4' TERM; : > ready; wait")
+
+    assert Ended(4, is_lost=True) == ended
+    await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
+
+
+async def test_signals_to_this_process_go_to_all_of_the_command(tmp_path: Path) -> None:
+    child = "trap 'echo child; exit' HUP; echo ready; while :; do sleep 0.01; done"
+    begin = f'trap : HUP; mkfifo pipe; sh -c "{child}" > pipe & exec 3< pipe; read line <&3'
+    ended = await run(tmp_path, f"{begin}; kill -HUP {os.getpid()}; wait; cat <&3 > notes")
+
+    assert Ended(0, is_lost=False) == ended
+    assert "child\n" == (tmp_path / "notes").read_text()
+
+
+async def test_a_signal_while_no_command_runs_cancels_the_wait_for_it() -> None:
+    with Signals() as signals:
+        os.kill(os.getpid(), signal.SIGTERM)
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    assert signal.SIGTERM == signals.received

@@ -1,0 +1,102 @@
+"""`quorate range` and `del --prefix` with more keys than one reply or one write holds."""
+
+import json
+
+from quorate.cluster.kv import commands
+from quorate.cluster.kv.commands import LimitReached
+from quorate.cluster.kv.limits import DELETED_KEYS_MAX, RANGE_ITEMS_MAX
+from quorate.cluster.wire.rpc import ServerConnection
+from quorate.protocols.shared.sessions import plain
+from tests.support.cli.command import Command, Served
+
+
+def fill(served: Served, count: int) -> list[str]:
+    """Write so many keys, u/00000 and on."""
+    names = [f"u/{number:05}" for number in range(count)]
+
+    def write() -> None:
+        for name in names:
+            served.cluster.apply(plain(commands.encode(commands.put(name.encode(), b"v"))))
+
+    served.do(write)
+    return names
+
+
+def change_after_the_first_reply(served: Served, *changes: commands.Operation) -> None:
+    """The cluster carries these out between the first reply that holds keys and the next."""
+    left = [plain(commands.encode(change)) for change in changes]
+
+    def answer(connection: ServerConnection, id: int, group: str, consistency: int, query: bytes) -> None:
+        connection.reply(id, served.cluster.machine.query(query))
+        while left:
+            served.cluster.apply(left.pop(0))
+
+    for node in served.cluster.nodes.values():
+        node.handlers["query"] = answer
+
+
+def test_all_keys_are_listed_however_many(typed: Command, served: Served) -> None:
+    names = fill(served, 2 * RANGE_ITEMS_MAX + 3)
+
+    listed = typed("range")
+    document = json.loads(typed("range", "u/", "--json").out)
+
+    assert (0, "") == (listed.code, listed.err)
+    assert [f"{name}\tv" for name in names] == listed.out.splitlines()
+    assert names == [item["key"] for item in document.pop("items")]
+    assert {"revision": len(names), "total": len(names), "more": False} == document
+    assert names[::-1] == typed("range", "--reverse", "--keys").out.splitlines()
+
+
+def test_a_limit_above_one_reply_is_kept_exactly(typed: Command, served: Served) -> None:
+    names = fill(served, 2 * RANGE_ITEMS_MAX + 3)
+
+    limit = RANGE_ITEMS_MAX + 2
+    document = json.loads(typed("range", "--limit", str(limit), "--keys", "--json").out)
+
+    assert names[:limit] == typed("range", "--limit", str(limit), "--keys").out.splitlines()
+    assert names[: -limit - 1 : -1] == typed("range", "--limit", str(limit), "--keys", "--reverse").out.splitlines()
+    assert (names[:limit], True) == ([item["key"] for item in document["items"]], document["more"])
+
+
+def test_a_listing_shows_one_revision_though_keys_change_meanwhile(typed: Command, served: Served) -> None:
+    names = fill(served, RANGE_ITEMS_MAX + 3)
+    change_after_the_first_reply(served, commands.delete(names[-1].encode()), commands.put(b"u/99999", b""))
+
+    assert names == typed("range", "--keys").out.splitlines()
+
+
+def test_a_listing_that_cannot_be_completed_says_so(typed: Command, served: Served) -> None:
+    fill(served, RANGE_ITEMS_MAX + 3)
+    change_after_the_first_reply(served, commands.put(b"x", b""), commands.compact(RANGE_ITEMS_MAX + 4))
+
+    ran = typed("range", "--keys")
+
+    assert (5, RANGE_ITEMS_MAX) == (ran.code, len(ran.out.splitlines()))
+    assert "only 5,000 of 5,003 keys are listed" in ran.err
+
+
+def test_a_prefix_with_more_keys_than_one_write_may_delete_goes_in_several(typed: Command, served: Served) -> None:
+    fill(served, DELETED_KEYS_MAX + 3)
+    typed("put", "other", "x")
+
+    assert (0, "deleted 10003, revision 10006\n", "") == typed("del", "--prefix", "u/")
+    assert "other\n" == typed("range", "--keys").out
+
+
+def test_a_deletion_that_stops_half_way_says_how_far_it_came(typed: Command, served: Served) -> None:
+    fill(served, DELETED_KEYS_MAX + 3)
+    write = served.cluster["n1"]._propose
+
+    def refuse_the_third(connection: ServerConnection, id: int, group: str, command: bytes) -> None:
+        if served.cluster.store.revision > DELETED_KEYS_MAX + 3:
+            raise LimitReached("no more today")
+        write(connection, id, group, command)
+
+    served.cluster["n1"].handlers["propose"] = refuse_the_third
+
+    ran = typed("del", "--prefix", "u/")
+
+    assert (4, "") == (ran.code, ran.out)
+    assert "10,000 keys or more deleted, but not all: no more today" in ran.err
+    assert "the same command deletes the rest" in ran.err

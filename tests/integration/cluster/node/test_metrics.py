@@ -1,0 +1,90 @@
+"""What a node tells Prometheus, and the page that says so."""
+
+import dataclasses
+import re
+from pathlib import Path
+
+import aiohttp
+from prometheus_client.parser import text_string_to_metric_families
+
+from quorate import connect
+from quorate.cluster.http.samples import Distribution
+from quorate.cluster.kv.keyvalue_rpc import GAUGES
+from quorate.cluster.node.monitoring.metrics import METRICS, OLD_NAMES, PREFIX, of_group, of_log, samples
+from quorate.cluster.storage.commit import Counters
+from quorate.protocols.core import Progress
+from quorate.transactions.coordinator import metrics as transactions
+from quorate.transactions.topics.broker import metrics as topics
+from tests.support.cluster.node.single_node import alone, running
+from tests.support.cluster.node.world import World
+from tests.support.paths import ROOT
+
+PAGE = ROOT / "docs" / "metrics.md"
+OF_PEERS = {"peer_up", "peer_messages_dropped", "match_index", "certificate_expiry_timestamp_seconds"}
+"""There only where there are peers, or TLS."""
+
+
+def written(name: str) -> str:
+    """As a scrape has it."""
+    return f"{PREFIX}{name}_total" if METRICS[name][0] == "counter" else PREFIX + name
+
+
+def test_the_page_lists_every_metric() -> None:
+    page = PAGE.read_text("utf-8")
+
+    of_services = [(name, "gauge", text) for name, text in (GAUGES | transactions.GAUGES).items()]
+    decisions = (f"{transactions.DECISIONS}_total", "counter", transactions.DECISIONS_HELP)
+    of_topics = [(name, "gauge", text) for name, text in topics.GAUGES.items()]
+    published = (f"{topics.PUBLISHED}_total", "counter", topics.PUBLISHED_HELP)
+    of_nodes = [(written(name), kind, text) for name, (kind, text) in METRICS.items()]
+    assert [*of_nodes, *of_services, decisions, *of_topics, published] == re.findall(
+        r"^\| `(\w+)` \| (counter|gauge|histogram) \| (.*) \|$", page, re.MULTILINE
+    )
+    assert [written(new) for new in OLD_NAMES] == re.findall(r"^\| `\w+` \| `(\w+)` \|$", page, re.MULTILINE)
+    assert all(
+        name in {*map(written, METRICS), *GAUGES, *(f"{PREFIX}{name}_bucket" for name in METRICS if METRICS[name][0] == "histogram")}
+        for name in re.findall(r"quorate_\w+(?=[\[) ])", page)
+    )
+
+
+def test_everything_that_the_log_counts_is_exported_as_what_it_is() -> None:
+    """What can fall is a gauge: a counter that falls is a restart to Prometheus, and its rates are nonsense."""
+    counters = Counters(sync_ns_last=5, sync_ns_sum=7, queued_bytes=10, taken_bytes=4)
+    values = {name.removeprefix(f"{PREFIX}log_"): (kind, value) for name, kind, _, _, value in samples(of_log(counters))}
+
+    # The old names are those of the fields.
+    assert {field.name for field in dataclasses.fields(Counters)} - {"sync_counts"} <= values.keys()
+    assert [("gauge", 5), ("counter", 7), ("gauge", 6)] == [values[name] for name in ("sync_ns_last", "sync_ns_sum", "queue_bytes")]
+
+
+async def test_every_sample_has_a_text_and_one_kind_and_one_set_of_labels_for_each_name(tmp_path: Path) -> None:
+    world = await World(tmp_path).begin()
+    world.core.progress = {"n1": Progress(3, "replicate"), "n2": Progress(2, "probe")}
+    seen: dict[str, tuple[str, tuple[str, ...]]] = {}
+    for name, kind, text, labels, value in samples([*of_group(world.replica), *of_log(Counters())]):
+        assert text and kind in ("counter", "gauge", "histogram"), name
+        assert isinstance(value, int | float | Distribution), name
+        assert seen.setdefault(name, (kind, tuple(labels))) == (kind, tuple(labels)), name
+
+
+async def test_a_node_gives_them_all_in_base_units(tmp_path: Path) -> None:
+    async with running(alone(tmp_path)) as n1, connect(n1.node.config.client_address) as client:
+        await client.put("x", "1")
+        await client.lease(ttl=30)
+        async with client.watch("x"), aiohttp.request("GET", f"http://{n1.node.status()['http_address']}/metrics") as answer:
+            text = await answer.text()
+    values = {
+        sample.name: sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+        if sample.labels.get("group", "default") == "default"
+    }
+
+    for name, (kind, _) in METRICS.items():
+        assert (name in OF_PEERS) != (f"{written(name)}{'_count' if kind == 'histogram' else ''}" in values), name
+    assert [1, 1, 1, 1, 1] == [values[PREFIX + name] for name in ("has_leader", "keys", "leases", "watches", "sessions")]
+    assert 'quorate_requests_total{kind="write"} 3.0' in text  # the session, the put and the lease
+    assert 0 < values["quorate_disk_free_bytes"]
+    assert values["quorate_log_syncs_total"] == values["quorate_log_sync_duration_seconds_count"] == values["quorate_log_sync_count_total"]
+    assert 0 < values["quorate_log_sync_seconds_total"]
+    assert values["quorate_log_sync_ns_sum_total"] == round(values["quorate_log_sync_seconds_total"] * 1e9)

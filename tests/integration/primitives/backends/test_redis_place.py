@@ -1,0 +1,164 @@
+"""What can go wrong between a program and Redis, beside what every place for locks has to bear."""
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+from redis import Redis as BlockingRedis
+from redis.asyncio import Redis
+
+from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisPlace
+from quorate.primitives.backends.interface import Wanted
+from quorate.primitives.backends.redis.backend import LEAVE, Entry, keys_of
+from tests.contracts.places import LONG_S, SHORT_S, line_up, lock, name
+from tests.support.databases import Server
+from tests.support.lock_servers import own_redis, redis_server
+from tests.support.primitives.backends import RedisWorld, entered
+from tests.support.relay import Lost
+from tests.support.waiting import PATIENCE_S, doubling, until
+
+__all__ = ["entered", "name", "own_redis", "redis_server"]
+
+
+@pytest.fixture
+def world(entered: AsyncExitStack, redis_server: Server) -> RedisWorld:
+    return RedisWorld(entered, redis_server)
+
+
+@pytest.mark.parametrize("lost", Lost)
+async def test_an_entry_that_has_to_be_asked_for_twice_is_one(world: RedisWorld, name: str, lost: Lost) -> None:
+    place = await world.place()
+    await (await place.enter(lock(name))).release()
+    [through] = world.relays[place]
+    through.lose(lost, name)
+    hold = await place.enter(lock(name))
+
+    assert through.has_lost
+    assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
+    through.lose(lost, name)
+    await hold.release()
+    assert not hold.lost.is_set()
+    await (await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)).release()
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+async def test_a_block_whose_entry_was_flushed_does_not_end_as_a_success(own_redis: Server, name: str, is_restart: bool) -> None:
+    async with Redis(port=own_redis.port) as operator:
+        with pytest.raises(LockLost, match="removed"):
+            async with Lock(name, on=RedisPlace(operator), ttl=LONG_S):
+                if is_restart:
+                    await operator.script_flush()
+                    await operator.client_kill_filter(_type="normal", skipme=True)
+                    await operator.ping()
+                await operator.flushall()
+
+
+async def test_a_request_to_join_that_arrives_after_the_one_to_leave_is_refused(world: RedisWorld, name: str) -> None:
+    place = await world.place()
+    entry = Entry(place, lock(name))
+    await place.run(LEAVE, keys_of("lock", name), entry.id, 1, entry.ttl_ms, "unsure")
+
+    assert "gone" == (await entry.stand("join", "")).state
+    assert [] == list(await place.contenders("lock", name))
+
+
+async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.primitives.backends.redis.backend.LEAVE_S", PATIENCE_S)
+
+    async def give_up() -> None:
+        async with Redis(port=world.server.port) as redis:
+            with pytest.raises(Busy):
+                await Lock(name, on=RedisPlace(redis), ttl=LONG_S, timeout=0.01).acquire()
+
+    place = await world.place()
+    hold = await place.enter(lock(name))
+    await asyncio.to_thread(asyncio.run, give_up())
+
+    assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
+
+
+async def test_a_lost_publication_is_made_up_for(own_redis: Server, entered: AsyncExitStack, name: str) -> None:
+    world = RedisWorld(entered, own_redis)  # all its subscribers are cut off
+    place, other = await world.place(), await world.place()
+    hold = await place.enter(lock(name, ttl=1000))
+    waiting = await line_up(other, lock(name, ttl=1000))
+    async with Redis(port=world.server.port) as operator:
+
+        async def is_cut() -> bool:
+            return bool(await operator.client_kill_filter(_type="pubsub"))
+
+        await until(is_cut)
+        await hold.release()
+    await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
+
+
+async def test_after_a_sleep_of_the_machine_a_holder_is_not_certain_though_no_timer_has_run(world: RedisWorld, name: str) -> None:
+    place = await world.place()
+    hold = await place.enter(lock(name))
+    awake_ms = place.timing.now_ms
+    place.timing.now_ms = lambda: awake_ms() + round(LONG_S * 1000)
+
+    assert (False, False) == (hold.is_certain, hold.lost.is_set())
+
+
+async def test_a_holder_learns_that_its_entry_was_removed(world: RedisWorld, name: str) -> None:
+    place = await world.place()
+    for ttl in doubling(SHORT_S, "a renewal finds the entry removed before the lease expires"):
+        with suppress(LockLost):
+            hold = await place.enter(lock(name, ttl=ttl))
+            async with Redis(port=world.server.port) as operator:
+                await operator.delete(f"quorate:queue:lock/{name}")
+            await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
+            if "removed" in hold.why:
+                break
+
+
+async def test_a_waiter_whose_entry_was_removed_does_not_acquire(world: RedisWorld, name: str) -> None:
+    place = await world.place()
+    hold = await place.enter(lock(name))
+    async with Redis(port=world.server.port) as operator:
+        removed = await line_up(place, lock(name, ttl=SHORT_S))
+        entries = await operator.zrange(f"quorate:queue:lock/{name}", 1, 1)  # None if its lease has expired already.
+        last = await line_up(place, lock(name))
+        for entry in entries:
+            await operator.zrem(f"quorate:queue:lock/{name}", entry)
+    await hold.release()
+
+    with pytest.raises(LockLost):
+        await asyncio.wait_for(removed, PATIENCE_S)
+    await (await asyncio.wait_for(last, PATIENCE_S)).release()
+
+
+async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: str) -> None:
+    place = await world.place()
+    hold = await place.enter(lock(name))
+    async with Redis(port=world.server.port, decode_responses=True) as operator:
+        times = {key.split(":")[1]: await operator.pttl(key) for key in await operator.keys(f"*{name}")}
+    await hold.release()
+
+    assert -1 == times.pop("token")
+    assert {"queue", "deadlines", "descriptions"} == times.keys()
+    assert all(0 < left_ms <= LONG_S * 1000 + 1 for left_ms in times.values()), times
+
+
+async def test_a_client_that_decodes_answers_will_do(redis_server: Server, name: str) -> None:
+    async with Redis(port=redis_server.port, decode_responses=True) as redis:
+        place = RedisPlace(redis)
+        hold = await place.enter(lock(name))
+        waiting = await line_up(place, lock(name))
+        await hold.release()
+        await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
+
+
+async def test_a_lock_says_what_redis_does_not_promise(world: RedisWorld, name: str) -> None:
+    assert "after a failover two may hold it" in repr(Lock(name, on=await world.place()))
+
+
+async def test_what_redis_cannot_do_is_refused_with_a_reason(world: RedisWorld, name: str) -> None:
+    place = await world.place()
+    with pytest.raises(BadRequest, match="Quorate cluster"):
+        await ReadWriteLock(name, on=place).read().acquire()
+    with pytest.raises(BadRequest, match="Quorate cluster"):
+        await place.enter(Wanted("lock", name, 10, None, delay=1))
+    with pytest.raises(BadRequest, match=r"redis\.asyncio"):
+        RedisPlace(BlockingRedis())

@@ -1,0 +1,74 @@
+"""Queues, barriers, latches and counters keep their contracts in memory and on a Quorate node in this process."""
+
+import asyncio
+from contextlib import AsyncExitStack, contextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from quorate import Barrier, Counter, Here, Latch, Queue, connect
+from quorate.primitives.backends.keys.backend import KeyPlace, place_of
+from tests.contracts.coordination import CoordinationContract
+from tests.contracts.coordination_scaling import CoordinationScalingContract, do_job, meet
+from tests.contracts.places import LONG_S, name
+from tests.support.cluster.node.single_node import alone, running
+from tests.support.primitives.backends import ClusterWorld
+from tests.support.primitives.costs import counting_in_memory, counting_on_nodes, meter_of
+from tests.support.waiting import PATIENCE_S
+
+__all__ = ["name"]
+
+
+class TestHere(CoordinationContract, CoordinationScalingContract):
+    @pytest.fixture
+    def world(self):
+        here = Here()
+
+        async def place():
+            return KeyPlace(here.store)
+
+        @contextmanager
+        def cut_off(place):
+            here.cut_off()
+            yield
+
+        with counting_in_memory() as total:
+            yield SimpleNamespace(place=place, cut_off=cut_off, cost=meter_of(total))
+
+
+class TestNode(CoordinationContract):
+    @pytest.fixture
+    async def world(self, tmp_path):
+        async with running(config := alone(tmp_path)), AsyncExitStack() as clients:
+            yield ClusterWorld(clients, [config.client_address])
+
+
+@pytest.mark.full
+class TestNodeScaling(CoordinationScalingContract):
+    @pytest.fixture
+    async def world(self, tmp_path):
+        with counting_on_nodes() as total:
+            async with running(config := alone(tmp_path)):
+                clients = []
+
+                async def place():
+                    clients.append(await connect(config.client_address, timeout=PATIENCE_S))
+                    return place_of(clients[-1])
+
+                yield SimpleNamespace(place=place, cost=meter_of(total))
+                await asyncio.gather(*(client.close() for client in clients))
+
+
+def test_primitives_that_are_declared_without_an_event_loop_work_in_one_loop_after_another(tmp_path):
+    config = alone(tmp_path)
+    client = connect(config.client_address, timeout=PATIENCE_S)
+    queue, barrier = Queue("mail", on=client, maxsize=1, ttl=LONG_S), Barrier("round", parties=2, on=client, ttl=LONG_S)
+    latch, counter = Latch("ready", count=1, on=client), Counter("hits", on=client)
+
+    async def use() -> int:
+        async with running(config), client:
+            assert [b"1", b"2"] == (await asyncio.gather(do_job(queue), do_job(queue), queue.put("1"), queue.put("2")))[:2]
+            await asyncio.gather(meet(barrier), meet(barrier), latch.wait(), latch.count_down())
+            return await counter.add()
+
+    assert [1, 2] == [asyncio.run(use()), asyncio.run(use())]

@@ -1,0 +1,40 @@
+"""Locks cost the same in any crowd: in memory, and on a Quorate node in this process."""
+
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from quorate import Here, connect
+from quorate.primitives.backends.keys.backend import place_of
+from tests.contracts.places import name
+from tests.contracts.scaling import KeyScalingContract
+from tests.support.cluster.node.single_node import alone, running
+from tests.support.primitives.costs import counting_in_memory, counting_on_nodes, meter_of
+from tests.support.waiting import PATIENCE_S
+
+__all__ = ["name"]
+
+
+class TestHere(KeyScalingContract):
+    @pytest.fixture
+    def world(self):
+        here = Here()
+
+        async def place():
+            return here
+
+        with counting_in_memory() as total:
+            yield SimpleNamespace(place=place, cost=meter_of(total))
+
+
+class TestNode(KeyScalingContract):
+    @pytest.fixture
+    async def world(self, tmp_path):
+        with counting_on_nodes() as total:
+            async with running(config := alone(tmp_path)), AsyncExitStack() as clients:
+
+                async def place():
+                    return place_of(await clients.enter_async_context(connect(config.client_address, timeout=PATIENCE_S)))
+
+                yield SimpleNamespace(place=place, cost=meter_of(total))

@@ -1,0 +1,81 @@
+"""Power fails everywhere at once: no node dies while the disk of another still takes something."""
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+
+from quorate.cluster.local import LocalCluster
+from quorate.errors import Unavailable
+from quorate.testkit.chaos.faults.devices import NodeFaults
+from quorate.testkit.chaos.faults.injection import Injection
+from quorate.testkit.chaos.faults.kinds import ProcessFault
+from quorate.testkit.chaos.faults.processes import ProcessInjector
+from quorate.testkit.chaos.faults.vocabulary import parse
+
+NAMES = ("n1", "n2", "n3")
+
+
+class Powered(LocalCluster):
+    """No process runs; its nodes live until they are killed, or their switches are asked to crash them."""
+
+    dead: frozenset[str] = frozenset()
+
+    def is_running(self, name: str) -> bool:
+        return name not in self.dead
+
+    def kill(self, *names: str) -> None:
+        self.dead |= set(names)
+
+
+class Watched(NodeFaults):
+    """What was asked of whom, in order; each answer takes a turn of the loop."""
+
+    def __init__(self, cluster: Powered, silent: str) -> None:
+        super().__init__(cluster)
+        self.cluster = cluster
+        self.silent = silent
+        self.log: list[str] = []
+
+    async def set_disk(self, name: str, faults: Mapping[str, object], *, ttl_s: float, by: str) -> None:
+        await self._answer(name)
+        self.log.append(f"{name}'s disk stands still" if faults == {"stall": True} else str(faults))
+
+    async def _answer(self, name: str) -> None:
+        await asyncio.sleep(0)
+        if name == self.silent:
+            raise Unavailable(f"{name} refuses the connection")
+
+    async def crash(self, name: str, *, torn: bool, seed: int, stall_ms: int) -> int:
+        self.log.append(f"{name} is told")
+        await self._answer(name)
+        self.log.append(f"{name} dies")
+        self.cluster.dead |= {name}
+        return 100
+
+
+async def cut_power(directory: Path, silent: str = "") -> tuple[Injection, Watched]:
+    cluster = Powered.create(directory / "cluster")
+    assert isinstance(cluster, Powered)
+    switches = Watched(cluster, silent)
+    fault = parse("kill all --lose-unsynced")
+    assert isinstance(fault, ProcessFault)
+    injection = Injection("kill", fault, 1, 30.0, NAMES, 0)
+    await ProcessInjector(cluster, switches).begin(injection)
+    return injection, switches
+
+
+async def test_all_disks_stand_still_before_anybody_dies_and_all_die_at_once(tmp_path: Path) -> None:
+    """One after the other they died a quarter of a second apart, and the last had synced what the first ones lost."""
+    injection, switches = await cut_power(tmp_path)
+
+    steps = [f"{name}{what}" for what in ("'s disk stands still", " is told", " dies") for name in NAMES]
+    assert steps == switches.log
+    assert {"bytes not synced": 300, "processes": 3} == injection.touched
+
+
+async def test_a_node_that_does_not_answer_dies_with_the_others(tmp_path: Path) -> None:
+    """Found by a run that killed the leader at the same moment: the others died, and were not started again, for this had failed."""
+    injection, switches = await cut_power(tmp_path, silent="n2")
+
+    assert set(NAMES) == switches.cluster.dead
+    assert {"bytes not synced": 200, "processes": 3} == injection.touched

@@ -1,0 +1,152 @@
+"""What a run sees from outside: timelines, links, convergence; and checkers that come back without a verdict."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
+from quorate.cluster.local import LocalCluster
+from quorate.testkit.chaos.checks.checking import checked
+from quorate.testkit.chaos.cluster_under_test import unconverged
+from quorate.testkit.chaos.observe import NodeTimeline, Observer, link_state
+from quorate.testkit.chaos.record import Gap, LinkState, Progress, Span
+from quorate.testkit.chaos.recording import PROGRESS_MAX, away, progress, violation_ms
+from quorate.testkit.chaos.workloads.load import Workers
+from quorate.testkit.checkers.histories.history import Operation, Outcome
+from quorate.testkit.checkers.verdict import Answer, Budget, Finding, Verdict
+from quorate.testkit.proxy.api.payloads import FaultPayload
+from quorate.testkit.proxy.api.views import fault_view
+from quorate.testkit.proxy.fault import Fault, Mode
+
+MEMBERS = tuple(MemberStatus(name) for name in ("n1", "n2", "n3"))
+
+
+def group(role: str = "follower", *, leader: str = "n1", applied: int = 7, commit: int = 7) -> GroupStatus:
+    return GroupStatus(role=role, leader=leader, applied=applied, commit=commit, members=MEMBERS)
+
+
+WHOLE = {"n1": group("leader"), "n2": group(), "n3": group()}
+
+
+def test_a_whole_cluster_has_converged() -> None:
+    assert "" == unconverged(WHOLE)
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        ({"n2": None}, "n2 did not answer"),
+        ({"n1": group()}, "nobody led"),
+        ({"n2": group("leader", leader="n2")}, "n1, n2 led"),
+        ({"n3": group(leader="n2")}, "n3 did not follow n1"),
+        ({"n3": group(applied=6)}, "not all had applied everything: n1 at 7, n2 at 7, n3 at 6"),
+        ({"n3": group(applied=6, commit=6)}, "not all had applied everything: n1 at 7, n2 at 7, n3 at 6"),
+        ({"n4": group()}, "n4 had no vote"),
+    ],
+)
+def test_what_is_missing_is_said(change: dict[str, GroupStatus | None], why: str) -> None:
+    assert why == unconverged({**WHOLE, **change})
+
+
+class Told(Observer):
+    """n1 leads at 100; n2 has just come back and says another thing each time."""
+
+    applied = [0, 7, 7, 60, 100, 200]
+
+    async def status(self, name: str) -> NodeStatus | None:
+        index = self.applied.pop(0) if name == "n2" else 100
+        return NodeStatus(ready=True, groups={"default": group(applied=index, commit=index)})
+
+
+async def test_a_node_is_ready_when_it_has_what_the_others_had_and_not_when_it_has_all_that_it_knows(tmp_path: Path) -> None:
+    """Found by a run in which a follower lost its disk while a leader still sent it the snapshot that it lacked since the fault before."""
+    observer = Told(LocalCluster.create(tmp_path / "c", nodes=2), lambda: 0.0)
+    await observer.wait_ready("n2", 30.0)
+
+    assert [200] == observer.applied
+
+
+async def test_a_node_does_not_wait_for_what_only_a_replaced_primary_has(tmp_path: Path) -> None:
+    """Log shipping: n1 was cut off at 100 and n2 made primary by hand at 7. That tail will never be anybody else's."""
+
+    class Replaced(Told):
+        applied = [7, 7, 8]
+
+        async def status(self, name: str) -> NodeStatus | None:
+            said = await super().status(name)
+            assert said is not None
+            return replace(said, groups={"default": replace(said.groups["default"], term=2 if name == "n2" else 1)})
+
+    observer = Replaced(LocalCluster.create(tmp_path / "c", nodes=2), lambda: 0.0)
+    await observer.wait_ready("n2", 30.0)
+
+    assert [8] == observer.applied
+
+
+def test_a_ribbon_joins_what_does_not_change_and_keeps_the_term_of_who_is_gone() -> None:
+    timeline = NodeTimeline()
+    for at, state, term in ((0, "follower", 3), (100, "follower", 3), (200, "leader", 4), (300, "down", 0), (400, "down", 0)):
+        timeline.see(at, state, term)  # type: ignore[arg-type]
+
+    assert [Span(0, 200, "follower", 3), Span(200, 300, "leader", 4), Span(300, 400, "down", 4)] == timeline.spans
+
+
+@pytest.mark.parametrize(
+    ("fault", "state"),
+    [
+        ({"delay_ms": 5}, "slow"),
+        ({"bytes_per_s": 1000}, "slow"),
+        ({"drop": 0.1}, "lossy"),
+        ({"corrupt": 0.1}, "lossy"),
+        ({"duplicate": 0.1, "delay_ms": 1}, "lossy"),
+        ({"cut": True}, "cut"),
+        ({"refuse": True}, "cut"),
+        ({"half_open": True}, "cut"),
+        ({"drop": 1, "only": ["Append"]}, "lossy"),
+        ({"reset_after_ms": 0}, "lossy"),
+    ],
+)
+def test_a_link_is_what_the_proxy_says_of_its_fault(fault: dict[str, object], state: LinkState) -> None:
+    made = FaultPayload.model_validate({"links": ["n1>n2"], **fault}).fault(Mode.MESSAGE)
+
+    assert state == link_state({"state": "faulty", "fault": fault_view(made)})
+    assert "open" == link_state({"state": "open", "fault": fault_view(Fault())})
+
+
+def test_a_long_curve_is_thinned_and_says_so() -> None:
+    class Seen:  # as an Observer
+        timelines = {"n1": NodeTimeline(progress=[Progress(at, at, at) for at in range(3 * PROGRESS_MAX)])}
+
+    curves, said = progress(Seen())  # type: ignore[arg-type]
+
+    assert PROGRESS_MAX == len(curves["n1"])
+    assert ("Of each node's progress every 3th point is kept.",) == said
+
+
+def operation(called_ns: int, returned_ns: int | None) -> Operation:
+    return Operation(0, "get", "k", None, None, Outcome.OK, called_ns, returned_ns, called_ns, returned_ns)
+
+
+def test_a_violation_shows_with_the_answer_that_no_order_has_room_for() -> None:
+    operations = (operation(1_000_000, 2_000_000), operation(3_000_000, 9_000_000), operation(4_000_000, None))
+    stuck = Verdict("kv", Answer.INVALID, "", (Finding("x", "y", operations=operations, stuck=(1,)),))
+    listed = Verdict("session", Answer.INVALID, "", (Finding("x", "y", operations=operations),))
+
+    assert (9.0, 4.0, None) == (violation_ms([stuck, listed]), violation_ms([listed]), violation_ms([Verdict("kv", Answer.VALID, "")]))
+
+
+async def test_a_checker_without_a_verdict_is_unknown_with_the_reason(tmp_path: Path) -> None:
+    history = tmp_path / "history"
+    history.write_text("nonsense\n")
+    verdicts = await checked(history, Workers.models, Budget(5.0, 1_000))
+
+    assert [(model, Answer.UNKNOWN) for model in Workers.models] == [(verdict.model, verdict.answer) for verdict in verdicts]
+    assert "cannot tell what this is" in verdicts[0].reason
+
+
+def test_a_fault_from_which_the_healing_brought_the_service_back_tells_no_time() -> None:
+    costs = [Gap("1", None, 20.0, None, 300.0), Gap("2", None, None, None, 100.0), Gap("3", None, 20.0, None, 200.0)]
+
+    assert [0.2, 0.3] == away(costs, {"1", "2", "3"}, 1_000)
+    assert [0.2] == away(costs, {"2", "3"}, 1_000)

@@ -1,0 +1,26 @@
+"""A program that used the simulated loop exits without warnings."""
+
+import subprocess
+import sys
+
+
+def test_closing_leaves_no_complaint_behind() -> None:
+    """Tasks that were under way are destroyed pending: in a process of its own, whose standard error can be looked at."""
+    program = """
+import asyncio
+from random import Random
+from quorate.testkit.node_simulator.loop import SimulatedLoop
+from quorate.testkit.engine_simulator.world.schedule import Schedule
+async def stubborn():
+    try:
+        await asyncio.sleep(9)
+    finally:
+        await asyncio.sleep(9)
+loop = SimulatedLoop(Schedule(Random(1)))
+loop.process("n1").spawn(stubborn())
+loop.run_until_complete(asyncio.sleep(1))
+loop.close()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+
+    assert (0, "") == (done.returncode, done.stderr)

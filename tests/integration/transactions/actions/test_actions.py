@@ -1,0 +1,145 @@
+"""Actions without a database: what the log keeps of them, and how often they are called."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from quorate.errors import BadRequest
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from quorate.transactions import Coordinator, Refused
+from tests.support.waiting import PATIENCE_S, until
+
+
+def declared(tx: Coordinator, book: Callable[..., object], give_back: Callable[..., object]) -> Callable[..., object]:
+    action = tx.action(book)
+    action.cancel(give_back)
+    return action
+
+
+async def test_arguments_come_back_as_they_were(tmp_path: Path) -> None:
+    given_back: list[object] = []
+    tx = Coordinator(data=tmp_path)
+
+    async def book(seats: object) -> None: ...
+
+    async def give_back(seats: object) -> None:
+        given_back.append(seats)
+
+    action = declared(tx, book, give_back)
+    async with tx:
+        with pytest.raises(LookupError):
+            async with tx.begin():
+                await action({12: "A", None: [1.5, b"x"]})
+                raise LookupError
+
+    assert [{12: "A", None: [1.5, b"x"]}] == given_back
+
+
+@pytest.mark.parametrize("argument", [object(), {(1, 2): 3}, 2**70, "\ud800"], ids=["object", "tuple as a key", "large", "surrogate"])
+async def test_arguments_that_the_log_cannot_give_back_are_refused_before_anything_is_done(tmp_path: Path, argument: object) -> None:
+    calls: list[object] = []
+    tx = Coordinator(data=tmp_path)
+
+    async def book(seat: object) -> None:
+        calls.append(seat)
+
+    action = declared(tx, book, book)
+    async with tx:
+        with pytest.raises(BadRequest, match="the log keeps its arguments"):
+            async with tx.begin():
+                await action(argument)
+
+    assert [] == calls
+
+
+async def test_a_no_after_an_unknown_answer_is_taken_back(tmp_path: Path) -> None:
+    """The first attempt may have taken the seat that the second one finds taken."""
+    answers = [ConnectionError("the answer was lost"), Refused("that seat is taken")]
+    given_back: list[str] = []
+    tx = Coordinator(data=tmp_path)
+
+    async def book(seat: str) -> None:
+        raise answers.pop(0)
+
+    async def give_back(seat: str) -> None:
+        given_back.append(seat)
+
+    action = declared(tx, book, give_back)
+    async with tx:
+        with pytest.raises(Refused, match="taken"):
+            async with tx.begin(timeout=10 * PATIENCE_S):  # The compensation must not wait for the deadline.
+                await action("12A")
+        await until(lambda: bool(given_back), "it is given back")
+
+    assert ["12A"] == given_back
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_a_confirm_or_cancel_that_hangs_is_interrupted_and_called_again(commit: bool) -> None:
+    events: list[str] = []
+
+    async def book() -> None: ...
+
+    async def finish() -> None:
+        events.append("called")
+        if events == ["called"]:
+            await asyncio.Event().wait()
+
+    async def trip(tx: Coordinator) -> None:
+        await tx.__aenter__()
+        with suppress(LookupError):
+            async with tx.begin():
+                await action()
+                if not commit:
+                    raise LookupError
+        events.append("the caller goes on")
+
+    with quiet_cluster(1) as cluster:
+        client, process = cluster.client("c1")
+        tx = Coordinator(client, make_id=lambda size: Random(1).randbytes(size).hex())
+        action = tx.action(book)
+        action.confirm(finish)
+        action.cancel(finish)
+        process.spawn(trip(tx))
+        cluster.run_until(lambda: len(events) == 3, 120 * SECOND)
+
+    assert ["called", "the caller goes on", "called"] == events
+
+
+async def test_with_three_phases_a_step_that_cannot_be_taken_back_is_refused_before_it_is_done(tmp_path: Path) -> None:
+    """The databases' actions run after it, and may fail."""
+    calls: list[str] = []
+    tx = Coordinator(data=tmp_path / "log")
+
+    @tx.action
+    async def charge() -> None:
+        calls.append("charge")
+
+    async with tx:
+        with pytest.raises(BadRequest, match=r"declare `@charge.cancel`, or begin with phases=2"):
+            async with tx.begin(phases=3):
+                await charge()
+
+    assert [] == calls
+
+
+async def test_an_action_of_a_database_is_declared_before_the_coordinator_runs(tmp_path: Path) -> None:
+    tx = Coordinator(data=tmp_path / "log")
+    shop = tx.database("shop", f"sqlite+aiosqlite:///{tmp_path}/shop.db", mode="local")
+
+    async def reserve(session: object) -> None: ...
+
+    async with tx:
+        with pytest.raises(BadRequest, match="before `async with`"):
+            shop.action(reserve)
+
+
+async def test_the_outcome_of_what_is_no_transaction_is_not_told(tmp_path: Path) -> None:
+    async with Coordinator(data=tmp_path) as tx:
+        with pytest.raises(BadRequest, match="32 hexadecimal digits"):
+            await tx.outcome("typo")

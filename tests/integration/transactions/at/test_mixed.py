@@ -1,0 +1,106 @@
+"""Sessions of the AT mode beside what else a transaction can have: messages, steps, and other processes."""
+
+import asyncio
+from contextvars import Context
+
+import pytest
+
+from quorate.transactions import Outcome
+from quorate.transactions.client.joining import invite
+from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
+from tests.support.waiting import PATIENCE_S, until
+
+
+async def has_rows(shop: Shop, select: str, rows: list[tuple[object, ...]]) -> bool:
+    return rows == await shop.rows(select)
+
+
+async def test_messages_are_visible_only_if_the_rows_stay(shop: Shop) -> None:
+    await shop.execute(ITEM, ITEMS)
+    async with shop.tx:
+        for number in 1, 2:
+            try:
+                async with shop.tx.begin() as deal:
+                    await deal.send("orders", number)
+                    async with shop.database.session() as session:
+                        await run(session, f"UPDATE item SET n = {number} WHERE id = 1")
+                    if number == 1:
+                        raise Stop
+            except Stop:
+                assert START == await shop.rows(ALL)
+        async for message in shop.tx.messages("orders", group="billing"):
+            assert 2 == message.body
+            await message.done()
+            break
+
+    assert (Outcome.COMMITTED, [(2,)]) == (deal.outcome, await shop.rows("SELECT n FROM item WHERE id = 1"))
+
+
+async def test_steps_and_rows_are_taken_back_together(shop: Shop) -> None:
+    await shop.execute(ITEM, ITEMS)
+    done = []
+
+    @shop.tx.action
+    async def book(seat: str) -> None:
+        done.append(("booked", seat))
+
+    @book.cancel
+    async def give_back(seat: str) -> None:
+        done.append(("gave back", seat))
+
+    async with shop.tx:
+        with pytest.raises(Stop):
+            async with shop.tx.begin():
+                await book("12A")
+                async with shop.database.session() as session:
+                    await run(session, "DELETE FROM item")
+                raise Stop
+
+    assert ([("booked", "12A"), ("gave back", "12A")], START) == (done, await shop.rows(ALL))
+
+
+async def test_rows_that_a_called_service_has_left_as_its_caller_found_them_stay_so(shop: Shop) -> None:
+    """They look as if the caller had nothing to undo, until the service's change is undone."""
+    await shop.execute(ITEM, ITEMS)
+
+    async def serve(header: str) -> None:
+        async with shop.tx.join(header) as joined:
+            async with shop.database.session() as session:
+                await run(session, "UPDATE item SET n = n - 1")
+            await joined.vote()
+
+    async with shop.tx:
+        with pytest.raises(Stop):
+            async with shop.tx.begin(timeout=PATIENCE_S) as deal:
+                async with shop.database.session() as session:
+                    await run(session, "UPDATE item SET n = n + 1")
+                await asyncio.get_running_loop().create_task(serve(invite(deal)), context=Context())
+                raise Stop
+        await until(lambda: has_rows(shop, "SELECT gid FROM quorate_undo WHERE length(changes) > 0", []), "no undo record is left")
+    assert START == await shop.rows(ALL)
+
+
+@pytest.mark.parametrize("commit", [True, False])
+async def test_rows_that_a_called_service_has_changed_after_its_caller_are_undone_before(shop: Shop, commit: bool) -> None:
+    await shop.execute(ITEM, ITEMS)
+
+    async def serve(header: str) -> str:
+        """Another request, in another context."""
+        async with shop.tx.join(header) as joined:
+            async with shop.database.session() as session:
+                await run(session, "UPDATE item SET n = n * 2")
+            return await joined.vote()
+
+    async with shop.tx:
+        try:
+            async with shop.tx.begin(timeout=PATIENCE_S) as deal:
+                async with shop.database.session() as session:
+                    await run(session, "UPDATE item SET n = n + 1")
+                answer = await asyncio.get_running_loop().create_task(serve(invite(deal)), context=Context())
+                deal.votes.extend(answer.partition("voted=")[2].split(","))
+                if not commit:
+                    raise Stop
+        except Stop:
+            await until(lambda: has_rows(shop, ALL, START), "both changes are undone")
+    expected = [(22,), (42,), (62,)] if commit else [(10,), (20,), (30,)]
+    assert expected == await shop.rows("SELECT n FROM item ORDER BY id")

@@ -1,0 +1,265 @@
+"""What becomes of a transaction's block that ends otherwise than its author thought: cancelled, left early, entered twice, outlived by its
+tasks. One embedded coordinator and databases in memory."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from quorate.errors import BadRequest
+from quorate.transactions import Closed, Coordinator, Mixed, Outcome, Refused, RolledBack
+from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
+from tests.support.waiting import PATIENCE_S
+
+
+class Shop:
+    """A program with a database and two actions."""
+
+    def __init__(self, folder: Path) -> None:
+        self.tx = Coordinator(data=folder)
+        self.server = Server({"a": 10, "b": 10})
+        self.database = MemoryDatabase("shop", self.server)
+        self.tx._participants.add_resource(self.database)
+        self.calls: list[str] = []
+        self.at_work = asyncio.Event()
+        self.may_go_on = asyncio.Event()
+        self.book = self.tx.action(self.book_seat)
+        self.book.cancel(self._give_back)
+        self.charge = self.tx.action(self.charge_card)
+
+    async def book_seat(self, seat: str) -> None:
+        self.calls.append(f"book {seat}")
+        self.at_work.set()
+        if seat == "slow":
+            await self.may_go_on.wait()
+
+    async def _give_back(self, seat: str) -> None:
+        self.calls.append(f"give back {seat}")
+
+    async def charge_card(self, cents: int) -> None:
+        self.calls.append(f"charge {cents}")
+
+    def session(self):
+        return self.tx._current().work_on(self.database)
+
+    async def add(self, key: str, amount: int) -> None:
+        async with self.session() as work:
+            assert isinstance(work, MemoryWork)
+            await work.write(key, await work.read(key) + amount)
+
+    def nothing_is_open(self) -> bool:
+        return not self.server.locks and not self.server.prepared_branches
+
+
+@pytest.fixture
+async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
+    shop = Shop(tmp_path)
+    async with shop.tx:
+        yield shop
+
+
+# Cancelled
+
+
+async def test_an_action_that_was_interrupted_is_taken_back_though_the_program_goes_on(shop: Shop) -> None:
+    with pytest.raises(RolledBack, match="a part of it failed"):
+        async with shop.tx.begin():
+            booking = asyncio.create_task(shop.book("slow"))
+            await shop.at_work.wait()
+            booking.cancel()
+            await asyncio.wait([booking])
+
+    assert ["book slow", "give back slow"] == shop.calls
+
+
+async def test_a_cancellation_is_not_lost_when_the_transaction_fails_at_its_end(shop: Shop) -> None:
+    preparing = asyncio.Event()
+
+    class Refusing(MemoryWork):
+        async def prepare(self) -> None:
+            preparing.set()
+            await shop.may_go_on.wait()
+            raise Refused("no")
+
+    async def work() -> None:
+        async with shop.tx.begin(), shop.session() as work:
+            work.__class__ = Refusing
+
+    task = asyncio.create_task(work())
+    await preparing.wait()
+    task.cancel()
+    await asyncio.sleep(0)
+    shop.may_go_on.set()
+    with pytest.raises(asyncio.CancelledError) as cancelled:
+        await task
+
+    assert "rolled back" in cancelled.value.__notes__[0]
+
+
+async def test_a_cancellation_during_the_commit_says_that_it_is_committed(shop: Shop) -> None:
+    async def work() -> None:
+        async with shop.tx.begin():
+            await shop.add("a", 1)
+            asyncio.get_running_loop().call_soon(task.cancel)
+
+    task = asyncio.create_task(work())
+    with pytest.raises(asyncio.CancelledError) as cancelled:
+        await task
+
+    assert 11 == shop.server.values["a"]
+    assert "committed" in cancelled.value.__notes__[0]
+
+
+# Tasks and generators that outlive the block
+
+
+async def test_a_session_that_opens_while_the_block_ends_leaves_nothing_open(shop: Shop) -> None:
+    async def fail() -> None:
+        raise LookupError
+
+    late = None
+    with pytest.raises(LookupError):
+        async with shop.tx.begin():
+            late = asyncio.create_task(shop.add("a", 1))
+            await asyncio.sleep(0)  # it has begun to open its session
+            await fail()
+    with pytest.raises(Closed):
+        await late
+
+    assert shop.nothing_is_open()
+    assert 10 == shop.server.values["a"]
+
+
+async def test_a_step_still_at_work_in_another_task_ends_before_it_is_taken_back(shop: Shop) -> None:
+    async def fail() -> None:
+        await shop.at_work.wait()
+        raise LookupError
+
+    async def book() -> None:
+        try:
+            await shop.book("slow")
+        finally:
+            shop.calls.append("ended")
+
+    with pytest.raises(LookupError):
+        async with shop.tx.begin():
+            await asyncio.gather(book(), fail())
+
+    assert ["book slow", "ended", "give back slow"] == shop.calls
+
+
+async def test_the_end_of_the_block_waits_for_a_step_in_another_task(shop: Shop) -> None:
+    async with shop.tx.begin() as deal:
+        booking = asyncio.create_task(shop.book("slow"))
+        await shop.at_work.wait()
+        asyncio.get_running_loop().call_later(0.01, shop.may_go_on.set)
+
+    assert (True, Outcome.COMMITTED) == (booking.done(), deal.outcome)
+
+
+async def test_a_generator_left_early_inside_its_session_fails_nothing(shop: Shop) -> None:
+    async def rows() -> AsyncIterator[int]:
+        async with shop.session() as work:
+            yield await work.read("a")
+            yield await work.read("b")
+
+    async with shop.tx.begin() as deal:
+        async for _ in rows():
+            break
+        await shop.add("a", 1)
+
+    assert Outcome.COMMITTED == deal.outcome
+
+
+async def test_a_generator_that_still_has_the_session_does_not_hold_up_the_end(shop: Shop) -> None:
+    async def rows() -> AsyncIterator[int]:
+        async with shop.session() as work:
+            yield await work.read("a")
+
+    async with asyncio.timeout(PATIENCE_S):
+        async with shop.tx.begin(timeout=10 * PATIENCE_S) as deal:
+            left = rows()
+            await anext(left)
+            await shop.add("a", 1)
+        await left.aclose()
+
+    assert (Outcome.COMMITTED, 11) == (deal.outcome, shop.server.values["a"])
+
+
+async def test_after_the_block_its_tasks_may_begin_transactions_of_their_own(shop: Shop) -> None:
+    async def later() -> Outcome:
+        await shop.may_go_on.wait()
+        async with shop.tx.begin() as own:
+            await shop.add("b", 1)
+        return own.outcome
+
+    async with shop.tx.begin():
+        task = asyncio.create_task(later())
+        await shop.add("a", 1)
+    shop.may_go_on.set()
+
+    assert Outcome.COMMITTED == await task
+    assert {"a": 11, "b": 11} == shop.server.values
+
+
+# Blocks inside blocks
+
+
+async def test_a_block_inside_another_joins_its_transaction(shop: Shop) -> None:
+    async with shop.tx.begin() as outer:
+        await shop.add("a", 1)
+        async with shop.tx.begin() as inner:
+            await shop.add("a", 1)
+        before = inner.outcome, shop.server.values["a"]
+
+    assert (Outcome.UNDECIDED, 10) == before
+    assert (outer.gid, Outcome.COMMITTED, 12) == (inner.gid, inner.outcome, shop.server.values["a"])
+
+
+async def test_an_inner_block_that_fails_rolls_back_the_whole_though_its_exception_is_caught(shop: Shop) -> None:
+    with pytest.raises(RolledBack, match="no such customer"):
+        async with shop.tx.begin():
+            await shop.add("a", 1)
+            with suppress(LookupError):
+                async with shop.tx.begin():
+                    raise LookupError("no such customer")
+
+    assert 10 == shop.server.values["a"]
+
+
+async def test_an_inner_block_has_a_deadline_of_its_own(shop: Shop) -> None:
+    with pytest.raises(RolledBack, match=r"0\.01 s are over"):
+        async with shop.tx.begin(timeout=PATIENCE_S), shop.tx.begin(timeout=0.01):
+            await asyncio.Event().wait()
+
+
+async def test_a_transaction_is_entered_once(shop: Shop) -> None:
+    deal = shop.tx.begin()
+    async with deal:
+        await shop.add("a", 1)
+    with pytest.raises(BadRequest, match="once"):
+        async with deal:
+            await shop.add("a", 1)
+
+    assert 11 == shop.server.values["a"]
+
+
+async def test_what_three_phases_run_at_the_end_belongs_to_the_transaction(shop: Shop) -> None:
+    async with shop.tx.begin(phases=3) as deal:
+        deal.defer(lambda: asyncio.sleep(0), lambda: shop.add("a", 1))
+
+    assert 11 == shop.server.values["a"]
+
+
+# What is told
+
+
+async def test_what_cannot_be_taken_back_is_never_told_as_rolled_back(shop: Shop) -> None:
+    with pytest.raises(Mixed):
+        async with shop.tx.begin():
+            await shop.charge(5)
+            with suppress(LookupError):
+                async with shop.tx.begin():
+                    raise LookupError

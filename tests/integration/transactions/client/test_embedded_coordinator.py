@@ -1,0 +1,60 @@
+"""A coordinator that is embedded in its program, with its log in a folder."""
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from quorate.cluster.storage.errors import DirectoryInUse
+from quorate.errors import BadRequest
+from quorate.transactions import Coordinator
+from quorate.transactions.errors import RolledBack
+
+
+async def test_half_an_id_is_not_taken_for_a_transaction_that_was_rolled_back(tmp_path: Path) -> None:
+    async with Coordinator(data=tmp_path) as tx:
+        async with tx.begin() as deal:
+            pass
+        with pytest.raises(BadRequest, match="32 hexadecimal digits"):
+            await tx.outcome(deal.gid[:20])
+
+
+async def test_a_call_that_cannot_be_logged_rolls_back_the_whole_also_if_its_error_is_caught(tmp_path: Path) -> None:
+    tx = Coordinator(data=tmp_path)
+    done = []
+
+    @tx.action
+    async def book(seat: object) -> None:
+        done.append(("booked", seat))
+
+    @book.cancel
+    async def give_back(seat: object) -> None:
+        done.append(("gave back", seat))
+
+    async with tx:
+        with pytest.raises(RolledBack, match="the log keeps its arguments"):
+            async with tx.begin():
+                await book("12A")
+                with suppress(BadRequest):
+                    await book(object())
+
+    assert [("booked", "12A"), ("gave back", "12A")] == done
+
+
+async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_log(tmp_path: Path) -> None:
+    async with Coordinator(data=tmp_path) as tx:
+        async with tx.begin() as deal, tx.begin():
+            first = asyncio.create_task(deal.announce())
+            await asyncio.sleep(0)
+            await deal.announce()
+
+            assert first.done()
+            assert 1 == deal.log.gathering.open_count
+        assert 0 == deal.log.gathering.open_count
+
+
+async def test_a_second_embedded_coordinator_on_one_directory_recommends_a_cluster(tmp_path: Path) -> None:
+    async with Coordinator(data=tmp_path):
+        with pytest.raises(DirectoryInUse, match="Several worker processes need a cluster"):
+            await Coordinator(data=tmp_path).__aenter__()

@@ -1,0 +1,257 @@
+"""Transactions that reach over HTTP into other services, with httpx and aiohttp, Starlette and aiohttp's server. One coordinator, embedded;
+the services run in this process, on ports of loopback."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from pathlib import Path
+
+import httpx
+import pytest
+from aiohttp import ClientSession, TCPConnector, web
+from starlette.applications import Starlette
+from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse
+from starlette.routing import Route
+
+from quorate.cluster.embedded import embedded
+from quorate.errors import QuorateError
+from quorate.transactions import Coordinator, Join, NotJoined, Outcome, RolledBack
+from quorate.transactions.client.joining import HEADER, invite, take_answer
+from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
+from tests.support.waiting import PATIENCE_S, until
+
+
+class World:
+    """A shop that calls a stock, each with its own Coordinator and database."""
+
+    def __init__(self) -> None:
+        self.shop_server, self.stock_server = Server({"a": 10}), Server({"a": 10})
+        self.shop_tx: Coordinator
+        self.stock_tx: Coordinator
+        self.shop, self.stock = MemoryDatabase("shop", self.shop_server), MemoryDatabase("stock", self.stock_server)
+
+    async def add(self, tx: Coordinator, database: MemoryDatabase, amount: int) -> None:
+        async with tx._current().work_on(database) as work:
+            assert isinstance(work, MemoryWork)
+            left = await work.read("a") + amount
+            if left < 0:
+                raise ValueError("not enough")
+            await work.write("a", left)
+
+    async def take(self, amount: int) -> None:
+        await self.add(self.stock_tx, self.stock, -amount)
+
+    async def stock_has_decided(self) -> None:
+        await until(lambda: not self.stock_server.prepared_branches, "the stock's branch is finished")
+
+    def values(self) -> list[int]:
+        return [self.shop_server.values["a"], self.stock_server.values["a"]]
+
+    def starlette(self) -> Starlette:
+        async def take(request: Request) -> PlainTextResponse:
+            try:
+                await self.take(int(request.path_params["amount"]))
+            except ValueError as error:
+                return PlainTextResponse(f"sorry: {error}")  # as an application's error handler may do
+            return PlainTextResponse("taken")
+
+        routes = [Route("/take/{amount}", take, methods=["POST"])]
+        return Starlette(routes=routes, middleware=[Middleware(Join, coordinator=self.stock_tx)])
+
+
+@pytest.fixture
+async def world(tmp_path: Path) -> AsyncIterator[World]:
+    world = World()
+    async with AsyncExitStack() as running:
+        client = await running.enter_async_context(embedded(tmp_path))
+        world.shop_tx, world.stock_tx = Coordinator(client), Coordinator(client)
+        world.shop_tx._participants.add_resource(world.shop)
+        world.stock_tx._participants.add_resource(world.stock)
+        await running.enter_async_context(world.shop_tx)
+        await running.enter_async_context(world.stock_tx)
+        yield world
+
+
+@asynccontextmanager
+async def caller(world: World) -> AsyncIterator[Callable[[str], Awaitable[httpx.Response]]]:
+    """httpx, as the shop uses it, in front of the stock's application."""
+    transport = httpx.ASGITransport(app=world.starlette())
+    async with httpx.AsyncClient(transport=transport, base_url="http://stock", event_hooks=dict(world.shop_tx.httpx)) as client:
+        yield client.post
+
+
+async def test_what_a_called_service_did_commits_with_the_caller(world: World) -> None:
+    async with caller(world) as post:
+        async with world.shop_tx.begin() as deal:
+            await world.add(world.shop_tx, world.shop, 3)
+            answer = await post("/take/3")
+        await world.stock_has_decided()
+
+    assert "taken" == answer.text
+    assert Outcome.COMMITTED == deal.outcome
+    assert [13, 7] == world.values()
+
+
+async def test_it_is_rolled_back_if_the_caller_fails_later(world: World) -> None:
+    async with caller(world) as post:
+        with pytest.raises(LookupError):
+            async with world.shop_tx.begin():
+                await post("/take/3")
+                raise LookupError
+        await world.stock_has_decided()
+
+    assert [10, 10] == world.values()
+
+
+async def test_a_failure_that_the_service_turned_into_a_good_answer_rolls_back_the_whole(world: World) -> None:
+    async with caller(world) as post:
+        with pytest.raises(RolledBack, match="stock"):
+            async with world.shop_tx.begin():
+                await world.add(world.shop_tx, world.shop, 3)
+                assert "sorry: not enough" == (await post("/take/99")).text
+
+    assert [10, 10] == world.values()
+
+
+async def test_a_service_without_the_middleware_is_found_out(world: World) -> None:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=dict(world.shop_tx.httpx)) as client:
+        with pytest.raises(NotJoined, match="http://echo answered 200, and did not take part"):
+            async with world.shop_tx.begin():
+                await world.add(world.shop_tx, world.shop, 3)
+                await client.get("http://echo/")
+
+    assert [10, 10] == world.values()
+
+
+async def test_a_service_that_fails_before_it_answers_is_told_apart(world: World) -> None:
+    async def fail(request: Request) -> PlainTextResponse:
+        raise LookupError
+
+    app = Starlette(routes=[Route("/", fail)], middleware=[Middleware(Join, coordinator=world.stock_tx)])
+    transport = httpx.ASGITransport(app=app, raise_app_exceptions=False)
+    async with httpx.AsyncClient(transport=transport, event_hooks=dict(world.shop_tx.httpx)) as client:
+        with pytest.raises(NotJoined, match=r"http://stock answered 500, .* it failed, or lacks the middleware"):
+            async with world.shop_tx.begin():
+                await client.get("http://stock/")
+
+
+async def test_a_header_that_nobody_can_read_is_the_answer_of_a_service_that_did_not_take_part(world: World) -> None:
+    with pytest.raises(RolledBack, match="did not take part"):
+        async with world.shop_tx.begin() as deal:
+            await world.add(world.shop_tx, world.shop, 3)
+            with suppress(QuorateError):  # as an application may do
+                take_answer(deal, "joined", "http://echo", 200)
+
+    assert [10, 10] == world.values()
+
+
+async def test_a_request_that_is_left_by_closing_its_generator_leaves_nothing_open(world: World) -> None:
+    async def handle(header: str) -> AsyncIterator[None]:
+        async with world.stock_tx.join(header):
+            await world.take(3)
+            yield
+
+    async with world.shop_tx.begin(timeout=10 * PATIENCE_S) as deal:  # The rollback must not wait for the deadline.
+        await deal.announce()
+        handling = handle(invite(deal))
+        await anext(handling)
+        await handling.aclose()
+        await until(lambda: not world.stock_server.locks, "its branch is rolled back")
+        await world.add(world.shop_tx, world.shop, 3)  # the caller's transaction is the current one again
+
+    assert [13, 10] == world.values()
+
+
+async def test_outside_of_a_transaction_requests_are_left_alone(world: World) -> None:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=dict(world.shop_tx.httpx)) as client:
+        assert "no header" == (await client.get("http://echo/")).text
+
+
+async def _echo(scope: dict[str, object], receive: object, send: Callable[[dict[str, object]], Awaitable[None]]) -> None:
+    headers = scope["headers"]
+    assert isinstance(headers, list)
+    found = [value for name, value in headers if name == HEADER.lower().encode()]
+    await send({"type": "http.response.start", "status": 200, "headers": []})
+    await send({"type": "http.response.body", "body": found[0] if found else b"no header"})
+
+
+async def test_a_header_of_no_transaction_is_refused_in_a_sentence(world: World) -> None:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app=world.starlette()), base_url="http://stock") as client:
+        answer = await client.post("/take/1", headers={HEADER: "x'; DROP TABLE"})
+
+    assert (400, True) == (answer.status_code, "32 hexadecimal digits" in answer.text)
+
+
+@asynccontextmanager
+async def served(app: web.Application) -> AsyncIterator[str]:
+    """Its address."""
+    runner = web.AppRunner(app)
+    await runner.setup()
+    await (site := web.TCPSite(runner, "127.0.0.1", 0)).start()
+    assert site._server is not None
+    try:
+        yield f"http://127.0.0.1:{site._server.sockets[0].getsockname()[1]}"
+    finally:
+        await runner.cleanup()
+
+
+async def test_aiohttp_takes_part_on_both_sides(world: World) -> None:
+    async def take(request: web.Request) -> web.Response:
+        await world.take(int(request.match_info["amount"]))
+        return web.Response(text="taken")
+
+    app = web.Application(middlewares=[world.stock_tx.aiohttp])
+    app.router.add_post("/take/{amount}", take)
+    async with served(app) as address, ClientSession(middlewares=(world.shop_tx.aiohttp_client,)) as session:
+        async with world.shop_tx.begin() as deal:
+            await world.add(world.shop_tx, world.shop, 1)
+            async with session.post(f"{address}/take/1") as answer:
+                assert "taken" == await answer.text()
+        await world.stock_has_decided()
+
+    assert Outcome.COMMITTED == deal.outcome
+    assert [11, 9] == world.values()
+
+
+async def test_the_connection_to_a_service_that_did_not_take_part_is_free_again(world: World) -> None:
+    async def tell_much(request: web.Request) -> web.Response:
+        return web.Response(body=bytes(10_000_000))
+
+    app = web.Application()
+    app.router.add_get("/", tell_much)
+    session = ClientSession(connector=TCPConnector(limit=1), middlewares=(world.shop_tx.aiohttp_client,))
+    async with served(app) as address, session:
+        with pytest.raises(NotJoined, match="answered 200") as refusal:
+            async with world.shop_tx.begin():
+                await session.get(address)
+        async with asyncio.timeout(PATIENCE_S), session.get(address) as answer:
+            status = answer.status
+
+    assert (200, True) == (status, refusal.value.definite)
+
+
+@pytest.mark.parametrize("prepares", [False, True])
+async def test_an_aiohttp_handler_may_stream_after_the_vote_but_not_before(world: World, prepares: bool, caplog) -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b"taken"
+
+    async def take(request: web.Request) -> web.StreamResponse:
+        await world.take(1)
+        if not prepares:
+            return web.Response(body=chunks())
+        response = web.StreamResponse()
+        await response.prepare(request)
+        return response
+
+    app = web.Application(middlewares=[world.stock_tx.aiohttp])
+    app.router.add_post("/", take)
+    async with served(app) as address, ClientSession(middlewares=(world.shop_tx.aiohttp_client,)) as session:
+        with pytest.raises(NotJoined) if prepares else nullcontext():
+            async with world.shop_tx.begin(), session.post(address) as answer:
+                assert "taken" == await answer.text()
+        await until(lambda: not world.stock_server.locks, "the stock's branch is finished")
+        await until(lambda: prepares == ("sent its headers before the vote" in caplog.text), "the service explains its refusal")
+
+    assert [10, 10 if prepares else 9] == world.values()

@@ -1,0 +1,175 @@
+"""What stands in the way of a database is said in a sentence, when it is declared or opened."""
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from quorate.clock import unix_ms
+from quorate.cluster.local.ports import free_ports
+from quorate.errors import BadRequest, QuorateError, Unavailable
+from quorate.transactions.coordinator.machine import TIMEOUT_MS_MAX
+from quorate.transactions.resources import Finished, Operation
+from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.sql.tables import RETENTION_MS
+from tests.contracts.resource_manager import COORDINATOR, new_branch
+from tests.support.databases import PostgreSQL, Server, running
+from tests.support.transactions.sql.account import Account, new_account
+from tests.support.waiting import PATIENCE_S, until
+
+
+@pytest.fixture
+async def account(server: Server) -> AsyncIterator[Account]:
+    async with new_account(server) as account:
+        yield account
+
+
+@pytest.mark.parametrize(
+    ("name", "address", "mode", "said"),
+    [
+        ("two words", "sqlite+aiosqlite://", "local", "a name is"),
+        ("bank", "no address with secret", "xa", "cannot be read"),
+        ("bank", "oracle://ada:secret@host/bank", "xa", "not supported; there are postgresql\\+asyncpg"),
+        ("bank", "postgresql+psycopg2://ada:secret@host/bank", "xa", "not supported"),
+        ("bank", "sqlite+aiosqlite:///bank.db", "xa", 'mode="local"'),
+    ],
+)
+def test_a_declaration_that_cannot_work_is_refused(name: str, address: str, mode: str, said: str) -> None:
+    with pytest.raises(BadRequest, match=said) as refusal:
+        SqlDatabase(name, address, mode=mode)
+
+    assert "secret" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(("address", "driver"), [("postgresql://host/bank", "asyncpg"), ("mariadb://host/bank", "asyncmy")])
+def test_an_address_without_a_driver_gets_the_fastest(address: str, driver: str) -> None:
+    assert driver == SqlDatabase("bank", address).engine.dialect.driver
+
+
+async def test_a_server_that_does_not_answer_is_named_without_its_password(tmp_path: Path) -> None:
+    for scheme in ("postgresql+asyncpg", "postgresql+psycopg", "mariadb+asyncmy"):
+        port = free_ports(1, tmp_path)[0]
+        database = SqlDatabase("bank", f"{scheme}://ada:secret@127.0.0.1:{port}/bank")
+        with pytest.raises(Unavailable, match=f"database bank at 127.0.0.1:{port} cannot be reached") as error:
+            await database.open(COORDINATOR)
+
+        assert "secret" not in f"{error.value} {error.value!r} {database!r}"
+        await database.close()
+
+
+async def test_a_database_that_does_not_exist_is_named(server: Server) -> None:
+    database = SqlDatabase("bank", server.url("nowhere", server.drivers[0]))
+    with pytest.raises(QuorateError, match="nowhere"):
+        await database.open(COORDINATOR)
+    await database.close()
+
+
+async def test_a_user_without_rights_is_told_what_an_administrator_is_to_run(server: Server, account: Account) -> None:
+    """And that is enough."""
+    user, name = f"u{uuid.uuid4().hex[:8]}", account.url.rpartition("/")[2]
+    if server.kind == "postgresql":
+        await server.execute(f"CREATE USER {user}")
+    else:
+        await server.execute(f"CREATE USER {user} IDENTIFIED BY 'secret'", f"GRANT SELECT, UPDATE ON {name}.account TO {user}")
+    database = SqlDatabase("bank", server.url(name, server.drivers[0], user))
+    with pytest.raises(BadRequest, match="As an administrator, run: CREATE TABLE") as refusal:
+        await database.open(COORDINATOR)
+    await account.execute(*str(refusal.value).partition("run: ")[2].strip(";").split("; "))
+    await database.open(COORDINATOR)
+    branch = new_branch()
+    work = await database.begin(branch, timeout=PATIENCE_S)
+    await work.prepare()
+
+    assert Finished.COMMITTED == await database.finish(branch, commit=True, details=work.details)
+    await database.close()
+
+
+async def test_processes_that_start_at_once_all_open_it(account: Account) -> None:
+    await asyncio.gather(*(account.manager() for _ in range(8)))
+
+
+async def test_it_opens_while_another_process_has_made_only_the_first_table(postgresql: Server) -> None:
+    """PostgreSQL lets the second CREATE TABLE IF NOT EXISTS wait for the first, and then fails it."""
+    async with new_account(postgresql) as account:
+        other = SqlDatabase("bank", account.url)
+        async with other.engine.begin() as creating:
+            await creating.exec_driver_sql((await other.connections.tables(creating)).create()[0])
+            opening = asyncio.create_task(account.manager())
+            is_waited_for = text("SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))")
+            await until(lambda: creating.scalar(is_waited_for), "the other process waits for the table")
+        await other.close()
+        database = await opening
+        work = await database.begin(branch := new_branch(), timeout=PATIENCE_S)
+        await work.prepare()
+
+        assert Finished.COMMITTED == await database.finish(branch, commit=True, details=work.details)
+
+
+@pytest.fixture
+def unprepared() -> Iterator[Server]:
+    class Unprepared(PostgreSQL):
+        prepared_count_max = 0
+
+    with running(Unprepared, uuid.uuid4().hex) as server:
+        yield server
+
+
+async def test_postgresql_without_prepared_transactions_names_the_setting(unprepared: Server) -> None:
+    database = SqlDatabase("bank", unprepared.url("", "asyncpg"))
+    with pytest.raises(BadRequest, match="set max_prepared_transactions"):
+        await database.open(COORDINATOR)
+    await database.close()
+
+
+async def test_an_engine_of_the_user_stays_open(account: Account) -> None:
+    engine = create_async_engine(account.url, pool_size=1, max_overflow=0)
+    async with engine.connect() as connection:
+        await connection.execute(text("SELECT 1"))
+        pooled = (await connection.get_raw_connection()).driver_connection
+    database = SqlDatabase("bank", engine)
+    await database.open(COORDINATOR)
+    branch = new_branch()
+    work = await database.begin(branch, timeout=PATIENCE_S)
+    await work.prepare()
+    await database.finish(branch, commit=True, details=work.details)
+    await database.close()
+    async with engine.connect() as connection:
+        is_same = pooled is (await connection.get_raw_connection()).driver_connection
+        await connection.execute(text("UPDATE account SET balance = 7"))
+        await connection.rollback()  # it is no longer in the driver's autocommit mode
+        balance = await connection.scalar(text("SELECT balance FROM account"))
+    await engine.dispose()
+
+    assert (True, 0) == (is_same, balance)
+
+
+async def test_rows_of_long_ago_are_removed(account: Account) -> None:
+    """But not those that the longest transaction still needs."""
+    database = await account.manager()
+    old, recent = (
+        branch._replace(gid=f"{unix_ms() - age_ms - 86_400_000:012x}{branch.gid[12:]}")
+        for branch, age_ms in ((new_branch(), RETENTION_MS), (new_branch(), TIMEOUT_MS_MAX))
+    )
+
+    async def nothing(session: object) -> None: ...
+
+    async def gids() -> list[str]:
+        async with database.engine.connect() as connection:
+            return list((await connection.execute(text("SELECT gid FROM quorate_branches"))).scalars())
+
+    async def is_old_one_removed() -> bool:
+        return old.gid not in await gids()
+
+    for branch in (old, recent):
+        await database.run(branch, Operation.TRY, nothing)
+    await database.close()
+    database = await account.manager()
+    await until(is_old_one_removed)
+    async with database.connections.control() as connection:
+        await database.tables.remove_old(connection, unix_ms())
+
+    assert [recent.gid] == await gids()

@@ -1,0 +1,164 @@
+"""Calls the functions that an application declares: actions, their confirm, cancel and check handlers, and publishers.
+
+The invariant: when a call ends, by a result, an error or a cancellation, the function is no longer running. Nothing that follows the call,
+such as a compensation or a retry, can therefore overtake it.
+"""
+
+import asyncio
+import dis
+import inspect
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from itertools import pairwise
+from typing import Any, Generic, TypeVar, cast
+
+from quorate.errors import BadRequest
+
+T = TypeVar("T")
+
+THREAD_COUNT_MAX = 32
+"""Concurrent calls of one synchronous function. Each function has its own threads, so a slow one delays neither other functions nor the
+event loop's default executor, which resolves host names."""
+NO_LOOP_MESSAGES = ("no running event loop", "There is no current event loop")
+"""How asyncio's RuntimeError begins when a task or a future is created in a worker thread."""
+LOOP_NAMES = frozenset({"create_task", "ensure_future", "gather", "get_event_loop", "get_running_loop", "shield", "wrap_future"})
+"""Functions of asyncio that work only in the thread of the event loop."""
+BLOCKING_NAMES = frozenset({"run", "run_coroutine_threadsafe", "run_until_complete"})
+"""Functions of asyncio that show that their caller is meant for another thread."""
+PLAIN_VALUE_OPERATIONS = ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "BINARY_OP", "UNARY_", "BUILD_", "FORMAT_")
+"""Prefixes of the bytecode operations whose result is not awaitable."""
+
+
+class Function(Generic[T]):
+    """An application's callable, wrapped so that it can always be awaited.
+
+    An `async def` runs on the event loop, as does a function that creates tasks or futures, such as `lambda: asyncio.gather(...)`. Any
+    other callable runs in a worker thread, with a copy of the caller's context variables. If it returns an awaitable, as
+    `lambda: send(message)` does, that is awaited, and later calls skip the thread.
+
+    `role` names the callable in errors, for example "the cancel handler of book". With `takes_session` the callable receives an
+    AsyncSession, which a thread cannot use. Raises BadRequest for a value that is not callable, for a generator function, and for a
+    synchronous function that would receive a session."""
+
+    def __init__(self, function: Callable[..., Awaitable[T]] | Callable[..., T], *, role: str, takes_session: bool = False) -> None:
+        if not callable(function):
+            raise BadRequest(f"{role} must be a function, got {function!r:.80}; pass the function itself, without calling it")
+        self.name = name_of(function)
+        self._function = function
+        self._role = role
+        self._takes_session = takes_session
+        self._refusal = ""
+        """Why the function is not called any more, once a call has shown that it cannot work."""
+        target = _target(function)
+        if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
+            raise BadRequest(self._generator_message())
+        is_async = inspect.iscoroutinefunction(_target(inspect.unwrap(target, stop=inspect.iscoroutinefunction)))
+        if takes_session and not is_async and _returns_only_plain_values(target):
+            raise BadRequest(self._session_message())
+        self._runs_on_loop = is_async or takes_session or _uses_event_loop(target)
+        self._threads = ThreadPoolExecutor(THREAD_COUNT_MAX, f"quorate-{self.name}")  # Threads start on demand, so this survives a fork.
+
+    @property
+    def runs_in_thread(self) -> bool:
+        """Whether the next call begins in a worker thread."""
+        return not self._runs_on_loop
+
+    async def __call__(self, /, *args: object, **kwargs: object) -> T:
+        """Calls the function once. A thread cannot be interrupted, so a cancellation propagates only after the thread has returned."""
+        return await self.call(args, kwargs)
+
+    async def call(self, args: "tuple[object, ...] | list[object]", kwargs: dict[str, object], *, timeout_s: float | None = None) -> T:
+        """Like calling the object, but raises TimeoutError if the asynchronous part takes longer than `timeout_s`. Time in a thread is not
+        limited: the call has to wait for the thread anyway, and discarding its result would only cause a second call."""
+        if self._refusal:
+            raise BadRequest(self._refusal)
+        call = partial(self._function, *args, **kwargs)
+        result: object = call() if self._runs_on_loop else await self._call_in_thread(call)
+        if inspect.isawaitable(result):
+            self._runs_on_loop = True
+            if timeout_s is None:
+                return cast(T, await result)
+            async with asyncio.timeout(timeout_s):
+                return cast(T, await result)
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            self._refusal = self._generator_message()
+        elif self._takes_session:
+            self._refusal = self._session_message()
+        else:
+            return cast(T, result)
+        raise BadRequest(self._refusal)
+
+    async def _call_in_thread(self, call: Callable[[], object]) -> object:
+        loop, ended = asyncio.get_running_loop(), asyncio.Event()
+
+        def on_ended(_: object) -> None:
+            with suppress(RuntimeError):  # The event loop has been closed.
+                loop.call_soon_threadsafe(ended.set)
+
+        future = self._threads.submit(copy_context().run, _call_and_wait, call)
+        future.add_done_callback(on_ended)
+        try:
+            await ended.wait()
+        except asyncio.CancelledError:
+            if not future.cancel():
+                while not ended.is_set():
+                    with suppress(asyncio.CancelledError):
+                        await ended.wait()
+                if future.exception() is None and inspect.iscoroutine(unstarted := future.result()):
+                    unstarted.close()
+            raise
+        try:
+            return future.result()
+        except RuntimeError as error:
+            if str(error).startswith(NO_LOOP_MESSAGES):  # The attempt has failed like any other, but the caller's retry can succeed.
+                self._runs_on_loop = True
+            raise
+
+    def _generator_message(self) -> str:
+        return f"{self._role} is a generator, so calling {self.name} does not run its body; remove the `yield`"
+
+    def _session_message(self) -> str:
+        return (
+            f"{self._role} receives an AsyncSession, but {self.name} is a synchronous function; declare it with `async def` and await the "
+            f"session's methods, or call synchronous ORM code from it with `await session.run_sync(...)`"
+        )
+
+
+def name_of(function: Callable[..., object]) -> str:
+    """Returns the name of a function, of the function inside a `functools.partial`, or of a callable object's class."""
+    while isinstance(function, partial) and not hasattr(function, "__name__"):
+        function = function.func
+    return getattr(function, "__name__", type(function).__name__)
+
+
+def _target(function: Callable[..., object]) -> Callable[..., Any]:
+    """Returns the function whose code runs first when a partial or a callable object is called."""
+    while isinstance(function, partial):
+        function = function.func
+    method = type(function).__call__
+    return method if inspect.isfunction(method) and not inspect.iscoroutinefunction(function) else function
+
+
+def _uses_event_loop(function: Callable[..., object]) -> bool:
+    """True if the function's own code names something that needs the running event loop."""
+    names = set(getattr(getattr(function, "__code__", None), "co_names", ()))
+    return bool("run_in_executor" in names or ("asyncio" in names and names & LOOP_NAMES)) and not names & BLOCKING_NAMES
+
+
+def _returns_only_plain_values(function: Callable[..., object]) -> bool:
+    """True if the bytecode shows that the function never returns an awaitable. `def cancel(session): return release(session)` may."""
+    code = getattr(function, "__code__", None)
+    return code is not None and all(
+        previous.opname.startswith(PLAIN_VALUE_OPERATIONS) and not instruction.is_jump_target
+        for previous, instruction in pairwise(dis.get_instructions(code))
+        if instruction.opname == "RETURN_VALUE"
+    )
+
+
+def _call_and_wait(call: Callable[[], object]) -> object:
+    """A function that returns a `concurrent.futures.Future`, as some broker clients do, has finished only when that future has."""
+    result = call()
+    return result.result() if isinstance(result, Future) else result

@@ -1,0 +1,75 @@
+"""Detects writes that AT mode did not record, by comparing the database's own counters with what the statements account for.
+
+This needs no knowledge of triggers, functions or views, so it also finds those that the user is not allowed to see.
+"""
+
+from collections import Counter
+from collections.abc import Hashable, Iterable
+
+from quorate.transactions.at.catalogue import Table
+from quorate.transactions.at.dialects.base import Deleted, Images
+from quorate.transactions.at.sql import Sql
+
+
+class Audit:
+    """The audit of one connection. It covers the statements between `start` and `stop`."""
+
+    def __init__(self, images: Images, sql: Sql) -> None:
+        self._images = images
+        self._sql = sql
+        self._expected: Counter[Hashable] | None = None
+        """The highest counts that the statements account for, or None while the audit is stopped."""
+        self._reinserting: set[Hashable] = set()
+        self.has_unchecked = False
+        """True if something may have written since the last check."""
+        self.is_continuous = False
+        """True if the application can write at any time without a statement, so that the audit must have no gap."""
+        self._has_gap = False
+
+    def start(self, tables: Iterable[Table] = ()) -> None:
+        """Begins to count before a statement that writes these tables, unless it cannot have hidden writes."""
+        if self._images.has_hidden_writes or self.is_continuous or any(table.may_write_elsewhere for table in tables):
+            self.has_unchecked = True
+            if self._expected is None:
+                self._expected = self._images.count_writes(self._sql)
+
+    def stop(self) -> None:
+        """Discards the counts, because they include work that failed or was rolled back."""
+        self._has_gap |= self.is_continuous
+        self._expected, self.has_unchecked = None, False
+
+    def expect(self, table: Table, row_count: int, *, deleted_count: int = 0, statement_count: int = 1) -> None:
+        """Accounts for written rows, of which some were deleted. Rows that a foreign key changed have no statement of their own."""
+        if self._expected is not None:
+            self._expected[table.counter] += statement_count if self._images.counts_statements else row_count
+            self._expected[Deleted(table.counter)] += deleted_count
+
+    def allow(self, table: Table, row_count: int) -> None:
+        """Tolerates writes that foreign keys may or may not make. Where all tables share one counter, that could hide a trigger's."""
+        if table.counter is not None:
+            self.expect(table, row_count, statement_count=0)
+
+    def allow_reinsertions(self, table: Table) -> None:
+        """Tolerates pairs of an insertion and a deletion, which PostgreSQL counts when an upsert loses a race."""
+        self._reinserting.add(table.counter)
+
+    def check(self) -> str:
+        """Describes the writes that nothing accounts for. The result is empty if there are none."""
+        if self._has_gap:
+            return "a statement failed or was rolled back, so writes on the driver's own connection cannot be ruled out"
+        if self._expected is None or not self.has_unchecked:
+            self.stop()
+            return ""
+        counted = self._images.count_writes(self._sql)
+        excess, self._expected, self.has_unchecked = counted - self._expected, counted, self.is_continuous
+        unit = "writing statement" if self._images.counts_statements else "row"
+        parts = [
+            f"{count} {unit}{'s' * (count > 1)}{f' of {table}' if table else ''}"
+            for table, count in excess.items()
+            if not isinstance(table, Deleted) and not (table in self._reinserting and count == 2 * excess[Deleted(table)])
+        ]
+        self._reinserting.clear()
+        if not parts:
+            return ""
+        cause = "the driver's own connection or a trigger" if self.is_continuous else "a trigger, a function or a foreign key"
+        return f"{cause} {'ran' if self._images.counts_statements else 'wrote'} {' and '.join(parts)}, which no statement shows"

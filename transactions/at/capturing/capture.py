@@ -1,0 +1,84 @@
+"""What the code that captures an INSERT, UPDATE or DELETE has in common."""
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from sqlalchemy.engine import Connection
+
+from quorate.transactions.at.capturing.audit import Audit
+from quorate.transactions.at.capturing.dependents import Dependents, by_identity
+from quorate.transactions.at.catalogue import Action, Catalogue, Table, refused
+from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.record import Change
+from quorate.transactions.at.rows import Row, Rows, is_anonymous
+from quorate.transactions.at.sql import Result, Sql
+
+
+class Written(NamedTuple):
+    """The rows that a statement wrote in one table, including those whose values stayed the same."""
+
+    table: Table
+    columns: Collection[str]
+    """The columns that the statement assigned."""
+    changes: list[Change]
+
+
+class Captured(NamedTuple):
+    result: Result
+    """What the application's statement would have returned by itself."""
+    written: list[Written]
+
+
+class Capture:
+    """The tools for one local transaction."""
+
+    def __init__(self, images: Images, connection: Connection) -> None:
+        self.images = images
+        self.sql = Sql(connection)
+        self.rows = Rows(images, self.sql)
+        self.catalogue = Catalogue(images, self.sql)
+        self.audit = Audit(images, self.sql)
+        self.write_count = 0
+        """The number of the application's writing statements that have run."""
+
+    def write(self, table: Table, text: str, *, row_count: int = 0, deletes: bool = False) -> Result:
+        """Runs the application's statement. `row_count` is used if the driver does not report the number of written rows."""
+        result = self.sql.execute(text + table.comment)
+        self.write_count += 1
+        count = result.rowcount if result.rowcount >= 0 else row_count
+        self.audit.expect(table, count, deleted_count=count * deletes)
+        return result
+
+    def check_no_cascade(self, table: Table, changes: Sequence[Change], followed: Collection[str]) -> None:
+        """Refuses an update that has cascaded from a column other than those whose foreign keys were followed beforehand."""
+        others = table.referenced.difference(followed)
+        changed = {name for before, after in changes if before and after for name in others if before[name] != after[name]}
+        for reference in self.catalogue.references(table) if changed else ():
+            if reference.on_update is not Action.NONE and not changed.isdisjoint(reference.referenced):
+                why = f"an upsert, a trigger or a generated column changed a value to which {reference.table[1]} refers with ON UPDATE"
+                raise refused(table.name, why)
+
+    def read_back(self, dependents: dict[Table, Dependents]) -> list[Written]:
+        """Finds out what the statement has done to the rows that foreign keys reach."""
+        found = []
+        for table, reached in dependents.items():
+            before = [row for rows in reached.rows.values() for row in rows]
+            after = self.rows.read(table, reached.rows, self.images.update_locks)
+            changes = [change for change in differences(table, before, after) if change.before != change.after]
+            self.audit.allow(table, reached.reached.total() - len(before))
+            deleted_count = sum(change.after is None for change in changes)
+            self.audit.expect(table, len(changes), deleted_count=deleted_count, statement_count=0)
+            found.append(Written(table, reached.written, changes))
+        return found
+
+
+def differences(table: Table, before: Sequence[Row], after: Sequence[Row]) -> list[Change]:
+    """Pairs rows by identity. A row without a partner was deleted or inserted."""
+    unpaired = by_identity(table, after)
+    changes = []
+    for each, rows in by_identity(table, before).items():
+        for row in rows:
+            partner = unpaired[each].pop() if unpaired.get(each) else None
+            if partner is None or not is_anonymous(table.key, row):
+                changes.append(Change(row, partner))
+    return changes + [Change(None, row) for rows in unpaired.values() for row in rows]

@@ -1,0 +1,90 @@
+"""Finds and locks the rows that foreign keys with CASCADE, SET NULL or SET DEFAULT change together with a parent row."""
+
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence, Set
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from quorate.transactions.at.catalogue import Action, Catalogue, Reference, Table, refused
+from quorate.transactions.at.rows import Identity, Row, Rows, any_of, batches, identity, is_anonymous
+from quorate.transactions.coordinator.row_locks import KEYS_MAX
+
+
+class Affected(NamedTuple):
+    """Rows of one table that are deleted, or in which some columns are updated."""
+
+    table: Table
+    rows: Sequence[Row]
+    written: Set[str] | None
+    """The updated columns, or None for a deletion."""
+
+
+@dataclass
+class Dependents:
+    """The rows of one table that foreign keys reach."""
+
+    rows: dict[Identity, list[Row]] = field(default_factory=dict)
+    written: set[str] = field(default_factory=set)
+    reached: Counter[Identity] = field(default_factory=Counter)
+    """How many times the database may write each row. Several foreign keys can reach the same row."""
+
+
+def children(catalogue: Catalogue, rows: Rows, parent: Affected) -> Iterator[Affected]:
+    """Yields the rows that refer directly to the parent rows and would be changed with them. The parent rows must be locked."""
+    if not parent.rows or (parent.written is not None and not parent.written & parent.table.referenced):
+        return
+    for reference in catalogue.references(parent.table):
+        action = reference.on_delete if parent.written is None else reference.on_update
+        if action is Action.NONE or (parent.written is not None and parent.written.isdisjoint(reference.referenced)):
+            continue
+        child = catalogue.table(reference.table)
+        is_deleted = parent.written is None and action is Action.CASCADE
+        found = list(_referring(rows, parent, reference, child, rows.images.locks if is_deleted else rows.images.update_locks))
+        if found:
+            yield Affected(child, found, None if is_deleted else frozenset(child.named(reference.columns)))
+
+
+def _referring(rows: Rows, parent: Affected, reference: Reference, child: Table, locks: str) -> Iterator[Row]:
+    keys = dict.fromkeys(tuple(row[name] for name in reference.referenced) for row in parent.rows)
+    for batch in batches([key for key in keys if None not in key], len(reference.columns)):
+        conditions = [
+            " AND ".join(
+                f"{rows.column(column)} = {rows.value(parent.table, referenced, image)}"
+                for column, referenced, image in zip(reference.columns, reference.referenced, key)
+            )
+            for key in batch
+        ]
+        yield from rows.select(child, any_of(conditions), locks, limit=KEYS_MAX + 1)
+
+
+def dependents(catalogue: Catalogue, rows: Rows, parents: Sequence[Affected]) -> dict[Table, Dependents]:
+    """Returns the rows on all levels, with parents before their children. Raises BadRequest if their change could not be undone."""
+    found: dict[Table, Dependents] = {}
+    followed: set[tuple[Table, Identity, Set[str] | None]] = set()
+    queue = deque(parents)
+    while queue:
+        for table, reached, written in children(catalogue, rows, queue.popleft()):
+            if written is not None and (not written.isdisjoint(table.key) or any(is_anonymous(table.key, row) for row in reached)):
+                raise refused(table.name, "a foreign key would update the key of its rows, or rows that have no key")
+            known = found.setdefault(table, Dependents())
+            known.written.update(written or ())
+            known.reached.update(identity(table, row) for row in reached)
+            known.rows |= by_identity(table, reached)
+            new = [row for row in reached if (table, identity(table, row), written) not in followed]
+            followed.update((table, identity(table, row), written) for row in new)
+            check_row_count(table, len(followed))
+            queue.append(Affected(table, new, written))
+    return found
+
+
+def by_identity(table: Table, rows: Sequence[Row]) -> dict[Identity, list[Row]]:
+    """Groups rows by identity. Only anonymous rows can share one."""
+    grouped: dict[Identity, list[Row]] = {}
+    for row in rows:
+        grouped.setdefault(identity(table, row), []).append(row)
+    return grouped
+
+
+def check_row_count(table: Table, count: int) -> None:
+    if count > KEYS_MAX:
+        raise refused(table.name, f"a session can change at most {KEYS_MAX:,} rows, including those that foreign keys change")

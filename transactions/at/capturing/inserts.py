@@ -1,0 +1,218 @@
+"""Captures INSERT, upserts and REPLACE.
+
+The new rows come from RETURNING. Which existing row an upsert updates is known only while it runs, so its update clause copies the old
+image into a session variable. That takes no lock beyond the statement's own, and works with any kind of unique index.
+"""
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from quorate.transactions.at.capturing.capture import Capture, Captured, Written, differences
+from quorate.transactions.at.capturing.dependents import Affected, dependents
+from quorate.transactions.at.capturing.new_rows import NewRows, constant_rows, equal_to, given_columns
+from quorate.transactions.at.catalogue import Table, refused
+from quorate.transactions.at.record import Change
+from quorate.transactions.at.rows import Identity, Row, any_of, identity, is_anonymous, labelled
+from quorate.transactions.at.sql import Result
+from quorate.transactions.at.syntax.statement import Insert, Kind, OnConflict
+
+
+def insert(capture: Capture, statement: Insert) -> Captured:
+    table = capture.catalogue.table(statement.target[:2])
+    assigned = table.named(each.column for each in statement.assignments)
+    if statement.on_conflict is not OnConflict.FAIL:
+        capture.audit.allow_reinsertions(table)
+    if statement.on_conflict is OnConflict.REPLACE and (replaced := _replace(capture, statement, table)) is not None:
+        return replaced
+    if assigned and capture.images.language == "postgres":
+        result, changes = _upsert_in_postgresql(capture, statement, table)
+    elif capture.images.language == "mysql":
+        result, changes = _insert_in_mariadb(capture, statement, table)
+    else:
+        before = _rows_that_sqlite_updates(capture, statement, table) if assigned else []
+        result, after = _run_returning(capture, statement, table, statement.text)
+        if capture.images.language == "sqlite" and (table.has_triggers or assigned):  # RETURNING does not show the work of triggers.
+            after = _read_again(capture, table, after)
+        changes = differences(table, before, after)
+    _check_updates(capture, table, changes, is_upsert=bool(assigned))
+    return Captured(result, [Written(table, assigned, changes)])
+
+
+def _run_returning(capture: Capture, statement: Insert, table: Table, text: str) -> tuple[Result, list[Row]]:
+    capture.audit.start([table])
+    count = len(table.imaged)
+    result = capture.write(table, statement.returning_also(labelled(capture.rows.expressions(table, table.imaged)), text))
+    after = [capture.rows.decoded(table, table.imaged, row[-count:]) for row in result.rows]
+    if capture.images.language == "sqlite":
+        result = result._replace(lastrowid=capture.sql.rows("SELECT last_insert_rowid()")[0][0])
+    return result.without_last(count), after
+
+
+def _read_again(capture: Capture, table: Table, rows: Sequence[Row]) -> list[Row]:
+    keyed = [identity(table, row) for row in rows if not is_anonymous(table.key, row)]
+    order = {each: index for index, each in enumerate(keyed)}
+    found = sorted(capture.rows.read(table, keyed, capture.images.locks), key=lambda row: order.get(identity(table, row), 0))
+    return found + [row for row in rows if is_anonymous(table.key, row)]
+
+
+def _check_updates(capture: Capture, table: Table, changes: Sequence[Change], *, is_upsert: bool) -> None:
+    """An upsert's rows are not known beforehand, so the rows that refer to them cannot be captured."""
+    for before, after in changes if is_upsert else ():
+        if before and (after is None or is_anonymous(table.key, before) or identity(table, before) != identity(table, after)):
+            raise refused(table.name, "an upsert changed the key of a row, or updated a row that has no key")
+    capture.check_no_cascade(table, changes, followed=())
+
+
+def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table) -> tuple[Result, list[Change]]:
+    """PostgreSQL evaluates the condition and then RETURNING for one row at a time, and RETURNING clears the variable."""
+    rows, names = capture.rows, table.imaged
+    images = rows.expressions(table, names, statement.target.qualifier)
+    copy = f"set_config('quorate.before', to_json(ARRAY[{', '.join(images)}])::text, true) IS NOT NULL"
+    returned = [*images, "current_setting('quorate.before', true)", "set_config('quorate.before', '', true)"]
+    capture.audit.start([table])
+    result = capture.write(
+        table,
+        f"{statement.head} WHERE CASE WHEN ({statement.tail or 'true'}) THEN {copy} ELSE false END "
+        f"RETURNING {statement.returning and f'{statement.returning}, '}{labelled(returned)}",
+    )
+    changes = []
+    for row in result.rows:
+        *values, copied, _ = row[-len(returned) :]
+        after = rows.decoded(table, names, values)
+        before = rows.decoded(table, names, json.loads(copied)) if copied else None
+        if before and identity(table, before) != identity(table, after) and rows.read(table, [identity(table, before)], "") == [before]:
+            before = None  # A trigger skipped the update of an earlier row, whose image stayed in the variable.
+        changes.append(Change(before, after))
+    if table.has_triggers:
+        capture.sql.execute("SELECT set_config('quorate.before', '', true)")
+    return result.without_last(len(returned)), changes
+
+
+def _rows_that_sqlite_updates(capture: Capture, statement: Insert, table: Table) -> list[Row]:
+    """SQLite has no variables, but a trial run has no lasting effect there, not even on generated keys."""
+    sql, rows = capture.sql, capture.rows
+    # `id = excluded.id` changes nothing if the key is the only thing that can conflict.
+    changing = {
+        name
+        for assignment in statement.assignments
+        for name in table.named([assignment.column])
+        if any(key != table.key for key in table.unique) or re.sub(r'["\s]', "", assignment.value).lower() != f"excluded.{name.lower()}"
+    }
+    if not table.key or any(name in changing or table.columns[name].is_computed for name in table.key):
+        raise refused(table.name, "on SQLite an upsert needs a table with a key, and must not be able to change that key")
+    capture.audit.stop()
+    sql.execute("SAVEPOINT quorate_trial")
+    try:
+        returned = sql.rows(statement.returning_also(labelled(rows.expressions(table, table.imaged))))
+    finally:
+        sql.execute("ROLLBACK TO quorate_trial")
+        sql.execute("RELEASE quorate_trial")
+    written = [rows.decoded(table, table.imaged, row[-len(table.imaged) :]) for row in returned]
+    if any(is_anonymous(table.key, row) for row in written):
+        raise refused(table.name, "an upsert writes a row whose key contains NULL")
+    return rows.read(table, (identity(table, row) for row in written), "")
+
+
+def _insert_in_mariadb(capture: Capture, statement: Insert, table: Table) -> tuple[Result, list[Change]]:
+    text = _copying_old_rows(capture, statement, table) if statement.assignments else statement.text
+    if not capture.sql.connection.dialect.insert_returning:
+        new_rows = NewRows(capture, statement, table)
+        capture.audit.start([table])
+        result = capture.write(table, text)
+        copies = _copied_rows(capture, table) if statement.assignments else []
+        return result, new_rows.changes(result, copies)
+    result, returned = _run_returning(capture, statement, table, text)
+    copies = _copied_rows(capture, table) if statement.assignments else []
+    events = list(_paired_with_copies(table, returned, copies, table.named(each.column for each in statement.assignments)))
+    if not statement.returning:  # With a result set, MariaDB reports neither the row count nor the insert id. A changed row counts twice.
+        rowcount = sum(1 if before is None or before == after else 2 for before, after in events)
+        result = result._replace(rowcount=rowcount, lastrowid=_insert_id(capture, statement, table, events))
+    if not copies:
+        return result, events
+    if sum(before is not None for before, _ in events) < len(copies):
+        raise refused(table.name, "an upsert changed the key of a row, or updated a row that has no key")
+    changes: dict[Identity, Change] = {}
+    for before, after in events:  # The statement may write a row several times.
+        key = identity(table, after or {})
+        changes[key] = Change(changes[key].before if key in changes else before, after)
+    if any(column.is_stamped for column in table.columns.values()):  # Only the table shows whether a timestamp was updated.
+        for row in capture.rows.read(table, (identity(table, row) for row in copies), capture.images.locks):
+            changes[identity(table, row)] = changes[identity(table, row)]._replace(after=row)
+    return result, list(changes.values())
+
+
+def _paired_with_copies(table: Table, returned: Sequence[Row], copies: Sequence[Row], assigned: Sequence[str]) -> Iterator[Change]:
+    """A row is returned each time that it is written, and copied each time that it is updated, in the same order."""
+    waiting = list(reversed(copies))
+    compared = [name for name in table.stored if name in assigned or not table.columns[name].is_stamped]
+    inserted = Counter(identity(table, row) for row in returned) - Counter(identity(table, row) for row in copies)
+    for row in returned:
+        if inserted[identity(table, row)] or not waiting:
+            inserted[identity(table, row)] -= 1
+            yield Change(None, row)
+        else:
+            before = waiting.pop()  # RETURNING shows a new ON UPDATE timestamp even if the row was not written.
+            yield Change(before, row if any(before[name] != row[name] for name in compared) else before)
+
+
+def _copying_old_rows(capture: Capture, statement: Insert, table: Table) -> str:
+    """Returns the upsert with a first assignment that changes nothing, and appends the old row to a variable in hexadecimal."""
+    qualifier = statement.target.qualifier
+    images = ", ".join(f"IFNULL(HEX({image}), '-')" for image in capture.rows.expressions(table, table.imaged, qualifier))
+    column = capture.rows.column((table.key or table.stored)[0], qualifier)
+    capture.sql.execute("SET @quorate_before = _ascii ''")
+    copy = f"@quorate_before := CONCAT(@quorate_before, CONCAT_WS(',', {images}), ';')"
+    returning = statement.returning and f"RETURNING {statement.returning}"
+    # MySQL warns that the assignment is deprecated, and drivers would log that for every upsert.
+    head = statement.head if "/*+" in statement.head else f"INSERT /*+ SET_VAR(max_error_count = 0) */{statement.head[len('INSERT') :]}"
+    return f"{head} {column} = IF(({copy}) IS NULL, {column}, {column}), {statement.tail} {returning}"
+
+
+def _copied_rows(capture: Capture, table: Table) -> list[Row]:
+    [(copied,)] = capture.sql.rows("SELECT CAST(@quorate_before AS BINARY)")
+    rows = [row.split(",") for row in (copied or b"").decode().split(";")[:-1]]
+    if copied is None or any(len(row) != len(table.imaged) for row in rows):
+        raise refused(table.name, "the rows that an upsert updated exceed max_allowed_packet in hexadecimal; write fewer at a time")
+    return [capture.rows.decoded(table, table.imaged, [None if text == "-" else bytes.fromhex(text) for text in row]) for row in rows]
+
+
+def _insert_id(capture: Capture, statement: Insert, table: Table, events: Sequence[Change]) -> int:
+    """Returns the first generated key, or else the key of the last row that the statement tried to write."""
+    column = next((name for name, each in table.columns.items() if each.is_auto_increment), None)
+    keys = [(before, after[column]) for before, after in events if column and after]
+    inserted = [key for before, key in keys if before is None]
+    if column is None or not (any(before != after for before, after in events) or "LAST_INSERT_ID" in statement.tail.upper()):
+        return 0
+    given = constant_rows(capture, statement, table)
+    if inserted and (column not in given_columns(statement, table) or (given and column not in given[0])):
+        return int(inserted[0])
+    if statement.on_conflict is OnConflict.IGNORE and given and column in given[-1]:
+        return int(capture.sql.rows(f"SELECT {given[-1][column]}")[0][0])
+    return int(keys[-1][1])
+
+
+def _replace(capture: Capture, statement: Insert, table: Table) -> Captured | None:
+    """Reads the rows that REPLACE deletes by their unique keys. Returns None if it cannot conflict with any row."""
+    rows, given = capture.rows, constant_rows(capture, statement, table)
+    names = given_columns(statement, table)
+    keys = [key for key in table.unique if not any(name and table.columns[name].is_auto_increment and name not in names for name in key)]
+    if not keys:
+        return None
+    if Kind.INSERT in table.triggered:
+        raise refused(table.name, "its trigger could change which rows REPLACE deletes; use an upsert")
+    if statement.returning or not given or any(name not in row for row in given for key in keys for name in key):
+        raise refused(table.name, "REPLACE needs a parameter or literal for every unique column, and no RETURNING; use an upsert")
+    condition = any_of([equal_to(capture, row, key) for row in given for key in keys])
+    before = rows.select(table, condition, capture.images.locks)
+    reached = dependents(capture.catalogue, rows, [Affected(table, before, None)])
+    if table in reached:
+        raise refused(table.name, "REPLACE would change other rows of the same table through a foreign key")
+    capture.audit.start([table])
+    result = capture.write(table, statement.text)
+    after = rows.select(table, condition, capture.images.locks)
+    new: set[Identity] = {identity(table, row) for row in after}
+    if result.rowcount > len(given) + len(before) or len(new) != len(given):
+        raise refused(table.name, "REPLACE deleted or inserted rows that do not have the given unique values")
+    return Captured(result, [Written(table, table.stored, differences(table, before, after)), *capture.read_back(reached)])

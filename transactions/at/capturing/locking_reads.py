@@ -1,0 +1,76 @@
+"""Runs SELECT ... FOR UPDATE and FOR SHARE, which return only rows that no undecided transaction has written.
+
+The statement runs with its own locking clause and with the keys as further columns. The global locks are checked afterwards: if their
+holder commits, the rows that were read are final, and if it rolls back, the read is refused.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from quorate.errors import Refused
+from quorate.transactions.at.capturing.capture import Capture
+from quorate.transactions.at.catalogue import Table
+from quorate.transactions.at.rows import Identity, identity, labelled
+from quorate.transactions.at.sql import Result
+from quorate.transactions.at.syntax.statement import LockingRead
+
+SKIPS_MAX = 100
+"""How often SKIP LOCKED is repeated to pass rows that have global locks."""
+
+CheckFree = Callable[[list[tuple[Table, Identity]], float], None]
+"""Waits for up to so many seconds until no other transaction holds these rows, and otherwise raises Refused."""
+
+
+class LockedRow(NamedTuple):
+    table: Table
+    identity: Identity
+    qualifier: str
+
+
+def read_locking(capture: Capture, statement: LockingRead, check_free: CheckFree) -> Result:
+    for probe in statement.probes:
+        read_locking(capture, probe, check_free)
+    skipped: list[str] = []
+    while True:
+        result, locked = _read(capture, statement, " AND ".join(skipped))
+        try:
+            check_free([row[:2] for row in locked], capture.images.wait_s if statement.waits else 0)
+        except Refused:
+            if not statement.skips_locked or len(skipped) >= SKIPS_MAX:
+                raise
+            conditions = (capture.rows.matching(row.table, [row.identity], row.qualifier) for row in locked if _is_held(row, check_free))
+            skipped.append(" AND ".join(f"({condition}) IS NOT TRUE" for condition in conditions) or "1 = 1")
+        else:
+            return result
+
+
+def _read(capture: Capture, statement: LockingRead, condition: str) -> tuple[Result, list[LockedRow]]:
+    rows = capture.rows
+    tables = [(capture.catalogue.table(source[:2], is_written=False), source.qualifier) for source in statement.sources]
+    columns = [expression for table, qualifier in tables for expression in rows.expressions(table, _identifying(table), qualifier)]
+    result = capture.sql.execute(
+        statement.text(columns=labelled(columns), condition=condition) + "".join(table.comment for table, _ in tables)
+    )
+    if not columns:
+        return result, []
+    locked = []
+    for values in result.rows:
+        values = values[-len(columns) :]
+        for table, qualifier in tables:
+            names = _identifying(table)
+            row, values = rows.decoded(table, names, values), values[len(names) :]
+            if any(image is not None for image in row.values()):  # An outer join may have found no row.
+                locked.append(LockedRow(table, identity(table, row), qualifier))
+    return result.without_last(len(columns)), list(dict.fromkeys(locked))
+
+
+def _identifying(table: Table) -> tuple[str, ...]:
+    return table.key if table.key and not any(table.columns[name].is_nullable for name in table.key) else table.stored
+
+
+def _is_held(row: LockedRow, check_free: CheckFree) -> bool:
+    try:
+        check_free([row[:2]], 0)
+    except Refused:
+        return True
+    return False

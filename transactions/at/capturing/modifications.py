@@ -1,0 +1,239 @@
+"""Captures UPDATE and DELETE.
+
+In general the rows are read and locked first, together with those that foreign keys reach. The statement then runs restricted to exactly
+these rows, and they are read again. On PostgreSQL, the common cases need only one statement, which returns the images.
+"""
+
+import json
+from typing import NamedTuple
+
+from quorate.errors import Refused
+from quorate.transactions.at.capturing.capture import Capture, Captured, Written, differences
+from quorate.transactions.at.capturing.dependents import Affected, check_row_count, dependents
+from quorate.transactions.at.catalogue import Table, refused
+from quorate.transactions.at.record import Change
+from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous, labelled
+from quorate.transactions.at.syntax.statement import Kind, Modification, Source
+
+
+class Target(NamedTuple):
+    source: Source
+    table: Table
+    assigned: dict[str, str] | None
+    """The expression for each assigned column, or None for a DELETE."""
+
+    @property
+    def has_actions(self) -> bool:
+        """Whether foreign keys may change other rows."""
+        return bool(self.table.referenced if self.assigned is None else self.table.referenced & self.assigned.keys())
+
+
+class Found(NamedTuple):
+    """The rows that a statement is about to write in one table."""
+
+    target: Target
+    rows: list[Row]
+    new_keys: dict[Identity, Identity]
+    """The new key of each row whose key the statement changes."""
+
+
+def targets_of(capture: Capture, statement: Modification, *, is_written: bool = True) -> list[Target]:
+    """Returns the tables that the statement writes."""
+    catalogue = capture.catalogue
+    if statement.kind is Kind.DELETE:
+        return [Target(source, catalogue.table(source[:2], is_written=is_written), None) for source in statement.targets]
+    assigned: dict[Source, dict[str, str]] = {}
+    for assignment in statement.assignments:
+        named = [source for source in statement.targets if assignment.alias in ("", source.alias)]
+        if len(named) > 1:
+            named = [source for source in named if catalogue.table(source[:2], is_written=False).find(assignment.column)]
+        source = (named or statement.targets)[0]
+        [column] = catalogue.table(source[:2], is_written=is_written).named([assignment.column])
+        assigned.setdefault(source, {})[column] = assignment.value
+    targets = [Target(source, catalogue.table(source[:2], is_written=is_written), columns) for source, columns in assigned.items()]
+    for target in targets:
+        if not target.table.key:
+            raise refused(target.table.name, "it has no primary key or unique key, so its rows can only be inserted and deleted")
+    return targets
+
+
+def modify(capture: Capture, statement: Modification) -> Captured:
+    targets = targets_of(capture, statement)
+    first = targets[0]
+    if len({target.table for target in targets}) < len(targets):
+        raise refused(first.table.name, "the statement writes one table under several aliases")
+    if capture.images.language == "postgres" and not first.has_actions:
+        key = [first.table.columns[name] for name in first.table.key]
+        if first.assigned is None:
+            return _delete_returning(capture, statement, first)
+        if not any(each.is_nullable or each.name in first.assigned for each in key):
+            if not statement.is_joined and not statement.with_clause:
+                return _update_returning(capture, statement, first.source, first.table, first.assigned)
+            if (spare := _spare_column(first.table, first.assigned)) is not None:
+                return _joined_update_returning(capture, statement, first.source, first.table, first.assigned, spare)
+    return _modify_locked_rows(capture, statement, [_find(capture, statement, target) for target in targets])
+
+
+def _delete_returning(capture: Capture, statement: Modification, target: Target) -> Captured:
+    table, rows = target.table, capture.rows
+    capture.audit.start([table])
+    result = capture.write(
+        table, statement.returning_also(labelled(rows.expressions(table, table.stored, target.source.qualifier))), deletes=True
+    )
+    changes = [Change(rows.decoded(table, table.stored, row[-len(table.stored) :]), None) for row in result.rows]
+    return Captured(result.without_last(len(table.stored)), [Written(table, (), changes)])
+
+
+def _update_returning(capture: Capture, statement: Modification, source: Source, table: Table, assigned: dict[str, str]) -> Captured:
+    """The common table expression locks the rows, so it returns their latest versions even after it has waited for another writer."""
+    rows = capture.rows
+    names = _updated_columns(table, assigned)
+    images = rows.expressions(table, names, source.qualifier)
+    key = [rows.column(name, source.qualifier) for name in table.key]
+    labels = [f"quorate_before.quorate_{index}" for index in range(len(names) + len(key))]
+    text = (
+        f"WITH quorate_before AS MATERIALIZED (SELECT {labelled(images + key)} {statement.search} FOR NO KEY UPDATE) "
+        f"{statement.head} FROM quorate_before WHERE ({', '.join(key)}) = ({', '.join(labels[len(names) :])}) "
+        f"RETURNING {statement.returning and f'{statement.returning}, '}{', '.join(labels[: len(names)] + images)}"
+    )
+    capture.audit.start([table])
+    result = capture.write(table, text)
+    count = len(names)
+    changes = [Change(rows.decoded(table, names, row[-2 * count :]), rows.decoded(table, names, row[-count:])) for row in result.rows]
+    if len({identity(table, before) for before, _ in changes if before}) < len(changes):  # A deferred key may have duplicates.
+        raise refused(table.name, "its key does not identify the rows that the statement wrote")
+    return Captured(result.without_last(2 * count), [Written(table, assigned, changes)])
+
+
+def _spare_column(table: Table, assigned: dict[str, str]) -> str | None:
+    """Returns a column that can be assigned its own value. A unique column comes last, because assigning it can take a stronger lock."""
+    spare = [
+        name for name, column in table.columns.items() if name not in assigned and not (column.is_computed or column.is_auto_increment)
+    ]
+    return min(spare, key=lambda name: name in table.indexed, default=None)
+
+
+def _joined_update_returning(
+    capture: Capture, statement: Modification, source: Source, table: Table, assigned: dict[str, str], spare: str
+) -> Captured:
+    """Evaluates the join only once, as a job queue with SKIP LOCKED needs. An assignment that changes nothing copies each old row into a
+    variable just before its update, and RETURNING reads the variable just after."""
+    rows = capture.rows
+    names = _updated_columns(table, assigned)
+    images = rows.expressions(table, names, source.qualifier)
+    copy = f"set_config('quorate.updated', to_json(ARRAY[{', '.join(images)}])::text, true) IS NOT NULL"
+    head, index = statement.head, statement.first_assignment_index
+    text = (
+        f"{head[:index]} {rows.column(spare)} = CASE WHEN {copy} THEN {rows.column(spare, source.qualifier)} END, {head[index:]} "
+        f"{statement.where and f'WHERE {statement.where}'} {statement.tail}"
+    )
+    capture.audit.start([table])
+    result = capture.write(table, statement.returning_also(labelled(["current_setting('quorate.updated')", *images]), text))
+    count = len(names)
+    changes = [
+        Change(rows.decoded(table, names, json.loads(row[-count - 1])), rows.decoded(table, names, row[-count:])) for row in result.rows
+    ]
+    return Captured(result.without_last(count + 1), [Written(table, assigned, changes)])
+
+
+def _updated_columns(table: Table, assigned: dict[str, str]) -> list[str]:
+    return [name for name in table.stored if table.has_triggers or name in table.key or name in assigned]
+
+
+def _find(capture: Capture, statement: Modification, target: Target) -> Found:
+    """Reads and locks the rows that the statement selects."""
+    images, rows = capture.images, capture.rows
+    source, table, assigned = target
+    key_values = {name: assigned[name] for name in table.key if name in assigned} if assigned else {}
+    if any(value.upper() in ("", "DEFAULT") for value in key_values.values()):
+        raise refused(table.name, "the statement must assign a plain expression to each column of the key that it changes")
+    columns = rows.expressions(table, table.imaged, source.qualifier)
+    columns += [images.evaluated(table.columns[name], f"({value})") for name, value in key_values.items()]
+    locks = images.locks if assigned is None else images.update_locks
+    if images.language == "postgres":
+        locks += f" OF {source.qualifier}"
+    capture.audit.start()
+    found: list[Row] = []
+    new_keys: dict[Identity, Identity] = {}
+    for values in capture.sql.rows(
+        f"{statement.with_clause} SELECT {labelled(columns)} {statement.search} {statement.order}{locks}{table.comment}"
+    ):
+        row = rows.decoded(table, table.imaged, values)
+        old = identity(table, row)
+        if statement.is_joined and (old in new_keys or all(image is None for image in row.values())):
+            continue  # A join can repeat a row, and an outer join can have none.
+        if assigned is not None and is_anonymous(table.key, row):
+            raise refused(table.name, "it has no primary key, and the unique key of an updated row contains NULL")
+        found.append(row)
+        new_keys[old] = identity(table, row | dict(zip(key_values, values[len(table.imaged) :])))
+    check_row_count(table, len(found))
+    if assigned is None and table.has_row_security:
+        [(count,)] = capture.sql.rows(f"{statement.with_clause} SELECT count(DISTINCT {source.qualifier}::text) {statement.search}")
+        if count > len(found):
+            raise refused(table.name, "row-level security allows deleting rows that AT mode may not lock; add a policy for UPDATE")
+    if statement.is_joined and any(is_anonymous(table.key, row) for row in found):
+        found = rows.read(table, new_keys, images.locks)  # Identical rows are all selected, or none of them is.
+    return Found(target, found, {old: new for old, new in new_keys.items() if new != old})
+
+
+def _modify_locked_rows(capture: Capture, statement: Modification, found: list[Found]) -> Captured:
+    images, rows = capture.images, capture.rows
+    parents = [Affected(each.target.table, each.rows, _changed_columns(each)) for each in found]
+    reached = dependents(capture.catalogue, rows, parents)
+    conditions = [f"({statement.where})"] if statement.where and (statement.is_joined or statement.is_repeatable) else []
+    watched: list[tuple[list[Identity], list[Row]]] = []
+    for (source, table, _), before, new_keys in found:
+        selected = [identity(table, row) for row in before]
+        identities = [*selected, *new_keys.values()]
+        condition = rows.matching(table, selected, source.qualifier)
+        if len(found) > 1:  # One table may have no row in an outer join.
+            condition += f" OR ({' AND '.join(f'{rows.column(name, source.qualifier)} IS NULL' for name in table.key or table.stored)})"
+        conditions.append(f"({condition})")
+        # Rows that the statement leaves alone can have one of the new keys, or be identical to a selected row.
+        if new_keys or any(is_anonymous(table.key, row) for row in before):
+            order = {each: index for index, each in enumerate(selected)}
+            before = sorted(rows.read(table, identities, images.locks), key=lambda row: order.get(identity(table, row), -1))
+        watched.append((identities, before))
+        if table in reached:  # A foreign key may lead back to a row that the statement writes itself.
+            for each in selected:
+                reached[table].rows.pop(each, None)
+    if images.language == "mysql" and statement.returning and not found[0].rows:
+        conditions = [f"({statement.where or 1})", "RAND() < 0"]  # MariaDB returns no result set if it sees that the condition is false.
+    tables = [each.target.table for each in found]
+    capture.audit.start([*tables, *reached])
+    text = f"{statement.head} WHERE {' AND '.join(conditions)} {statement.tail}"
+    result = capture.write(tables[0], text, row_count=len(found[0].rows), deletes=statement.kind is Kind.DELETE)
+    may_skip_rows = tables[0] in reached or (
+        images.language != "mysql" and (tables[0].has_triggers or " IGNORE " in statement.head.upper())
+    )
+    count = len(found[0].rows)
+    if len(found) == 1 and result.rowcount not in (-1, count) and not (may_skip_rows and result.rowcount < count):
+        raise Refused(
+            f"AT mode selected {count} rows of {tables[0].name}, and the statement then wrote {result.rowcount}; retry the transaction"
+        )
+    written = []
+    for ((_, table, assigned), _, new_keys), (identities, before) in zip(found, watched):
+        after = rows.read(table, identities, images.update_locks)
+        changes = differences(table, before, after) if assigned is None else _updates(table, before, after, new_keys)
+        if any(change.before is None for change in changes):
+            raise refused(table.name, "its key does not identify the rows that the statement wrote")
+        columns = {*(assigned or ()), *(reached[table].written if table in reached else ())}
+        capture.check_no_cascade(table, changes, columns)
+        capture.audit.expect(table, len(new_keys) * table.is_partitioned, statement_count=0)  # A row that moves counts twice.
+        written.append(Written(table, columns, changes))
+    return Captured(result, written + capture.read_back(reached))
+
+
+def _changed_columns(found: Found) -> frozenset[str] | None:
+    _, table, assigned = found.target
+    return None if assigned is None else frozenset(name for name in assigned if found.new_keys or name not in table.key)
+
+
+def _updates(table: Table, before: list[Row], after: list[Row], new_keys: dict[Identity, Identity]) -> list[Change]:
+    """Pairs the old and new rows. One row may be paired by elimination, because the database may have converted its new key."""
+    unpaired = {identity(table, row): row for row in after}
+    changes = [Change(row, unpaired.pop(new_keys.get(key := identity(table, row), key), None)) for row in before]
+    missing_count = sum(change.after is None for change in changes)
+    if len(after) != len(before) or missing_count != len(unpaired) or missing_count > bool(new_keys):
+        raise refused(table.name, "the updated rows do not have distinct keys that follow from the statement")
+    return [change if change.after else Change(change.before, *unpaired.values()) for change in changes]

@@ -1,0 +1,229 @@
+"""A database in AT mode: its local transactions commit at once, each with a record that undoes it."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Protocol, TypeVar
+
+from sqlalchemy.engine import URL, Connection
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+from sqlalchemy.util import await_only
+
+from quorate.clock import unix_ms
+from quorate.errors import Refused, Uncertain
+from quorate.transactions.at.catalogue import Table
+from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.dialects.mariadb import MariaDBImages
+from quorate.transactions.at.dialects.postgresql import PostgreSQLImages
+from quorate.transactions.at.dialects.sqlite import SQLiteImages
+from quorate.transactions.at.interception import attach, install
+from quorate.transactions.at.record import Step, pack
+from quorate.transactions.at.recorder import Recorder
+from quorate.transactions.at.restoring.rollback import BranchRollback
+from quorate.transactions.at.restoring.undo import Rules
+from quorate.transactions.at.rows import Identity
+from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.undo_table import UndoTable
+from quorate.transactions.coordinator.row_locks import row_key
+from quorate.transactions.resources import BranchId, UndoingResource
+from quorate.transactions.sql.database import RUN_S, SqlDatabase
+from quorate.transactions.sql.tables import Mark, row
+from quorate.transactions.sql.transaction import OpenTransaction
+
+T = TypeVar("T")
+
+IMAGES: Mapping[str, type[Images]] = {
+    "sqlite": SQLiteImages,
+    "postgresql": PostgreSQLImages,
+    "mariadb": MariaDBImages,
+    "mysql": MariaDBImages,
+}
+"""The dialects by SQLAlchemy's name."""
+FORGET_S = 0.05
+"""How long an undo record that is not needed any more waits for others, to be removed in one transaction."""
+FORGOTTEN_MAX = 200
+"""In one statement."""
+
+Lock = Callable[[list[bytes]], Awaitable[int]]
+"""Takes the global locks of rows, and registers the branch; its place."""
+
+
+class CheckFree(Protocol):
+    async def __call__(self, keys: Sequence[bytes], *, wait_s: float) -> None:
+        """Waits until no other transaction holds these global locks, and raises Refused after `wait_s`."""
+
+
+class AutomaticDatabase(SqlDatabase, UndoingResource):
+    """Made from an address, or from an AsyncEngine, which is left open."""
+
+    rules = Rules()
+    """Only tests of what a rule is for set others."""
+
+    def __init__(self, name: str, database: str | URL | AsyncEngine, *, only_finishes: bool = False) -> None:
+        """`only_finishes`: what needs an undo table has made it."""
+        super().__init__(name, database, mode="at")
+        self._only_finishes = self.settles = only_finishes
+        self.images = IMAGES[self.engine.dialect.name]()
+        self._undo: UndoTable | None = None
+        self._undo_isolation: str | None = None
+        self._forgotten: dict[BranchId, asyncio.Future[None]] = {}
+        self._forgetting: asyncio.Task[None] | None = None
+        if not only_finishes:
+            self.removers.append(self._remove_old)
+        install(self.engine)
+
+    async def open(self, coordinator: str) -> None:
+        async with self.connections.control() as connection:
+            tables = await self.connections.tables(connection)
+            self._undo_isolation = await connection.run_sync(lambda connection: self.images.undo_isolation(Sql(connection)))
+            await connection.commit()
+            undo_table = UndoTable(self.dialect, self.images, tables)
+            if not self._only_finishes:
+                await undo_table.open(connection)
+        self._undo = undo_table
+        await super().open(coordinator)
+
+    async def _remove_old(self, connection: AsyncConnection) -> int:
+        return await self.undo_table.remove_old(connection, unix_ms())
+
+    @property
+    def undo_table(self) -> UndoTable:
+        if self._undo is None:
+            raise self.connections.bad("it is not open yet")
+        return self._undo
+
+    def lock_keys(self, rows: Iterable[tuple[Table, Identity]]) -> list[bytes]:
+        """Returns the global locks of these rows."""
+        return list(dict.fromkeys(row_key(self.name, table.name, [image for _, image in identity]) for table, identity in rows))
+
+    # Phase one
+
+    async def work(self, branch: BranchId, *, timeout: float, check_free: CheckFree) -> "LocalWork":
+        """Begins a local transaction."""
+        row(branch, Mark.TRY)
+        transaction = await self.begin_for_application(None, timeout)
+        assert transaction.connection.sync_connection is not None, "it has connected"
+
+        def check(rows: list[tuple[Table, Identity]], wait_s: float) -> None:
+            if rows:
+                await_only(check_free(self.lock_keys(rows), wait_s=wait_s))
+
+        recorder = Recorder(self.images, transaction.connection.sync_connection, check)
+        attach(transaction, recorder)
+        return LocalWork(self, branch, transaction, recorder)
+
+    # Phase two
+
+    async def undo(self, branch: BranchId) -> str:
+        row(branch, Mark.TRY)
+        rollback = BranchRollback(self.images, self.undo_table, self.rules, branch)
+        try:
+            return await self._locally(rollback.run)
+        except Refused as error:
+            if "FOREIGN KEY constraint failed" not in str(error):
+                raise
+            await self._locally(rollback.give_up)  # SQLite checks a deferred foreign key only at the commit.
+            return f"not undone: {error}"
+
+    async def forget(self, branch: BranchId) -> None:
+        done = self._forgotten.setdefault(branch, asyncio.get_running_loop().create_future())
+        if self._forgetting is None:
+            self._forgetting = self.spawn(self._forget())
+        await asyncio.shield(done)
+
+    async def _forget(self) -> None:
+        """Undo records are removed together: each commit costs a write to the disk."""
+        try:
+            while self._forgotten:
+                await asyncio.sleep(FORGET_S)
+                branches = dict(islice(self._forgotten.items(), FORGOTTEN_MAX))
+                self._forgotten = {branch: done for branch, done in self._forgotten.items() if branch not in branches}
+                try:
+                    await self._locally(lambda connection, found=list(branches): self.undo_table.remove(connection, found))  # type: ignore[misc]
+                except Exception as error:
+                    for done in branches.values():
+                        done.set_exception(self.connections.explained(error))
+                        done.exception()  # whoever waited may be gone
+                else:
+                    for done in branches.values():
+                        done.set_result(None)
+        finally:
+            self._forgetting = None
+
+    async def _locally(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
+        """In a transaction of ours. May be repeated, also after its commit."""
+        transaction = await self.connections.begin(None, isolation=self._undo_isolation, timeout=RUN_S)
+        try:
+            result = await work(await transaction.session.connection())
+        except BaseException as error:
+            await asyncio.shield(self.spawn(transaction.rollback()))
+            if isinstance(error, Exception):
+                raise self.connections.explained(error) from error
+            raise
+
+        async def has_committed() -> bool:
+            return False
+
+        await asyncio.shield(self.spawn(self.commit(transaction, has_committed)))
+        return result
+
+
+class LocalWork:
+    """One local transaction of an application, until it has committed."""
+
+    def __init__(self, database: AutomaticDatabase, branch: BranchId, transaction: OpenTransaction, recorder: Recorder) -> None:
+        self.branch = branch
+        self._database = database
+        self._transaction = transaction
+        self._recorder = recorder
+
+    @property
+    def session(self) -> AsyncSession:
+        return self._transaction.session
+
+    @property
+    def has_written(self) -> bool:
+        return bool(self._recorder.recorded)
+
+    async def commit(self, lock: Lock) -> None:
+        """Take the global locks, then commit. After an error nothing of it is done; Uncertain if that is not known."""
+        database, transaction = self._database, self._transaction
+        last = ""
+        try:
+            transaction.check()
+            if self._recorder.refusal is None:
+                await transaction.flush()
+            if self._recorder.refusal is not None:
+                raise self._recorder.refusal
+            steps = self._recorder.steps()
+            if self._recorder.needs_finishing:
+                await transaction.connection.run_sync(self._finish, steps)
+            if self.has_written:
+                place = await lock(database.lock_keys(self._recorder.locked_rows()))
+                last = database.in_own_role(database.undo_table.adding(self.branch, place, pack(steps)))
+            transaction.check()
+        except BaseException:
+            await self.abandon()
+            raise
+        await asyncio.shield(database.spawn(database.commit(transaction, self._has_committed, last)))
+
+    def _finish(self, connection: Connection, steps: Sequence[Step]) -> None:
+        try:
+            self._recorder.finish(steps)
+        except connection.dialect.loaded_dbapi.Error as error:
+            raise self._database.connections.explained(error) from error
+
+    async def _has_committed(self) -> bool:
+        """After the answer was lost."""
+        database = self._database
+        if not self.has_written:
+            return True
+        try:
+            return not await database._locally(lambda connection: database.undo_table.bury(connection, self.branch))
+        except Exception as error:
+            raise Uncertain(f"branch {self.branch} may have committed: {database.connections.explained(error)}") from None
+
+    async def abandon(self) -> None:
+        with suppress(Exception):
+            await asyncio.shield(self._database.spawn(self._transaction.rollback()))

@@ -1,0 +1,292 @@
+"""AT mode on MariaDB and MySQL.
+
+Values are read as bytes and written as literals, so that images do not depend on the connection's character set, time zone or converters.
+An ordinary user cannot see triggers, so every table is treated as if it had some.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from itertools import groupby
+from typing import Any
+
+from quorate.transactions.at.catalogue import Action, Column, Place, Reference, Settings, Table, Version, choose_key, refused
+from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.syntax.statement import Kind
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+ZERO_TIMESTAMP = "0000-00-00 00:00:00"
+UNDO_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
+"""This mode accepts every value that a table can hold. The undo verifies the values afterwards, so it does not need strict mode."""
+CLIENT_ERRORS = range(2000, 3000)
+TRANSIENT = {1021, 1030, 1037, 1038, 1041, 1047, 1053, 1114, 1180, 1197, 1205, 1206, 1213, 1290, 1317, 1412, 1792, 1836, 1927, 1969, 3024}
+"""The errors for a full disk, lack of memory, a shutdown, lock waits, a read-only server, and interrupted statements."""
+WRITE_COUNTERS = "insert", "insert_select", "replace", "replace_select", "update", "update_multi", "delete", "delete_multi"
+COUNTS = f"SHOW SESSION STATUS WHERE variable_name IN ({', '.join(repr(f'Com_{name}') for name in WRITE_COUNTERS)})"
+"""These counters include the statements inside triggers and stored functions, and need no privilege."""
+
+TABLE = """
+SELECT table_schema, table_name, DATABASE(), engine FROM information_schema.tables
+WHERE table_schema = COALESCE({0}, DATABASE()) AND table_name = {1}
+"""
+# The Japanese character sets have several codes for one Unicode character, so their values are kept as bytes.
+COLUMNS = """
+SELECT column_name, IF(character_set_name IN ('cp932', 'eucjpms', 'sjis', 'ujis') AND column_key = '', 'blob', data_type),
+    is_nullable = 'YES', LOWER(extra), is_nullable = 'NO' AND column_default IS NULL AND extra = ''
+FROM information_schema.columns
+WHERE table_schema = {0} AND table_name = {1} ORDER BY ordinal_position
+"""
+INDEXES = """
+SELECT index_name, non_unique, column_name, sub_part FROM information_schema.statistics
+WHERE table_schema = {0} AND table_name = {1} ORDER BY index_name <> 'PRIMARY', index_name, seq_in_index
+"""
+FOREIGN_COLUMNS = """
+SELECT column_name FROM information_schema.key_column_usage
+WHERE table_schema = {0} AND table_name = {1} AND referenced_table_name IS NOT NULL
+"""
+TRIGGERS = "SELECT event_manipulation FROM information_schema.triggers WHERE event_object_schema = {0} AND event_object_table = {1}"
+REFERENCES = """
+SELECT unique_constraint_schema, referenced_table_name, constraint_schema, table_name, constraint_name, delete_rule, update_rule
+FROM information_schema.referential_constraints
+WHERE constraint_schema NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys') ORDER BY 3, 4, 5
+"""
+REFERENCE_COLUMNS = """
+SELECT column_name, referenced_column_name FROM information_schema.key_column_usage
+WHERE table_schema = {0} AND table_name = {1} AND constraint_name = {2} AND referenced_table_name IS NOT NULL ORDER BY ordinal_position
+"""
+OPENED_TABLES = "SHOW SESSION STATUS WHERE variable_name IN ('Table_open_cache_hits', 'Table_open_cache_misses')"
+_GRANT = re.compile(r"GRANT (?P<privileges>.+?) ON (?:\*|[`\"](?P<schema>.+?)[`\"])\.\* TO ")
+_REVEALS_FOREIGN_KEYS = {"ALL PRIVILEGES", "INSERT", "UPDATE", "DELETE", "CREATE", "DROP", "REFERENCES", "INDEX", "ALTER", "TRIGGER"}
+_NEXT_AUTO_INCREMENT = re.compile(r" AUTO_INCREMENT=\d+")
+
+
+def _timestamp(text: str) -> datetime | str:
+    microseconds = int(Decimal(text) * 1_000_000)
+    return EPOCH + timedelta(microseconds=microseconds) if microseconds else ZERO_TIMESTAMP
+
+
+_BINARY = re.compile(r"binary|blob|vector|geom|point|linestring|polygon")
+INTEGERS = "tinyint", "smallint", "mediumint", "int", "bigint"
+_PARSERS: dict[str, Callable[[str], object]] = {
+    **dict.fromkeys((*INTEGERS, "year", "bit"), int),
+    "float": float,
+    "double": float,
+    "decimal": Decimal,
+    "date": date.fromisoformat,
+    "datetime": datetime.fromisoformat,
+    "timestamp": _timestamp,
+}
+
+
+class MariaDBImages(Images):
+    language = "mysql"
+    blob = "LONGBLOB"
+    quote = "`"
+    counts_statements = checks_each_row = True
+
+    def undo_isolation(self, sql: Sql) -> str | None:
+        """InnoDB refuses to write in READ COMMITTED with a statement-based binary log."""
+        found = dict(sql.rows("SHOW VARIABLES WHERE variable_name IN ('log_bin', 'binlog_format')"))
+        return "REPEATABLE READ" if found == {"log_bin": "ON", "binlog_format": "STATEMENT"} else "READ COMMITTED"
+
+    def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
+        name = self.quoted(*place)
+        # This query takes the metadata lock without starting a snapshot.
+        columns = sql.execute(f"SELECT * FROM {name} LIMIT 0{self.locks * is_written}").description or ()
+        # MariaDB prints the default of a binary column as raw bytes, which drivers cannot decode.
+        definition = sql.rows(f"/*M! SET STATEMENT character_set_results = ascii FOR */ SHOW CREATE TABLE {name}")[0][1]
+        if definition.startswith("CREATE TEMPORARY"):
+            raise refused(place[1], "it is a temporary table")
+        if sql.default_schema is None:
+            [(sql.default_schema,)] = sql.rows("SELECT DATABASE()")
+        return Version(
+            (
+                sql.default_schema,
+                place[0] or sql.default_schema,
+                place[1],
+                tuple(column[0] for column in columns),
+                _NEXT_AUTO_INCREMENT.sub("", definition),
+            )
+        )
+
+    def describe(self, sql: Sql, place: Place) -> Table:
+        [(schema, name, current, engine)] = sql.rows(TABLE, place[0] or None, place[1])
+        if engine != "InnoDB":
+            raise refused(name, f"it is {f'a {engine} table' if engine else 'a view'}, and only InnoDB tables are supported")
+        columns = {
+            # MySQL's "default_generated" marks a default expression, not a generated column.
+            column: Column(
+                column,
+                type,
+                is_nullable=bool(is_nullable),
+                is_computed=" generated" in extra,
+                is_stamped="on update" in extra,
+                is_auto_increment="auto_increment" in extra,
+                is_invisible="invisible" in extra,
+                is_required=bool(is_required),
+            )
+            for column, type, is_nullable, extra, is_required in sql.rows(COLUMNS, schema, name)
+        }
+        indexes = sql.rows(INDEXES, schema, name)
+        unique = [list(parts) for (_, non_unique), parts in groupby(indexes, lambda part: part[:2]) if not non_unique]
+        key = choose_key((tuple(column for _, _, column, _ in parts) for parts in unique), columns)
+        indexed = frozenset(column for _, _, column, _ in indexes if column)
+        return Table(
+            name=name if schema == current else f"{schema}.{name}",
+            place=(schema, name),
+            sql=self.quoted(schema, name),
+            columns=columns,
+            key=key,
+            unique=tuple(tuple("" if prefix or not column else column for _, _, column, prefix in parts) for parts in unique),
+            indexed=indexed,
+            foreign=frozenset(column for (column,) in sql.rows(FOREIGN_COLUMNS, schema, name)),
+            referenced=indexed,  # InnoDB lets a foreign key refer to any index.
+            has_triggers=True,
+            triggered=frozenset(Kind[event] for (event,) in sql.rows(TRIGGERS, schema, name)),
+            key_index=next((parts[0][0] for parts in unique if tuple(part[2] for part in parts) == key), ""),
+        )
+
+    def references(self, sql: Sql, table: Table) -> list[Reference]:
+        keys: dict[Place, list[tuple[Any, ...]]] = {}
+        for row in sql.rows(REFERENCES):
+            keys.setdefault(row[:2], []).append(row[2:])
+        self._check_foreign_keys_are_visible(sql, table, keys)
+        found = []
+        for schema, name, constraint, *rules in keys.get(table.place, ()):
+            on_delete, on_update = map(Action.of, rules)
+            if on_delete is not Action.NONE or on_update is not Action.NONE:
+                columns, referenced = zip(*sql.rows(REFERENCE_COLUMNS, schema, name, constraint))
+                found.append(Reference((schema, name), columns, table.named(referenced), on_delete, on_update))
+        return found
+
+    def _check_foreign_keys_are_visible(self, sql: Sql, table: Table, visible: dict[Place, list[tuple[Any, ...]]]) -> None:
+        """InnoDB does not count the rows that a foreign key changes, and the server shows a foreign key only to users who have a privilege
+        other than SELECT on the referencing table."""
+        grants = [grant for (line,) in sql.rows("SHOW GRANTS") if (grant := _GRANT.match(line))]
+        schemas = [grant["schema"] for grant in grants if _REVEALS_FOREIGN_KEYS & set(grant["privileges"].split(", "))]
+        if None in schemas:
+            return
+        if not any(_matches(pattern, table.place[0]) for pattern in schemas):
+            scope = self.quoted(table.place[0])
+        elif _opens_unknown_tables(sql, table, visible):
+            scope = "*"
+        else:
+            return
+        [(account,)] = sql.rows("SELECT CURRENT_USER()")
+        user, _, host = account.rpartition("@")
+        raise refused(
+            table.name,
+            f"the server hides from {user} which foreign keys refer to it. As an administrator, run: "
+            f"GRANT REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
+        )
+
+    def read(self, column: Column, expression: str) -> str:
+        match column.type:
+            case "float" | "double":
+                expression = f"CAST({expression} AS DOUBLE)"  # The usual text of a FLOAT has lost digits.
+            case "json":
+                expression = (
+                    f"CAST(CAST({expression} AS CHAR) AS JSON)"  # MySQL keeps the scale of a DECIMAL only until it is parsed again.
+                )
+            case "bit":
+                expression = f"{expression} + 0"
+            case "timestamp":
+                expression = f"UNIX_TIMESTAMP({expression})"  # Local time is ambiguous when daylight saving time ends.
+            case other if other not in _PARSERS and not _BINARY.search(other):
+                expression = f"CONVERT({expression} USING utf8mb4)"
+        return f"CAST({expression} AS BINARY)"
+
+    def decoded(self, column: Column, value: Any) -> Any:
+        if value is None or _BINARY.search(column.type):
+            return value
+        text = value.decode()
+        with suppress(ValueError):  # Zero dates remain text.
+            return _PARSERS.get(column.type, str)(text)
+        return text
+
+    def value(self, sql: Sql, column: Column, image: Any) -> str:
+        match image:
+            case str():
+                return f"_utf8mb4 x'{image.encode().hex()}'"
+            case int():  # Older versions of asyncmy cannot send every BIGINT UNSIGNED.
+                return f"{image:d}"
+            case bytes():
+                return f"_binary x'{image.hex()}'"
+            case datetime(tzinfo=zone) if zone is not None:
+                return f"FROM_UNIXTIME({Decimal((image - EPOCH) // timedelta(microseconds=1)).scaleb(-6):f})"
+            case _:
+                return sql.bind(image)
+
+    def is_exactly(self, sql: Sql, column: Column, expression: str, image: Any) -> str:
+        if isinstance(image, str) and column.type not in _PARSERS:
+            return f"{self.read(column, expression)} = x'{image.encode().hex()}'"
+        return f"{expression} = {self.value(sql, column, image)}"
+
+    def delete_one(self, table: Table, condition: str) -> str:
+        return f"DELETE FROM {table.sql} WHERE {condition} LIMIT 1"
+
+    def settings(self, sql: Sql, table: Table, custom: Iterable[str]) -> Settings:
+        has_timestamp = any(column.type == "timestamp" for column in table.columns.values())
+        return {"time_zone": "+00:00"} if has_timestamp else {}
+
+    @contextmanager
+    def using(self, sql: Sql, settings: Settings) -> Iterator[None]:
+        """These settings outlast the transaction, and the connection returns to a pool, so they are restored even after an error."""
+        timeout = "max_statement_time" if getattr(sql.connection.dialect, "is_mariadb", False) else "max_execution_time"
+        zone = {"time_zone": settings["time_zone"]} if settings else {}
+        wanted: dict[str, object] = {**zone, "sql_mode": UNDO_SQL_MODE, "sql_safe_updates": 0, timeout: 0}
+        [previous] = sql.rows(f"SELECT {', '.join(f'@@{name}' for name in wanted)}")
+        change = "SET " + ", ".join(f"{name} = {{{index}}}" for index, name in enumerate(wanted))
+        sql.rows(change, *wanted.values())
+        try:
+            yield
+        finally:
+            sql.rows(change, *previous)
+
+    def settings_of_format_1(self, recorded: str) -> Settings:
+        return {"time_zone": "+00:00"}
+
+    def image_of_format_1(self, sql: Sql, column: Column, image: Any, recorded: str) -> Any:
+        """Format 1 holds a TIMESTAMP as local time in the recorded time zone."""
+        if column.type != "timestamp" or not isinstance(image, datetime):
+            return image
+        [(in_utc,)] = sql.rows("SELECT CAST(CONVERT_TZ({0}, {1}, '+00:00') AS CHAR)", image, recorded)
+        return datetime.fromisoformat(in_utc).replace(tzinfo=UTC)
+
+    def count_writes(self, sql: Sql) -> Counter[Hashable]:
+        return Counter({None: sum(int(count) for _, count in sql.rows(COUNTS))})
+
+    def is_transient(self, error: Exception) -> bool:
+        number = error.args[0] if error.args else None
+        return not isinstance(number, int) or number in TRANSIENT or number in CLIENT_ERRORS or number == 0
+
+
+def _opens_unknown_tables(sql: Sql, table: Table, visible: dict[Place, list[tuple[Any, ...]]]) -> bool:
+    """Detects a cascade into another database. To prepare a DELETE, MariaDB opens all tables that foreign keys and triggers reach."""
+    if not getattr(sql.connection.dialect, "is_mariadb", False):
+        return False
+    reachable: set[Place] = set()
+    pending = [table.place]
+    while pending:
+        new = {key[:2] for key in visible.get(pending.pop(), ())} - reachable
+        reachable |= new
+        pending += new
+
+    def opened_count() -> int:
+        before = sum(int(count) for _, count in sql.rows(OPENED_TABLES))
+        sql.rows("PREPARE quorate_plan FROM {0}", f"DELETE FROM {table.sql}")
+        sql.execute("DEALLOCATE PREPARE quorate_plan")
+        return sum(int(count) for _, count in sql.rows(OPENED_TABLES)) - before
+
+    return all(opened_count() > 1 + len(reachable) for _ in range(2))  # The first attempt may also open the tables of statistics.
+
+
+def _matches(pattern: str, schema: str) -> bool:
+    """Whether the database name in a GRANT, which may contain the wildcards of LIKE, covers the schema."""
+    wildcards = {"%": ".*", "_": "."}
+    expression = "".join(wildcards.get(part, re.escape(part[-1])) for part in re.findall(r"\\.|.", pattern))
+    return re.fullmatch(expression, schema) is not None

@@ -1,0 +1,153 @@
+"""AT mode on SQLite. Images are the driver's values. A transaction is the only writer, so it needs no locks on rows or tables."""
+
+import re
+import sqlite3
+from collections import Counter
+from collections.abc import Hashable
+from itertools import groupby
+from typing import Any
+
+from quorate.transactions.at.catalogue import Action, Column, Place, Reference, Table, Version, choose_key, refused
+from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.sql import Sql
+from quorate.transactions.at.syntax.analysis import Analyser
+from quorate.transactions.at.syntax.statement import Kind, Modification
+from quorate.transactions.at.syntax.tokens import Tokens, Unsupported, tokenize
+
+PERMANENT = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_MISMATCH, sqlite3.SQLITE_TOOBIG
+PRIMARY_CODE = 0xFF
+"""The low byte of an extended result code."""
+GENERATED = 2, 3
+"""The values of `hidden` in table_xinfo for generated columns."""
+NO_AFFINITY = "", "BLOB", "ANY"
+
+TABLE = "SELECT name, sql FROM sqlite_master WHERE name = {0} COLLATE NOCASE AND type = 'table' AND sql NOT LIKE 'CREATE VIRTUAL%'"
+COLUMNS = 'SELECT name, type, "notnull", pk, hidden FROM pragma_table_xinfo({0})'
+UNIQUE_KEYS = """
+SELECT list.name, iif(list.partial, NULL, info.name) FROM pragma_index_list({0}) AS list, pragma_index_info(list.name) AS info
+WHERE list."unique" ORDER BY list.name, info.seqno
+"""
+TRIGGERS = "SELECT sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = {0} COLLATE NOCASE"
+REFERENCES = """
+SELECT child.name, key.id, key.on_delete, key.on_update, key."from", key."to"
+FROM sqlite_master AS child, pragma_foreign_key_list(child.name) AS key
+WHERE child.type = 'table' AND key."table" = {0} COLLATE NOCASE AND (SELECT foreign_keys FROM pragma_foreign_keys) ORDER BY 1, 2, key.seq
+"""
+_REAL_AFFINITY = re.compile(r"(?!.*INT).*(REAL|FLOA|DOUB)", re.IGNORECASE)
+_KEEPS_PARTIAL_WORK = re.compile(r"ON\s+CONFLICT\s+(REPLACE|FAIL)|RAISE\s*\(\s*FAIL", re.IGNORECASE)
+
+
+class SQLiteImages(Images):
+    language = "sqlite"
+    locks = update_locks = ""
+    wait_s = 0.1  # No other connection can write to the database during the wait.
+    has_hidden_writes = False
+
+    def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
+        if place[0].lower() not in ("", "main"):
+            raise refused(".".join(place), "it is not in the main database")
+        [version] = sql.rows("SELECT * FROM pragma_schema_version, pragma_foreign_keys")
+        return Version((place[1].lower(), version))
+
+    def describe(self, sql: Sql, place: Place) -> Table:
+        found = sql.rows(TABLE, place[1])
+        if not found:
+            raise refused(place[1], "there is no such table, or it is a view or a virtual table")
+        [(name, definition)] = found
+        triggers = [text for (text,) in sql.rows(TRIGGERS, name)]
+        if clause := _KEEPS_PARTIAL_WORK.search(" ".join([definition, *triggers])):
+            raise refused(name, f"its definition has {clause[0].upper()}, with which SQLite changes rows that it does not report")
+        rows = sql.rows(COLUMNS, name)
+        columns = {column: Column(column, type, not (not_null or pk), hidden in GENERATED) for column, type, not_null, pk, hidden in rows}
+        primary = tuple(column for column, _, _, pk, _ in sorted(rows, key=lambda row: row[3]) if pk)
+        unique = [tuple(column or "" for _, column in parts) for _, parts in groupby(sql.rows(UNIQUE_KEYS, name), lambda part: part[0])]
+        key = primary or choose_key(unique, columns)
+        columns |= {column: columns[column]._replace(is_in_key=True) for column in key}
+        table = Table(name=name, place=("", name), sql=self.quoted("main", name), columns=columns, key=key)
+        referenced = frozenset(column for reference in self.references(sql, table) for column in reference.referenced)
+        parsed = [tokenize(text, self.language)[0] for text in triggers]
+        return Table(
+            name=name,
+            place=table.place,
+            sql=table.sql,
+            columns=columns,
+            key=key,
+            unique=tuple(unique),
+            foreign=frozenset(table.named(column for (column,) in sql.rows('SELECT "from" FROM pragma_foreign_key_list({0})', name))),
+            referenced=referenced,
+            has_triggers=bool(triggers),
+            triggered=frozenset(Kind[each.word(each.find("INSERT", "UPDATE", "DELETE"))] for each in parsed),
+            may_write_elsewhere=not all(_writes_only_its_row(each, table, referenced) for each in parsed),
+        )
+
+    def references(self, sql: Sql, table: Table) -> list[Reference]:
+        found = []
+        for (child, _, *rules), parts in groupby(sql.rows(REFERENCES, table.name), lambda row: row[:4]):
+            on_delete, on_update = map(Action.of, rules)
+            columns, referenced = zip(*(part[4:] for part in parts))
+            if on_delete is not Action.NONE or on_update is not Action.NONE:
+                found.append(
+                    Reference(("", child), columns, table.named(referenced) if all(referenced) else table.key, on_delete, on_update)
+                )
+        return found
+
+    def read(self, column: Column, expression: str) -> str:
+        """Without the operator, RETURNING in SQLite 3.40 converts all integers to floats if the table's first column is REAL."""
+        return f"+{expression}"
+
+    def decoded(self, column: Column, value: Any) -> Any:
+        """A column without affinity distinguishes 1.0 from 1, which are equal in Python. There a float's image is a tuple."""
+        if isinstance(value, int) and _REAL_AFFINITY.match(column.type):
+            return float(value)  # RETURNING shows a whole number as it is stored.
+        return (value,) if isinstance(value, float) and not column.is_in_key and column.type.upper() in NO_AFFINITY else value
+
+    def value(self, sql: Sql, column: Column, image: Any) -> str:
+        return sql.bind(image[0] if isinstance(image, tuple) else image)
+
+    def image_of_format_1(self, sql: Sql, column: Column, image: Any, recorded: str) -> Any:
+        return self.decoded(column, image)
+
+    def is_exactly(self, sql: Sql, column: Column, expression: str, image: Any) -> str:
+        value = self.value(sql, column, image)
+        same_type = f" AND typeof({expression}) = typeof({value})" * (column.type.upper() in NO_AFFINITY)
+        return f"{expression} = {value} COLLATE BINARY{same_type}"
+
+    def delete_one(self, table: Table, condition: str) -> str:
+        return f"DELETE FROM {table.sql} WHERE _rowid_ = (SELECT _rowid_ FROM {table.sql} WHERE {condition} LIMIT 1)"
+
+    def count_writes(self, sql: Sql) -> Counter[Hashable]:
+        return Counter({None: sql.rows("SELECT total_changes()")[0][0]})
+
+    def is_transient(self, error: Exception) -> bool:
+        return getattr(error, "sqlite_errorcode", 0) & PRIMARY_CODE not in PERMANENT
+
+
+def _writes_only_its_row(trigger: Tokens, table: Table, referenced: frozenset[str]) -> bool:
+    """SQLite's triggers cannot assign to NEW, so they maintain `updated_at` by an UPDATE of the same row. The database counts the rows of
+    all tables together, so such a trigger is recognized by its text."""
+    for tokens in trigger.part(trigger.find("BEGIN") + 1, -1).split(";"):
+        if tokens.word(0) in ("", "SELECT"):
+            continue
+        try:
+            statement = Analyser("sqlite").statement(tokens)
+        except Unsupported:
+            return False
+        if not isinstance(statement, Modification) or statement.kind is not Kind.UPDATE or statement.is_joined:
+            return False
+        written = {table.find(each.column) for each in statement.assignments}
+        if statement.targets[0].name.lower() != table.name.lower() or written & {None, *table.key, *referenced}:
+            return False
+        where = tokens.part(tokens.find("WHERE") + 1)
+        compared = {_own_column(condition) for condition in where.split("AND")}
+        if where.has("OR") or not ("rowid" in compared or (table.key and {name.lower() for name in table.key} <= compared)):
+            return False
+    return True
+
+
+def _own_column(condition: Tokens) -> str:
+    """Returns `x` for the condition `x = NEW.x` or `x = OLD.x`, and otherwise an empty string."""
+    match [token.name.lower() or token.word for token in condition]:
+        case [column, "=", "new" | "old", ".", same] | ["new" | "old", ".", same, "=", column] if column == same:
+            return column
+        case _:
+            return ""

@@ -1,0 +1,103 @@
+"""Explains what AT mode would do with a statement, without running it."""
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from sqlalchemy.engine import Connection
+
+from quorate.transactions.at.capturing.capture import Capture
+from quorate.transactions.at.capturing.modifications import targets_of
+from quorate.transactions.at.catalogue import Action, Table
+from quorate.transactions.at.database import AutomaticDatabase
+from quorate.transactions.at.syntax.analysis import analyse
+from quorate.transactions.at.syntax.statement import Insert, Kind, LockingRead, Modification, OnConflict
+
+ROWS_MAX = 5
+"""The number of selected rows whose keys are shown."""
+PARAMETER = re.compile(r"(?<![:\w]):[A-Za-z_]\w*|\?|%s|\$\d")
+
+UNDONE = {
+    Kind.INSERT: "deletes the new rows, unless others have changed them",
+    Kind.UPDATE: "writes the old values back, unless others have changed them",
+    Kind.DELETE: "inserts the rows again, unless others have used their keys",
+}
+
+
+class Explanation(NamedTuple):
+    kind: str
+    table: str = ""
+    locks: tuple[str, ...] = ()
+    """The columns of the key by which rows are locked until the transaction is decided."""
+    keeps: tuple[str, ...] = ()
+    """The columns whose values are kept, and compared before the undo writes."""
+    undo: str = ""
+    rows: tuple[str, ...] | None = None
+    """Keys of the first rows that it finds now; None for new rows, and where it has parameters."""
+    counts_writes: bool = False
+    """True if a trigger or a function may write other rows, in which case the session is refused before its commit."""
+    cascades: tuple[str, ...] = ()
+    """The tables whose rows foreign keys change directly. Those rows are locked and restored too."""
+
+    def lines(self) -> Iterator[str]:
+        if not self.table:
+            yield "reads only: nothing is locked, and there is nothing to undo"
+        else:
+            yield f"locks  rows of {self.table} by {', '.join(self.locks)}, until the transaction is decided"
+        if self.undo:
+            yield f"undo   {self.undo}: {', '.join(self.keeps)}"
+        if self.rows is not None:
+            found = ", ".join(self.rows[:ROWS_MAX]) + (", ..." if len(self.rows) > ROWS_MAX else "")
+            yield f"finds  {found or 'no row'}"
+        if self.cascades:
+            yield f"also   restores the rows of {', '.join(self.cascades)} that foreign keys change"
+        if self.counts_writes:
+            yield "checks that no trigger or function writes other rows, and otherwise refuses the session"
+
+
+async def explained(address: str, text: str) -> Explanation:
+    """BadRequest says why the statement is refused."""
+    database = AutomaticDatabase("database", address, only_finishes=True)
+    try:
+        async with database.connections.control() as connection:
+            return await connection.run_sync(lambda connection: _explain(database, connection, text))
+    finally:
+        await database.close()
+
+
+def _explain(database: AutomaticDatabase, connection: Connection, text: str) -> Explanation:
+    capture = Capture(database.images, connection)
+    statement = analyse(text, database.images.language).statement
+    may_write = database.images.has_hidden_writes
+    assigned: dict[str, str] | None = None
+    if isinstance(statement, Modification):
+        source, table, assigned = targets_of(capture, statement, is_written=False)[0]
+        search = statement.with_clause, statement.search
+    elif isinstance(statement, Insert):
+        source, table = statement.target, capture.catalogue.table(statement.target[:2], is_written=False)
+    elif isinstance(statement, LockingRead) and statement.sources:
+        source, table = statement.sources[0], capture.catalogue.table(statement.sources[0][:2], is_written=False)
+        search = "", f"FROM {statement.tables} {statement.where and f'WHERE {statement.where}'}"
+    else:
+        return Explanation(statement.kind.value, counts_writes=may_write and statement.may_change_settings)
+    key = table.key or table.stored
+    rows = None
+    if not isinstance(statement, Insert) and not PARAMETER.search(text):
+        names = ", ".join(capture.rows.column(name, source.qualifier) for name in key)
+        rows = tuple(" ".join(map(str, row)) for row in capture.sql.rows(f"{search[0]} SELECT {names} {search[1]} LIMIT {ROWS_MAX + 1}"))
+    undo = UNDONE.get(statement.kind, "")
+    if isinstance(statement, Insert) and statement.on_conflict in (OnConflict.UPDATE, OnConflict.REPLACE):
+        undo = "deletes the new rows and writes the old values back, unless others have changed them"
+    kept = tuple(name for name in table.stored if (name not in table.key if assigned is None else name in assigned))
+    cascades = _cascades(capture, table, assigned) if isinstance(statement, Modification) else ()
+    counts_writes = may_write or table.may_write_elsewhere
+    return Explanation(statement.kind.value, table.name, key, kept if undo else (), undo, rows, counts_writes, cascades)
+
+
+def _cascades(capture: Capture, table: Table, assigned: dict[str, str] | None) -> tuple[str, ...]:
+    if assigned is None:
+        found = [each for each in capture.catalogue.references(table) if each.on_delete is not Action.NONE]
+    else:
+        references = capture.catalogue.references(table) if table.referenced & assigned.keys() else []
+        found = [each for each in references if each.on_update is not Action.NONE and assigned.keys() & set(each.referenced)]
+    return tuple(dict.fromkeys(each.table[1] for each in found))

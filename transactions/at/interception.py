@@ -1,0 +1,125 @@
+"""Passes the statements that SQLAlchemy would give to the driver to a transaction's recorder, and returns its results in their place."""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import Any
+
+from sqlalchemy import event
+from sqlalchemy.engine import Connection
+from sqlalchemy.engine.default import DefaultExecutionContext
+from sqlalchemy.engine.interfaces import ExecuteStyle
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.pool import PoolProxiedConnection
+
+from quorate.transactions.at.recorder import Recorder
+from quorate.transactions.at.sql import Result
+from quorate.transactions.sql.transaction import OpenTransaction, transaction_of
+
+
+class FinishedCursor:
+    """A DBAPI cursor over a result that is already complete."""
+
+    arraysize = 1
+    server_side = False
+
+    def __init__(self) -> None:
+        self.load(Result(None, [], -1))
+
+    def load(self, result: Result) -> None:
+        self.rowcount = result.rowcount
+        self.lastrowid = result.lastrowid
+        self.description = result.description
+        self._rows = deque(result.rows)
+
+    def fetchone(self) -> tuple[Any, ...] | None:
+        return self._rows.popleft() if self._rows else None
+
+    def fetchmany(self, size: int | None = None) -> list[tuple[Any, ...]]:
+        return [self._rows.popleft() for _ in range(min(size or self.arraysize, len(self._rows)))]
+
+    def fetchall(self) -> list[tuple[Any, ...]]:
+        found = list(self._rows)
+        self._rows.clear()
+        return found
+
+    def close(self) -> None:
+        self._rows.clear()
+
+    async def _async_soft_close(self) -> None:
+        """SQLAlchemy calls this before it returns the result."""
+
+
+class BatchContext(DefaultExecutionContext):
+    """A batched INSERT ("insertmanyvalues") keeps reading from the cursor that it began with, so it must begin with ours."""
+
+    def create_cursor(self) -> Any:
+        is_batch = self.execute_style is ExecuteStyle.INSERTMANYVALUES
+        return FinishedCursor() if is_batch and _recorder_of(self.root_connection) is not None else super().create_cursor()
+
+
+@cache
+def _with_batches(context_class: type) -> type:
+    return context_class if issubclass(context_class, BatchContext) else type(context_class.__name__, (BatchContext, context_class), {})
+
+
+class WatchedConnection(AsyncConnection):
+    """The connection of an AT session. Writes on the driver's own connection, such as COPY, bypass the recorder and must be detected."""
+
+    __slots__ = ()
+
+    async def get_raw_connection(self) -> PoolProxiedConnection:
+        if self.sync_connection is not None and (recorder := _recorder_of(self.sync_connection)) is not None:
+            await self.run_sync(lambda _: recorder.watch_driver())
+        return await super().get_raw_connection()
+
+
+def attach(transaction: OpenTransaction, recorder: Recorder) -> None:
+    """Passes the transaction's statements to the recorder."""
+    transaction.recorder = recorder
+    transaction.connection.__class__ = WatchedConnection
+
+
+def install(engine: AsyncEngine) -> None:
+    """Passes the engine's statements to their recorder, if the connection has one. A second call for the same engine changes nothing."""
+    # `listen` ignores a duplicate. `event.contains` must not guard it: that function goes by `id(engine)`, and still finds the listeners of
+    # a collected engine with the same id while the ORM's statement cache keeps its dialect alive. Writes would then commit unrecorded.
+    for name, listener in _LISTENERS.items():
+        event.listen(engine.sync_engine, name, listener)
+    context_class: type = engine.dialect.execution_ctx_cls
+    engine.dialect.execution_ctx_cls = _with_batches(context_class)
+
+
+def _recorder_of(connection: Connection) -> Recorder | None:
+    transaction = transaction_of(connection)
+    return transaction.recorder if transaction is not None and isinstance(transaction.recorder, Recorder) else None
+
+
+def _intercept(context: Any, run: Callable[[Recorder], Result | None]) -> bool:
+    """Returns False if SQLAlchemy is to execute the statement itself."""
+    if (recorder := _recorder_of(context.root_connection)) is None or (result := run(recorder)) is None:
+        return False
+    if not isinstance(context.cursor, FinishedCursor):
+        context.cursor.close()
+        context.cursor = FinishedCursor()
+    context.cursor.load(result)
+    return True
+
+
+def _on_execute(cursor: object, text: str, parameters: Any, context: Any) -> bool:
+    return _intercept(context, lambda recorder: recorder.run(text, parameters))
+
+
+def _on_execute_many(cursor: object, text: str, parameters: Sequence[Any], context: Any) -> bool:
+    return _intercept(context, lambda recorder: recorder.run_many(text, parameters))
+
+
+def _on_execute_without_parameters(cursor: object, text: str, context: Any) -> bool:
+    return _intercept(context, lambda recorder: recorder.run(text, None))
+
+
+_LISTENERS: dict[str, Callable[..., bool]] = {
+    "do_execute": _on_execute,
+    "do_executemany": _on_execute_many,
+    "do_execute_no_params": _on_execute_without_parameters,
+}

@@ -1,0 +1,102 @@
+"""The undo record of one local transaction: the rows before and after each statement.
+
+Format 2 is the msgpack array `[2, steps, null]`. A step is `[settings, tables]`, and a table is `[place, columns, key, written, changes]`.
+A change is `[before, after]`, each either null or a map from the index of a column to its image.
+"""
+
+from collections.abc import Iterable, Sequence
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+from msgpack import ExtType, packb, unpackb
+
+from quorate.transactions.at.catalogue import Place, Settings
+from quorate.transactions.at.rows import Row
+
+FORMAT = 2
+
+
+class Change(NamedTuple):
+    """One row before and after a statement. An update that keeps the key has only the key and the changed columns."""
+
+    before: Row | None
+    after: Row | None
+
+
+class TableChanges(NamedTuple):
+    """The changes of one statement in one table, with the table's definition at that time."""
+
+    place: Place
+    columns: tuple[str, ...]
+    key: tuple[str, ...]
+    written: tuple[str, ...]
+    """The columns that the statement assigned. The database itself set any other column that an update changed."""
+    changes: list[Change]
+
+
+class Step(NamedTuple):
+    """The changes of one statement, with parent tables before their children."""
+
+    settings: Settings
+    tables: list[TableChanges]
+
+
+def pack(steps: Iterable[Step]) -> bytes:
+    """Encodes steps, which are in the order in which they were made."""
+    encoded = [(dict(step.settings), [_encoded(table) for table in step.tables]) for step in steps]
+    packed: bytes = packb((FORMAT, encoded, None), default=_extension)  # With three items, older releases can report the format.
+    return packed
+
+
+def decode(data: bytes) -> tuple[int, Any, Any]:
+    """Returns the format of a record and its two other items."""
+    format, first, second = unpackb(data, ext_hook=_from_extension, use_list=False, strict_map_key=False)
+    if format > FORMAT:
+        raise ValueError(f"the undo record has format {format}, and this release reads formats up to {FORMAT}")
+    return format, first, second
+
+
+def steps_of(encoded: Sequence[Any]) -> list[Step]:
+    """Converts the second item of a record in format 2."""
+    return [Step(settings, [_decoded(*table) for table in tables]) for settings, tables in encoded]
+
+
+def _encoded(table: TableChanges) -> tuple[object, ...]:
+    indexes = {name: index for index, name in enumerate(table.columns)}
+    changes = [[{indexes[name]: row[name] for name in row} if row else None for row in change] for change in table.changes]
+    return table.place, table.columns, table.key, table.written, changes
+
+
+def _decoded(place: Place, columns: tuple[str, ...], key: tuple[str, ...], written: tuple[str, ...], changes: Any) -> TableChanges:
+    rows = [Change(*(row and {columns[index]: image for index, image in row.items()} for row in change)) for change in changes]
+    return TableChanges(place, columns, key, written, rows)
+
+
+def _extension(value: object) -> ExtType:
+    match value:
+        case Decimal():
+            return ExtType(1, str(value).encode())
+        case datetime():
+            return ExtType(2, value.isoformat().encode())
+        case date():
+            return ExtType(3, value.isoformat().encode())
+        case timedelta():
+            return ExtType(4, packb((value.days, value.seconds, value.microseconds)))
+        case _:
+            raise TypeError(f"an undo record cannot hold a value of type {type(value).__name__}")
+
+
+def _from_extension(code: int, data: bytes) -> object:
+    match code:
+        case 1:
+            return Decimal(data.decode())
+        case 2:
+            return datetime.fromisoformat(data.decode())
+        case 3:
+            return date.fromisoformat(data.decode())
+        case 4:
+            days, seconds, microseconds = unpackb(data)
+            return timedelta(days, seconds, microseconds)
+        case _:
+            raise ValueError(f"the undo record has a value with the unknown extension type {code}")

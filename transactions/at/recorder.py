@@ -1,0 +1,223 @@
+"""Runs an application's statements in its local transaction, and records what undoes them.
+
+The application gets the same results as from a plain transaction. The local transaction may commit only if every write is recorded and the
+record is known to be usable.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from sqlalchemy.engine import Connection
+
+from quorate.errors import BadRequest, Refused
+from quorate.transactions.at.capturing.capture import Capture, Written
+from quorate.transactions.at.capturing.inserts import insert
+from quorate.transactions.at.capturing.locking_reads import CheckFree, read_locking
+from quorate.transactions.at.capturing.modifications import modify
+from quorate.transactions.at.catalogue import Settings, Table
+from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.record import Change, Step, TableChanges
+from quorate.transactions.at.restoring.rehearsal import forms_of, needs_rehearsal, rehearse
+from quorate.transactions.at.rows import Identity, batches, identity
+from quorate.transactions.at.sql import MARKER, Result
+from quorate.transactions.at.syntax.analysis import analyse
+from quorate.transactions.at.syntax.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
+
+_CUSTOM_SETTING = re.compile(r"\w+(\.\w+)+")
+_ROW_OF_PLACEHOLDERS = re.compile(r"\bVALUES?\s*(\(\s*%s\s*(?:,\s*%s\s*)*\))(?!\s*,)", re.IGNORECASE)
+
+
+class Recorded(NamedTuple):
+    """The effect of one statement."""
+
+    settings: Settings
+    written: list[Written]
+
+
+class Recorder:
+    """The recorder of one local transaction."""
+
+    def __init__(self, images: Images, connection: Connection, check_free: CheckFree) -> None:
+        self.recorded: list[Recorded] = []
+        self.refusal: Exception | None = None
+        """An error after a statement had written. Only a rollback to a savepoint clears it, even if the application catches it."""
+        self._capture = Capture(images, connection)
+        self._check_free = check_free
+        self._savepoints: list[tuple[str, int]] = []
+        """The name of each open savepoint, and the length of `recorded` when it was set."""
+
+    def run(self, text: str, parameters: Any) -> Result | None:
+        """Runs a statement, or returns None if the caller is to run it unchanged."""
+        capture = self._capture
+        statement = self._analysed(text, parameters)
+        if isinstance(statement, Insert | Modification):
+            return self._write(statement)
+        if isinstance(statement, Savepoint):
+            self._on_savepoint(statement)
+            return None
+        if statement.is_query:  # Any query can call a function, for example through a view.
+            capture.audit.start()
+        if statement.may_change_settings and capture.images.language == "postgres":
+            capture.catalogue.reset()
+            names = (MARKER.sub(lambda found: str(capture.sql.values[int(found[1])]), name.strip()) for name in statement.sets)
+            capture.catalogue.custom_settings.update(name for name in names if _CUSTOM_SETTING.fullmatch(name))
+        if isinstance(statement, LockingRead) and capture.images.locks:
+            return read_locking(capture, statement, self._check_free)
+        return None
+
+    def run_many(self, text: str, many: Sequence[Any]) -> Result | None:
+        """Runs the statement once for each set of parameters, because drivers return no rows from a batch."""
+        statement = self._analysed(text, many[0])
+        if not isinstance(statement, Insert | Modification):
+            self._capture.audit.start()
+            return None
+        runs = [(text, parameters) for parameters in many]
+        row = _ROW_OF_PLACEHOLDERS.search(text) if isinstance(statement, Insert) and self._capture.images.language == "mysql" else None
+        if row is not None and row[1].count("%s") == len(many[0]):  # These drivers send all rows in one INSERT.
+            runs = [
+                (text[: row.start(1)] + ", ".join([row[1]] * len(batch)) + text[row.end(1) :], [value for each in batch for value in each])
+                for batch in batches(many, len(many[0]))
+            ]
+        write_count = self._capture.write_count
+        try:
+            return Result(None, [], sum(max(0, self._write(self._analysed(*run)).rowcount) for run in runs))
+        except BadRequest as refusal:
+            if self._capture.write_count != write_count:  # A part of the batch has run.
+                self.refusal = refusal
+            raise
+
+    def watch_driver(self) -> None:
+        """Audits the rest of the transaction, because the application has taken the driver's own connection."""
+        self._capture.audit.is_continuous = True
+        self._capture.audit.start()
+
+    def _analysed(self, text: str, parameters: Any) -> Statement:
+        """Analyses the statement, and makes its parameters the values of its markers."""
+        sql = self._capture.sql
+        dialect = sql.connection.dialect
+        style = "" if parameters is None else dialect.paramstyle
+        escapes = getattr(dialect, "_backslash_escapes", True)  # SQLAlchemy has read sql_mode.
+        statement, keys = analyse(text, self._capture.images.language, style, backslash_escapes=escapes)
+        if self.refusal is not None and statement.kind is not Kind.ROLLBACK_TO:
+            raise self.refusal
+        if statement.kind is not Kind.READ or statement.sets:
+            try:
+                sql.values = [
+                    parameters[key if isinstance(parameters, Mapping) or isinstance(key, int) else index] for index, key in enumerate(keys)
+                ]
+            except LookupError as missing:
+                raise BadRequest(f"the statement has {len(keys)} parameters, and a value is missing: {missing}") from None
+        return statement
+
+    def _write(self, statement: Statement) -> Result:
+        assert isinstance(statement, Insert | Modification), statement
+        capture = self._capture
+        checks_each = capture.images.continues_after_errors  # Otherwise one check before each savepoint and before the commit suffices.
+        if checks_each and capture.audit.has_unchecked:
+            self._check_audit()
+        write_count = capture.write_count
+        try:
+            result, written = insert(capture, statement) if isinstance(statement, Insert) else modify(capture, statement)
+            if checks_each:
+                self._check_audit()
+            if written := [each for each in written if each.changes]:
+                settings = {name: value for each in written for name, value in capture.catalogue.settings(each.table).items()}
+                self.recorded.append(Recorded(settings, written))
+        except BaseException as error:
+            if checks_each:
+                capture.audit.stop()
+            if capture.write_count != write_count:
+                self.refusal = (
+                    error if isinstance(error, BadRequest | Refused) else Refused(f"a statement could not be recorded: {error!r}")
+                )
+            raise
+        return result
+
+    def _check_audit(self) -> None:
+        if hidden := self._capture.audit.check():
+            self.refusal = BadRequest(f"AT mode cannot undo this session, so it does not commit: {hidden}")
+            raise self.refusal
+
+    def _on_savepoint(self, statement: Savepoint) -> None:
+        if statement.kind is Kind.SAVEPOINT:
+            self._check_audit()
+            self._savepoints.append((statement.name, len(self.recorded)))
+            return
+        names = [name for name, _ in self._savepoints]
+        if statement.name not in names:
+            return  # The database reports the error.
+        index = len(names) - 1 - names[::-1].index(statement.name)
+        if statement.kind is Kind.ROLLBACK_TO:
+            del self.recorded[self._savepoints[index][1] :]
+            self.refusal = None
+            self._capture.audit.stop()
+            self._capture.catalogue.reset()
+        del self._savepoints[index + (statement.kind is Kind.ROLLBACK_TO) :]
+
+    # The end of the local transaction
+
+    def locked_rows(self) -> Iterator[tuple[Table, Identity]]:
+        """Yields the rows that need a global lock."""
+        for table, _, changes in self._written():
+            yield from ((table, identity(table, row)) for change in changes for row in change if row is not None)
+
+    def steps(self) -> list[Step]:
+        """Returns the undo record. Consecutive statements of the same form on different rows become one step, which is faster to undo."""
+        steps: list[Step] = []
+        seen: set[Identity] = set()
+        last_form: object = None
+        for settings, written in self.recorded:
+            tables = [each for each in map(_reduced, written) if each.changes]
+            if not tables:
+                continue
+            table, _, changes = written[0]
+            rows = {identity(table, row) for change in changes for row in change if row is not None}
+            form = (settings, tables[0][:-1], forms_of(written[0])) if len(written) == 1 else None
+            if form is not None and form == last_form and seen.isdisjoint(rows):
+                steps[-1].tables[0].changes.extend(tables[0].changes)
+                seen |= rows
+            else:
+                steps.append(Step(settings, tables))
+                seen, last_form = rows, form
+        return steps
+
+    @property
+    def needs_finishing(self) -> bool:
+        """Whether `finish` has to query the database."""
+        audit = self._capture.audit
+        return audit.has_unchecked or audit.is_continuous or self._has_deferred_work() or any(map(needs_rehearsal, self._written()))
+
+    def finish(self, steps: Sequence[Step]) -> None:
+        """Runs after the application's last statement. Raises BadRequest if the session cannot be undone."""
+        capture = self._capture
+        is_unproven = any(map(needs_rehearsal, self._written()))
+        if is_unproven or self._has_deferred_work():
+            if self._has_deferred_work():
+                capture.audit.start()
+            capture.images.defer_constraints(capture.sql, deferred=False)
+        self._check_audit()
+        if is_unproven:
+            capture.audit.is_continuous = False
+            rehearse(capture, steps, list(self._written()))
+
+    def _has_deferred_work(self) -> bool:
+        return self._capture.images.language == "postgres" and any(each.table.has_triggers for each in self._written())
+
+    def _written(self) -> Iterator[Written]:
+        return (each for recorded in self.recorded for each in recorded.written)
+
+
+def _reduced(written: Written) -> TableChanges:
+    """Keeps only the key and the changed columns of an updated row, and omits rows that did not change."""
+    table = written.table
+    changes = []
+    for before, after in written.changes:
+        names: Sequence[str] = table.stored
+        if before is not None and after is not None:
+            if before == after:
+                continue
+            if identity(table, before) == identity(table, after):
+                names = [name for name in names if name in before and (name in table.key or before[name] != after[name])]
+        changes.append(Change(*(row and {name: row[name] for name in names} for row in (before, after))))
+    return TableChanges(table.place, table.stored, table.key, tuple(name for name in table.stored if name in written.columns), changes)

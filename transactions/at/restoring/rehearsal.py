@@ -1,0 +1,65 @@
+"""Tries the undo of a session before it commits, so that a change which cannot be undone is refused rather than reported later."""
+
+from collections.abc import Collection, Hashable, Sequence
+
+from quorate.transactions.at.capturing.capture import Capture, Written
+from quorate.transactions.at.catalogue import Table, refused
+from quorate.transactions.at.record import Step, TableChanges
+from quorate.transactions.at.restoring.attempts import NotRestored, attempt
+from quorate.transactions.at.restoring.undo import Rules, undo_locked
+from quorate.transactions.at.syntax.statement import Kind
+
+
+def forms_of(written: Written) -> set[Hashable]:
+    """Returns the kinds of statement that undo the changes. An UPDATE is represented by its columns."""
+    columns = frozenset(written.columns)
+    return {
+        Kind.DELETE if before is None else Kind.INSERT if after is None else columns for before, after in written.changes if before != after
+    }
+
+
+def needs_rehearsal(written: Written) -> bool:
+    """An undo can fail for lack of a privilege, or fire triggers that the statement did not fire. One success for each form of change
+    rules this out, except where the result depends on the rows."""
+    table, forms = written.table, forms_of(written)
+    return bool(forms) and (table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.rehearsed)
+
+
+def _is_plain_log(table: Table) -> bool:
+    """Whether the table has no key to find a row, and nothing that makes the undo depend on the row."""
+    return not (table.key or table.triggered or table.has_row_security)
+
+
+def rehearse(capture: Capture, steps: Sequence[Step], written: Sequence[Written]) -> None:
+    """Raises BadRequest if the undo would fail now."""
+    inserted = {each.table for each in written if Kind.DELETE in forms_of(each)}
+    logs = set(filter(_is_plain_log, inserted))
+    # The rows of a log stay during the trial, so the new rows to which they may refer must stay too.
+    if problem := _trial(capture, steps, inserted if any(table.foreign for table in logs) else logs):
+        names = ", ".join(dict.fromkeys(each.table.name for each in written))
+        raise refused(names, f"the session does not commit, because a trial of its undo failed: {problem}")
+    for each in written:
+        each.table.rehearsed.update(forms_of(each))
+
+
+def _trial(capture: Capture, steps: Sequence[Step], keeping: Collection[Table]) -> str:
+    """Undoes the steps, and then rolls the undo back. Returns what it could not restore, if anything.
+
+    The new rows of the tables in `keeping` stay, because finding them would scan and lock other rows. For these tables it only checks that
+    a DELETE is allowed."""
+    try:
+        for table in keeping:
+            with attempt(capture):
+                capture.catalogue.references(table)
+                capture.sql.execute(f"DELETE FROM {table.sql} WHERE 1 = 0")
+    except NotRestored as reason:
+        return str(reason)
+    capture.audit.stop()
+    places = {table.place for table in keeping}
+
+    def reduced(table: TableChanges) -> TableChanges:
+        return table._replace(changes=[change for change in table.changes if change.before or table.place not in places])
+
+    done = undo_locked(capture, [Step(settings, list(map(reduced, tables))) for settings, tables in steps], Rules(), ())
+    capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
+    return done.differences[0].text if done.differences else ""

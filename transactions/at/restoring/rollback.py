@@ -1,0 +1,94 @@
+"""Rolls back one branch: finds its record in `quorate_undo`, undoes it, and removes it or keeps what remains, in one local transaction."""
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.ext.asyncio import AsyncConnection
+
+from quorate.errors import Unavailable
+from quorate.transactions.at import record_format_1
+from quorate.transactions.at.capturing.capture import Capture
+from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.at.record import FORMAT, Step, decode, pack, steps_of
+from quorate.transactions.at.restoring.attempts import NotRestored, attempt
+from quorate.transactions.at.restoring.undo import Rules, Undo, undo
+from quorate.transactions.at.undo_table import PARKED, Found, UndoTable
+from quorate.transactions.resources import BranchId
+
+
+class BranchRollback:
+    """The rollback of one branch. It may be repeated, also by several processes at once."""
+
+    def __init__(self, images: Images, table: UndoTable, rules: Rules, branch: BranchId) -> None:
+        self._images = images
+        self._table = table
+        self._rules = rules
+        self._branch = branch
+
+    async def run(self, connection: AsyncConnection) -> str:
+        """Returns a description of the rows that were not restored, if there are any."""
+        table, branch = self._table, self._branch
+        # The undo of a later branch may update this record, so it must not find the record locked by an undo that waits for its rows.
+        places = dict(await table.branches(connection, branch.gid, after=PARKED - 1))
+        place = places.pop(branch.branch, PARKED)
+        self._check_latest([name for name, other in places.items() if other > place != PARKED])
+        # A tombstone that fails as a duplicate takes a shared lock in InnoDB, with which two undos of one branch would deadlock.
+        found = await table.find(connection, branch)
+        if found is None and self._rules.leaves_tombstones() and not await table.bury(connection, branch):
+            found = await table.find(connection, branch)  # The branch has committed in the meantime.
+        if found is None or not found.changes:
+            return ""
+        names = [name for name, other in places.items() if other == PARKED != found.place]
+        parked = [await table.find(connection, branch._replace(branch=name)) for name in names]
+        try:
+            done = await connection.run_sync(self._undo, found, [each for each in parked if each is not None])
+        except NotRestored as reason:
+            await self.give_up(connection)
+            return f"not undone: {reason}"
+        await self._check_still_latest(connection, found)
+        if done.has_overridden:
+            for name in (name for name, other in places.items() if other != PARKED):
+                await self._adjust(connection, branch._replace(branch=name), done)
+        if done.remaining:
+            await table.rewrite(connection, branch, PARKED, pack(done.remaining))
+        else:
+            await table.remove(connection, [branch])
+        return done.description
+
+    async def give_up(self, connection: AsyncConnection) -> None:
+        """Leaves the whole record to an operator."""
+        if (found := await self._table.find(connection, self._branch)) is not None:
+            await self._check_still_latest(connection, found)
+            await self._table.rewrite(connection, self._branch, PARKED, found.changes)
+
+    def _undo(self, connection: Connection, found: Found, parked: list[Found]) -> Undo:
+        capture = Capture(self._images, connection)
+        return undo(capture, _steps(capture, found), self._rules, [step for each in parked for step in _steps(capture, each)])
+
+    async def _adjust(self, connection: AsyncConnection, earlier: BranchId, done: Undo) -> None:
+        """Tells an earlier branch's record which values triggers have set during this undo."""
+        found = await self._table.find(connection, earlier)
+        if found is not None and found.changes:
+            steps = await connection.run_sync(lambda connection: _steps(Capture(self._images, connection), found))
+            adjusted = [done.adjusted(step) for step in reversed(steps)][::-1]
+            if adjusted != steps:
+                await self._table.rewrite(connection, earlier, found.place, pack(adjusted))
+
+    async def _check_still_latest(self, connection: AsyncConnection, found: Found) -> None:
+        """Another process may have committed a later branch that builds on these rows, until the undo has locked them."""
+        if found.place != PARKED:
+            later = await self._table.branches(connection, self._branch.gid, after=found.place, locked=True)
+            self._check_latest([name for name, _ in later])
+
+    def _check_latest(self, later: list[str]) -> None:
+        if later:
+            raise Unavailable(
+                f"{later[0]} must be undone first; if an operator has resolved it, delete its row in {self._table.name} "
+                f"(gid {self._branch.gid})"
+            )
+
+
+def _steps(capture: Capture, found: Found) -> list[Step]:
+    format, first, second = decode(found.changes)
+    if format == FORMAT:
+        return steps_of(first)
+    with attempt(capture):
+        return record_format_1.converted(capture.catalogue, capture.rows, first, second, found.settings)

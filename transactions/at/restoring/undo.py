@@ -1,0 +1,233 @@
+"""Undoes the steps of a local transaction that has committed, the latest first.
+
+A row is written only if it is as the transaction left it, and the write stands only if `restoring` has verified it. Every other row stays
+as it is and is reported, so that the outcome is `mixed`.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+
+from quorate.transactions.at.capturing.capture import Capture
+from quorate.transactions.at.capturing.dependents import by_identity
+from quorate.transactions.at.catalogue import Place, Table
+from quorate.transactions.at.record import Change, Step, TableChanges
+from quorate.transactions.at.restoring.attempts import NotRestored, attempt
+from quorate.transactions.at.restoring.differences import Difference, changed_by_others, described, not_restored
+from quorate.transactions.at.restoring.migrations import current_table, stored_changes
+from quorate.transactions.at.restoring.writer import Overridden, Restoration, restore
+from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
+
+FAILED_ATTEMPTS_MAX = 5_000
+"""Bounds the search for an order of rows that the constraints accept, and for the rows that the database rejects."""
+
+Failure = tuple[Restoration, str]
+
+
+class Rules:
+    """The safeguards that preserve other writers' changes. Tests disable one at a time."""
+
+    def compares(self) -> bool:
+        return True
+
+    def leaves_tombstones(self) -> bool:
+        return True
+
+
+def undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[Step] = ()) -> "Undo":
+    """Undoes the steps within the connection's transaction. Errors that a retry can cure propagate.
+
+    `later` are the changes of later branches that were not undone."""
+    for step in steps[:-1]:  # Other sessions lock these rows in the order of the statements, and the reverse order would deadlock.
+        with suppress(NotRestored), attempt(capture), capture.images.using(capture.sql, step.settings):
+            for recorded in step.tables:
+                if recorded.key:
+                    _lock(capture, table := current_table(capture, recorded), stored_changes(table, recorded), recorded.written)
+    return undo_locked(capture, steps, rules, later)
+
+
+def undo_locked(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[Step]) -> "Undo":
+    """Undoes the steps after setting the savepoint `quorate_undo`."""
+    capture.sql.execute("SAVEPOINT quorate_undo")
+    # The statements may have relied on deferred constraints. If one fails at the end, only an immediate check shows which row causes it.
+    capture.images.defer_constraints(capture.sql, deferred=True)
+    done = Undo(capture, rules, later).run(steps)
+    if capture.images.language != "postgres":
+        return done
+    try:
+        with attempt(capture):
+            if done.has_fired_triggers:
+                capture.audit.start()
+            capture.images.defer_constraints(capture.sql, deferred=False)
+            if hidden := capture.audit.check():
+                raise NotRestored(hidden)
+    except NotRestored:
+        capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
+        capture.catalogue.reset()
+        capture.images.defer_constraints(capture.sql, deferred=False)
+        return Undo(capture, rules, later).run(steps)
+    return done
+
+
+class Undo:
+    """One pass over the steps of a record."""
+
+    def __init__(self, capture: Capture, rules: Rules, later: Sequence[Step]) -> None:
+        self.differences: list[Difference] = []
+        self.remaining: list[Step] = []
+        """The changes that were not undone."""
+        self.has_fired_triggers = False
+        self._capture = capture
+        self._rules = rules
+        self._stuck = {key for step in later for table in step.tables for key in _keys(table)}
+        """Rows with a change that was not undone. Their earlier changes must stay too."""
+        self._overridden: dict[tuple[Place, Identity], dict[str, Overridden]] = {}
+        self._failed_count = 0
+
+    def run(self, steps: Sequence[Step]) -> "Undo":
+        for step in reversed(steps):
+            with ExitStack() as settings:
+                self._undo_step(self.adjusted(step), settings)
+        return self
+
+    @property
+    def description(self) -> str:
+        return described(self.differences)
+
+    @property
+    def has_overridden(self) -> bool:
+        return any(self._overridden.values())
+
+    def adjusted(self, step: Step) -> Step:
+        """Returns an earlier step with the values that triggers set during this undo, so that they are not taken for another writer's."""
+        if not self.has_overridden:
+            return step
+
+        def adjust(table: TableChanges, before: Row | None, after: Row | None) -> Change:
+            if after is None or not (columns := self._overridden.get((table.place, _key(table, after)))):
+                return Change(before, after)
+            used = [columns.pop(name) for name in after if name in columns]
+            return Change(before, after | {each.column: each.actual for each in used if after[each.column] == each.wanted})
+
+        return Step(step.settings, [table._replace(changes=[adjust(table, *each) for each in table.changes]) for table in step.tables])
+
+    def _undo_step(self, step: Step, settings: ExitStack) -> None:
+        try:
+            with attempt(self._capture):
+                settings.enter_context(self._capture.images.using(self._capture.sql, step.settings))
+        except NotRestored as reason:  # The role may have been revoked.
+            self.remaining.insert(0, step)
+            for recorded in step.tables:
+                self._keep_all(recorded, str(reason))
+            return
+        kept = [recorded._replace(changes=[]) for recorded in step.tables]
+        pending: list[Restoration] = []
+        origins: dict[int, TableChanges] = {}
+        for recorded, rest in zip(step.tables, kept):
+            try:
+                with attempt(self._capture):
+                    table = current_table(self._capture, recorded)
+                    changes = stored_changes(table, recorded)
+                    now = _lock(self._capture, table, changes, recorded.written)
+            except NotRestored as reason:
+                rest.changes.extend(recorded.changes)
+                self._keep_all(recorded, str(reason))
+                continue
+            for change in changes:
+                current = now.get(identity(table, change.after or change.before or {}), [])
+                outcome = self._compare(table, change, current, recorded.written)
+                if isinstance(outcome, Restoration):
+                    pending.append(outcome)
+                    origins[id(outcome)] = rest
+                elif outcome is not None:
+                    self._keep(rest, table, change, outcome)
+        for restoration, why in self._restore_in_any_order(pending):
+            table, change = restoration[:2]
+            table.rehearsed.clear()  # Something that no version covers has changed, such as a privilege.
+            self._keep(origins[id(restoration)], table, change, not_restored(table, change, why))
+        if kept := [rest for rest in kept if rest.changes]:
+            self.remaining.insert(0, Step(step.settings, kept))
+
+    def _keep_all(self, table: TableChanges, why: str) -> None:
+        self._stuck.update(_keys(table))
+        self.differences.append(Difference(f"{len(table.changes)} of the rows of {table.place[1]}: {why}", False))
+
+    def _keep(self, rest: TableChanges, table: Table, change: Change, difference: Difference) -> None:
+        rest.changes.append(change)
+        if difference.text or not self.differences:
+            self.differences.append(difference if difference.text else not_restored(table, change, "a later change of it was not undone"))
+        self._stuck.update((table.place, identity(table, row)) for row in change if row is not None)
+
+    def _compare(self, table: Table, change: Change, current: list[Row], written: Sequence[str]) -> Restoration | Difference | None:
+        """Returns what to write, or why the row must stay, or None if there is nothing to do."""
+        before, after = change
+        row = after or before or {}
+        anonymous = is_anonymous(table.key, row)
+        if not anonymous and (table.place, identity(table, row)) in self._stuck:
+            return Difference("", True)
+        if len(current) > 1 and not anonymous:
+            return not_restored(table, change, "several rows have its key now")
+        now = current[0] if current else None
+        if after is None:
+            if now is None or anonymous:
+                return Restoration(table, change, None, row, frozenset(row))
+            return changed_by_others(table, change, now)
+        if now is None:
+            return changed_by_others(table, change, None)
+        different = [name for name, image in after.items() if now[name] != image] if self._rules.compares() else []
+        if own := [name for name in different if before is None or name in written or identity(table, before) != identity(table, after)]:
+            return changed_by_others(table, change, now, own)
+        if before is None:
+            return Restoration(table, change, now, None, frozenset(), len(current))
+        values = {name: image for name, image in before.items() if image != after[name] and name not in different}
+        return Restoration(table, change, now, values, frozenset(written)) if values else None
+
+    def _restore_in_any_order(self, pending: list[Restoration]) -> list[Failure]:
+        """Constraints decide in which order rows can be written. Rows that fail are tried again in reverse for as long as that helps."""
+        if not pending or not self._restore(pending):
+            return []
+        while True:
+            failures = self._restore_parts(pending[::-1])
+            if not failures:
+                return []
+            if len(failures) == len(pending):
+                return failures if self._restore(pending, breaks_cycles=True) else []
+            pending = [restoration for restoration, _ in failures]
+
+    def _restore_parts(self, group: list[Restoration]) -> list[Failure]:
+        """Halves a group that fails, down to single rows."""
+        if not (why := self._restore(group)):
+            return []
+        if len(group) == 1 or self._failed_count > FAILED_ATTEMPTS_MAX:
+            return [(restoration, why) for restoration in group]
+        return self._restore_parts(group[: len(group) // 2]) + self._restore_parts(group[len(group) // 2 :])
+
+    def _restore(self, group: Sequence[Restoration], *, breaks_cycles: bool = False) -> str:
+        """Returns the reason if the group was not restored."""
+        try:
+            with attempt(self._capture):
+                overridden = restore(self._capture, group, breaks_cycles=breaks_cycles)
+        except NotRestored as reason:
+            self._failed_count += 1
+            return str(reason)
+        self.has_fired_triggers |= any(each.table.has_triggers for each in group)
+        for each in overridden:
+            columns = self._overridden.setdefault((each.place, each.row), {})
+            earlier = columns.get(each.column)
+            columns[each.column] = each._replace(wanted=earlier.wanted) if earlier and earlier.actual == each.wanted else each
+        return ""
+
+
+def _lock(capture: Capture, table: Table, changes: Sequence[Change], written: Sequence[str]) -> dict[Identity, list[Row]]:
+    """Reads the current rows. The stronger lock prevents new references to them."""
+    images = capture.images
+    is_referenced = any(change.before is None for change in changes) or not table.referenced.isdisjoint(written)
+    wanted = [identity(table, row) for before, after in changes if (row := after or before) and (after or not is_anonymous(table.key, row))]
+    return by_identity(table, capture.rows.read(table, wanted, images.locks if is_referenced else images.update_locks))
+
+
+def _key(table: TableChanges, row: Row) -> Identity:
+    return tuple((name, row[name]) for name in table.key)
+
+
+def _keys(table: TableChanges) -> Iterator[tuple[Place, Identity]]:
+    return ((table.place, _key(table, row)) for change in table.changes for row in change if row)

@@ -1,0 +1,124 @@
+"""Writes a group of rows back, and verifies the result before it may stand.
+
+The verification has four parts: no row of another transaction depends on the rows, each statement affects the expected number of rows, the
+rows read back with their old values, and the database has counted no other write.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+from quorate.transactions.at.capturing.capture import Capture
+from quorate.transactions.at.capturing.dependents import Affected, children
+from quorate.transactions.at.catalogue import Place, Table
+from quorate.transactions.at.record import Change
+from quorate.transactions.at.restoring.attempts import NotRestored
+from quorate.transactions.at.restoring.differences import row_name, shown
+from quorate.transactions.at.restoring.trigger_columns import may_set
+from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
+
+
+class Restoration(NamedTuple):
+    """One row to write back. It is locked, and as the transaction left it."""
+
+    table: Table
+    change: Change
+    now: Row | None
+    """The complete current row, or None if the transaction deleted it."""
+    values: Row | None
+    """The values to write, or None if the row is to be deleted."""
+    assigned: frozenset[str]
+    """The columns whose values the application's statement determined."""
+    copy_count: int = 1
+    """The number of identical rows in the table, which is above 1 only for anonymous rows."""
+
+
+class Overridden(NamedTuple):
+    """A column that a trigger set during the undo."""
+
+    place: Place
+    row: Identity
+    column: str
+    wanted: Any
+    actual: Any
+
+
+def restore(capture: Capture, group: Sequence[Restoration], *, breaks_cycles: bool = False) -> list[Overridden]:
+    """Raises NotRestored or the driver's error, after which the caller must roll back to a savepoint.
+
+    With `breaks_cycles`, rows are inserted without their nullable foreign keys, which are set afterwards."""
+    tables: dict[Table, list[Restoration]] = {}
+    for each in group:
+        tables.setdefault(each.table, []).append(each)
+    reached = _own_dependents(capture, tables)
+    capture.audit.start(tables)
+    rows = capture.rows
+    for table, restorations in reversed(tables.items()):
+        capture.audit.allow(table, sum(count for (place, _), count in reached.items() if place == table.place))
+        deleted = [(identity(table, each.now), each.copy_count) for each in reversed(restorations) if each.values is None and each.now]
+        own_counts = Counter(row for row, _ in deleted)
+        counts = rows.delete(table, [row for row, copy_count in deleted if copy_count <= own_counts[row]])
+        counts += [rows.delete_one(table, row) for row, copy_count in deleted if copy_count > own_counts[row]]
+        may_be_fewer = any((table.place, row) in reached for row in own_counts)
+        _count(capture, table, sum(counts), len(deleted), may_be_fewer=may_be_fewer, statement_count=len(counts))
+    for table, restorations in tables.items():
+        if inserted := [each.values for each in restorations if each.now is None and each.values is not None]:
+            omitted = dict.fromkeys(name for name in table.foreign if table.columns[name].is_nullable and name not in table.key)
+            counts = rows.insert(table, [row | omitted if breaks_cycles and table.key else row for row in inserted])
+            _count(capture, table, sum(counts), len(inserted), statement_count=len(counts))
+    for table, restorations in tables.items():
+        for each in reversed(restorations):
+            if each.values is not None and each.now is not None:
+                _count(capture, table, rows.update(table, identity(table, each.now), each.values), 1)
+                if table.is_partitioned and not each.values.keys().isdisjoint(table.key):
+                    capture.audit.expect(table, 1, statement_count=0)  # A row that moves to another partition counts twice.
+    overridden = [column for table, restorations in tables.items() for column in _verify(capture, table, restorations)]
+    if hidden := capture.audit.check():
+        raise NotRestored(f"during the undo {hidden}")
+    return overridden
+
+
+def _count(capture: Capture, table: Table, count: int, expected: int, *, may_be_fewer: bool = False, statement_count: int = 1) -> None:
+    if count > expected or (count < expected and not may_be_fewer):
+        cause = "row-level security or a trigger" if table.has_row_security else "a trigger"
+        raise NotRestored(f"the undo affected {count} rows instead of {expected}, probably because of {cause}")
+    capture.audit.expect(table, count, statement_count=statement_count)
+
+
+def _own_dependents(capture: Capture, tables: dict[Table, list[Restoration]]) -> Counter[tuple[Place, Identity]]:
+    """Returns the rows that foreign keys will change. They must all belong to the group."""
+    own = {(table.place, identity(table, each.now)) for table, group in tables.items() for each in group if each.now is not None}
+    reached: Counter[tuple[Place, Identity]] = Counter()
+    for table, group in tables.items():
+        parents: dict[frozenset[str] | None, list[Row]] = {}
+        for each in group:
+            if each.now is not None:
+                parents.setdefault(None if each.values is None else table.referenced.intersection(each.values), []).append(each.now)
+        for written, rows in parents.items():
+            for child, found, _ in children(capture.catalogue, capture.rows, Affected(table, rows, written)):
+                for row in found:
+                    if (child.place, identity(child, row)) not in own:
+                        raise NotRestored(f"{row_name(child, row)} refers to it, and the undo would change that row too")
+                    reached[child.place, identity(child, row)] += 1
+    return reached
+
+
+def _verify(capture: Capture, table: Table, group: Sequence[Restoration]) -> Iterator[Overridden]:
+    rows, locks = capture.rows, capture.images.update_locks
+    wanted = {identity(table, row := (each.now or {}) | each.values): (each, row) for each in group if each.values is not None}
+    deleted = {identity(table, each.now) for each in group if each.values is None and each.now and not is_anonymous(table.key, each.now)}
+    found = {identity(table, row): row for row in rows.read(table, [*wanted, *deleted], locks)}
+    if not deleted.isdisjoint(found.keys() - wanted.keys()):
+        raise NotRestored("the row exists after the undo deleted it")
+    for key, (each, row) in wanted.items():
+        if (actual := found.get(key)) is None:
+            raise NotRestored("the row is missing after the undo wrote it")
+        assigned = each.assigned
+        if each.now is None and (wrong := {name: image for name, image in row.items() if actual[name] != image}):
+            _count(capture, table, rows.update(table, key, wrong), 1)  # An INSERT trigger set these columns, or a cycle required NULL.
+            [actual], assigned = rows.read(table, [key], locks), assigned.intersection(wrong)
+        for name in table.stored:
+            if name in row and actual[name] != row[name]:
+                if not may_set(table, name, (each.now or row)[name], actual[name], is_assigned=name in assigned):
+                    raise NotRestored(f"the undo wrote {shown(row[name])} to {name}, and the database stored {shown(actual[name])}")
+                yield Overridden(table.place, key, name, row[name], actual[name])

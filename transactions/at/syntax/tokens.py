@@ -1,0 +1,149 @@
+"""SQL text as a tree of tokens, in which each pair of parentheses is one node.
+
+Only sqlglot's tokenizer is used. AT mode needs to know where the clauses of a statement begin, not what its expressions mean, and it must
+accept every expression that the database accepts. The text of a fragment is always the application's own.
+"""
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import NamedTuple
+
+from sqlglot import Dialect, Tokenizer, TokenType
+from sqlglot.errors import SqlglotError
+
+from quorate.transactions.at.sql import marker
+
+_FORMAT_PLACEHOLDER = re.compile(r"%(?:\(([^)]+)\))?[sbt]|%%")
+_NAME = re.compile(r"[^\W\d][\w$]*|\d+[^\W\d][\w$]*")
+_CLOSING = {"(": ")", "[": "]"}
+
+ParameterKey = int | str
+"""The index or name of a value among the parameters that the application passed."""
+
+
+class Unsupported(Exception):
+    """The statement has a form that AT mode cannot undo. The message is the reason."""
+
+
+class Token(NamedTuple):
+    gap: str
+    """The white space and comments before the token."""
+    text: str
+    word: str
+    """The text in upper case if the token can be a keyword or a symbol. For a group it is the opening bracket."""
+    name: str = ""
+    """The identifier without its quotes, if the token can be one."""
+    inner: "Tokens | None" = None
+
+
+class Tokens(tuple[Token, ...]):
+    """A run of tokens on one level of nesting."""
+
+    @property
+    def text(self) -> str:
+        return "".join(token.gap + token.text if index else token.text for index, token in enumerate(self))
+
+    def word(self, index: int) -> str:
+        return self[index].word if 0 <= index < len(self) else ""
+
+    def part(self, start: int, end: int | None = None) -> "Tokens":
+        return Tokens(self[start:end])
+
+    def find(self, *phrases: str, start: int = 0) -> int:
+        """Returns the index at which the first of these phrases begins, or the length if there is none. Phrases join words with `+`."""
+        wanted = [phrase.split("+") for phrase in phrases]
+        for index in range(start, len(self)):
+            if self.word(index) == "FROM" and self.word(index - 1) == "DISTINCT":
+                continue
+            if any(all(self.word(index + offset) == word for offset, word in enumerate(words)) for words in wanted):
+                return index
+        return len(self)
+
+    def has(self, *phrases: str) -> bool:
+        return self.find(*phrases) < len(self)
+
+    def split(self, *separators: str) -> list["Tokens"]:
+        cuts = [index for index, token in enumerate(self) if token.word in separators]
+        return [self.part(start + 1, end) for start, end in zip([-1, *cuts], [*cuts, len(self)])] if self else []
+
+    def groups(self) -> Iterator["Tokens"]:
+        """Yields the contents of the brackets on all levels."""
+        for token in self:
+            if token.inner is not None:
+                yield token.inner
+                yield from token.inner.groups()
+
+
+def tokenize(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> tuple[Tokens, tuple[ParameterKey, ...]]:
+    """Returns the tokens, with a marker in place of each placeholder, and the parameter that each marker stands for.
+
+    `dialect` is sqlglot's name of the language. `style` is the driver's parameter style, or empty if the statement has no parameters."""
+    keys: dict[ParameterKey, int] = {}
+
+    def marked(key: ParameterKey | None) -> str:
+        return marker(keys.setdefault(len(keys) if key is None else key, len(keys)))
+
+    if style in ("format", "pyformat"):  # These drivers substitute inside quotes and comments too.
+        text = _FORMAT_PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else f" {marked(found[1])} ", text)
+    flat: list[Token] = []
+    for token in _flat(text, dialect, backslash_escapes):
+        previous = flat[-1] if flat and not token.gap else None
+        if style == "numeric_dollar" and previous is not None and previous.text == "$" and token.text.isdigit():
+            flat[-1] = Token(previous.gap, marked(int(token.text) - 1), "")
+        elif style == "qmark" and previous is not None and previous.text in (":", "@", "$") and token.name:
+            flat[-1] = Token(previous.gap, marked(token.name), "")
+        elif style == "qmark" and token.text == "?":
+            flat.append(Token(token.gap, f"{marked(None)} ", ""))
+        else:
+            flat.append(token)
+    return _nested(iter(flat), "")[0], tuple(keys)
+
+
+@cache
+def _tokenizer(dialect: str, backslash_escapes: bool) -> type[Tokenizer]:
+    options: dict[str, object] = {"COMMANDS": set()}  # By default, all that follows REPLACE, SHOW and similar words is one string.
+    if dialect == "mysql" and not backslash_escapes:
+        options["STRING_ESCAPES"] = ["'", '"']
+    return type("StatementTokenizer", (Dialect.get_or_raise(dialect).tokenizer_class,), options)
+
+
+def _flat(text: str, dialect: str, backslash_escapes: bool) -> Iterator[Token]:
+    try:
+        found = _tokenizer(dialect, backslash_escapes)(dialect=dialect).tokenize(text)
+    except SqlglotError:
+        raise Unsupported("it cannot be parsed, because a quote or a comment is not closed") from None
+    end, previous = 0, ""
+    for token in found:
+        raw = text[token.start : token.end + 1]
+        if token.token_type is TokenType.HINT or token.start < end:
+            continue
+        if token.token_type is TokenType.IDENTIFIER or raw.startswith('"'):  # With ANSI_QUOTES, MariaDB quotes names in this way too.
+            word, name = "", token.text
+        else:
+            name = raw if _NAME.fullmatch(raw) else ""
+            word = "" if name and previous in (".", "AS") else " ".join(raw.upper().split())
+        yield Token(_checked(text[end : token.start], dialect), raw, word, name)
+        end, previous = token.end + 1, raw.upper()
+    _checked(text[end:], dialect)
+
+
+def _checked(gap: str, dialect: str) -> str:
+    if dialect == "mysql" and ("/*!" in gap or "/*M!" in gap):
+        raise Unsupported("the server executes the contents of a comment with an exclamation mark")
+    return gap
+
+
+def _nested(flat: Iterator[Token], closing: str) -> tuple[Tokens, str]:
+    """Consumes tokens up to the closing bracket. Returns them and their text with that bracket."""
+    found: list[Token] = []
+    for token in flat:
+        if closing and token.word == closing:
+            return Tokens(found), "".join(each.gap + each.text for each in (*found, token))
+        if token.word in _CLOSING:
+            inner, text = _nested(flat, _CLOSING[token.word])
+            token = Token(token.gap, token.text + text, token.word, "", inner)
+        found.append(token)
+    if closing:
+        raise Unsupported("it cannot be parsed, because a bracket is not closed")
+    return Tokens(found), ""

@@ -1,0 +1,104 @@
+"""`quorate_undo`: one row for each local transaction that has changed something, written in it.
+
+A row without changes is a tombstone: the branch was rolled back before it committed, and now cannot.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from sqlalchemy import bindparam, text
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.ext.asyncio import AsyncConnection
+
+from quorate.errors import BadRequest
+from quorate.transactions.at.dialects.base import Images
+from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
+from quorate.transactions.sql.dialect import Dialect, Failure, verbatim
+from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Tables
+
+PARKED = -1
+"""The place of a branch that an operator has to resolve: no other waits for it."""
+
+
+class Found(NamedTuple):
+    place: int
+    """Among the branches of its transaction, as the coordinator has registered them."""
+    settings: str
+    """Used only by records of format 1."""
+    changes: bytes
+    """Empty for a tombstone."""
+
+
+class UndoTable:
+    """In one schema."""
+
+    def __init__(self, dialect: Dialect, images: Images, tables: Tables) -> None:
+        self.name = f"{tables.schema}quorate_undo"
+        self._dialect = dialect
+        self._tables = tables
+        self.create = (
+            f"CREATE TABLE IF NOT EXISTS {self.name} (gid VARCHAR(32) NOT NULL, branch VARCHAR({BRANCH_LENGTH_MAX}) NOT NULL, "
+            f"place INT NOT NULL, settings VARCHAR(200) NOT NULL, changes {images.blob} NOT NULL, PRIMARY KEY (gid, branch))"
+            f"{dialect.table_options}"
+        )
+        uses = ("INSERT INTO {0} SELECT * FROM {0}", "UPDATE {0} SET place = 0", "DELETE FROM {0}")
+        self.probes = [f"{use.format(self.name)} WHERE 1 = 0" for use in uses]
+        """Statements that change nothing, and together need every privilege that AT mode needs on the table."""
+        self._images = images
+        self._locks = images.locks
+
+    async def open(self, connection: AsyncConnection) -> None:
+        """Make it if it is not there."""
+        try:
+            await self._dialect.ensure_table(connection, self.name, self.create)
+            for probe in self.probes:
+                await verbatim(connection, probe)
+        except SQLAlchemyError as error:
+            if self._dialect.failure(error) is not Failure.FORBIDDEN:
+                raise
+            raise self.missing_privileges() from None
+
+    def missing_privileges(self) -> BadRequest:
+        grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._tables.grantee}"
+        return self._tables.missing_privileges(self.create, grant)
+
+    def adding(self, branch: BranchId, place: int, changes: bytes) -> str:
+        """The last statement of the transaction that it undoes. Fails if there is a tombstone."""
+        return (
+            f"INSERT INTO {self.name} (gid, branch, place, settings, changes) "
+            f"VALUES ('{branch.gid}', '{branch.branch}', {place}, '', {self._images.blob_literal(changes)})"
+        )
+
+    async def bury(self, connection: AsyncConnection, branch: BranchId) -> bool:
+        """A tombstone. False if the branch has committed. Waits for one that is committing."""
+        values: dict[str, str | int | bytes] = {"gid": branch.gid, "branch": branch.branch, "place": 0, "changes": b""}
+        insert = f"INSERT INTO {self.name} (gid, branch, place, settings, changes) VALUES (:gid, :branch, :place, '', :changes)"
+        return await self._dialect.insert(connection, insert, values)
+
+    async def find(self, connection: AsyncConnection, branch: BranchId) -> Found | None:
+        select = f"SELECT place, settings, changes FROM {self.name} WHERE gid = :gid AND branch = :branch{self._locks}"
+        row = (await connection.execute(text(select), {"gid": branch.gid, "branch": branch.branch})).one_or_none()
+        return Found(row[0], row[1], bytes(row[2])) if row is not None else None
+
+    async def branches(self, connection: AsyncConnection, gid: str, *, after: int, locked: bool = False) -> list[tuple[str, int]]:
+        """Returns the transaction's branches with a place above `after`, and their places, the latest first."""
+        select = f"SELECT branch, place FROM {self.name} WHERE gid = :gid AND place > :after ORDER BY place DESC{self._locks * locked}"
+        return [(branch, place) for branch, place in await connection.execute(text(select), {"gid": gid, "after": after})]
+
+    async def rewrite(self, connection: AsyncConnection, branch: BranchId, place: int, changes: bytes) -> None:
+        update = f"UPDATE {self.name} SET place = :place, changes = :changes WHERE gid = :gid AND branch = :branch"
+        await connection.execute(text(update), {"gid": branch.gid, "branch": branch.branch, "place": place, "changes": changes})
+
+    async def remove(self, connection: AsyncConnection, branches: Sequence[BranchId]) -> None:
+        chosen = " OR ".join(f"(gid = '{each.gid}' AND branch = '{each.branch}')" for each in branches)
+        await connection.exec_driver_sql(f"DELETE FROM {self.name} WHERE {chosen}")
+
+    async def remove_old(self, connection: AsyncConnection, now_ms: int) -> int:
+        """Tombstones, and what an operator has resolved, after as long as other rows of ours are kept. How many transactions were found:
+        REMOVED_MAX, if there may be more."""
+        select = f"SELECT DISTINCT gid FROM {self.name} WHERE gid < :first_kept LIMIT {REMOVED_MAX}"
+        found = (await connection.execute(text(select), {"first_kept": f"{now_ms - RETENTION_MS:012x}"})).scalars().all()
+        if found:
+            delete = text(f"DELETE FROM {self.name} WHERE gid IN :found").bindparams(bindparam("found", expanding=True))
+            await connection.execute(delete, {"found": found})
+        return len(found)

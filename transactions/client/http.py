@@ -1,0 +1,151 @@
+"""Middlewares and hooks with which services over HTTP take part in each other's transactions: ASGI, aiohttp and httpx."""
+
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from typing import TYPE_CHECKING, Any
+
+from quorate.errors import BadRequest, QuorateError
+from quorate.transactions.client.joining import HEADER, Joined, invite, take_answer
+from quorate.transactions.client.participation import current
+from quorate.transactions.client.responses import PendingResponse, ending
+
+if TYPE_CHECKING:
+    import httpx
+    from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
+    from aiohttp.web import Request, StreamResponse
+
+    from quorate.transactions.client.coordinator import Coordinator
+
+Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+Application = Callable[[Message, Receive, Send], Awaitable[None]]
+Handler = Callable[["Request"], Awaitable["StreamResponse"]]
+Middleware = Callable[["Request", Handler], Awaitable["StreamResponse"]]
+
+ASGI_HEADER = HEADER.lower().encode()
+
+
+class Join:
+    """ASGI middleware that sends a response only once the request's work is decided: `app.add_middleware(Join, coordinator=tx)`.
+
+    A request with the header `Quorate-Transaction` joins that transaction, and its response carries the vote. In any request, the `begin`
+    and `session` blocks that dependencies hold end before the response starts; if one cannot commit, its error replaces the response."""
+
+    def __init__(self, app: Application, coordinator: "Coordinator") -> None:
+        self._app = app
+        self._coordinator = coordinator
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        header = next((value for key, value in scope.get("headers", ()) if key == ASGI_HEADER), None)
+        if header is None:
+            await self._serve(scope, receive, send, None)
+            return
+        try:
+            joined = self._coordinator.join(header.decode("latin-1"))
+        except QuorateError as error:
+            await _refuse(send, error)
+            return
+        async with joined:
+            await self._serve(scope, receive, send, joined)
+
+    async def _serve(self, scope: Message, receive: Receive, send: Send, joined: Joined | None) -> None:
+        failure: Exception | None = None
+
+        async def send_when_decided(message: Message) -> None:
+            nonlocal failure
+            if message["type"] == "http.response.start":
+                try:
+                    await response.start(message["status"])
+                except Exception as error:
+                    failure = error
+                    raise  # This also keeps the body and the background tasks from running.
+                if joined is not None:
+                    with ending():
+                        answer = await joined.vote()
+                    message["headers"] = [*message.get("headers", ()), (ASGI_HEADER, answer.encode())]
+            await send(message)
+
+        with PendingResponse() as response:
+            try:
+                await self._app(scope, receive, send_when_decided)
+            except Exception:
+                if failure is None:
+                    raise
+        if failure is not None:
+            raise failure  # Starlette may have wrapped it in "response already started", although nothing has been sent.
+
+
+async def _refuse(send: Send, error: QuorateError) -> None:
+    body = error.message.encode()
+    headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", str(len(body)).encode())]
+    await send({"type": "http.response.start", "status": 400, "headers": headers})
+    await send({"type": "http.response.body", "body": body})
+
+
+def aiohttp_server(coordinator: "Coordinator") -> Middleware:
+    """The middleware of `web.Application(middlewares=[tx.aiohttp])`."""
+    from aiohttp import web
+
+    @web.middleware
+    async def join(request: "Request", handler: Handler) -> "StreamResponse":
+        header = request.headers.get(HEADER)
+        if header is None:
+            return await handler(request)
+        try:
+            joined = coordinator.join(header)
+        except QuorateError as error:
+            return web.Response(status=400, text=error.message)
+        async with joined:
+            try:
+                response = await handler(request)
+            except web.HTTPException as answer:
+                answer.headers[HEADER] = await joined.vote()
+                raise
+            if response.prepared:
+                raise BadRequest(
+                    f"{request.path} sent its headers before the vote, so transaction {joined.gid} is rolled back; "
+                    "to stream inside a transaction, return web.Response(body=an_async_generator) instead of calling prepare()"
+                )
+            response.headers[HEADER] = await joined.vote()
+            return response
+
+    return join
+
+
+async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType") -> "ClientResponse":
+    """Middleware of an aiohttp ClientSession: requests inside a transaction invite the service to it."""
+    transaction = current.get()
+    if transaction is None:
+        return await handler(request)
+    transaction.check_open()
+    await transaction.announce()
+    request.headers[HEADER] = invite(transaction)
+    response = await handler(request)
+    try:
+        take_answer(transaction, response.headers.get(HEADER), f"{request.url.origin()}", response.status)
+    except QuorateError:
+        response.close()  # the caller gets no response that it could close
+        raise
+    return response
+
+
+async def _invite(request: "httpx.Request") -> None:
+    transaction = current.get()
+    if transaction is not None:
+        transaction.check_open()
+        await transaction.announce()
+        request.headers[HEADER] = invite(transaction)
+
+
+async def _take_answer(response: "httpx.Response") -> None:
+    transaction = current.get()
+    if transaction is not None:
+        service = f"{response.url.scheme}://{response.url.netloc.decode()}"
+        take_answer(transaction, response.headers.get(HEADER), service, response.status_code)
+
+
+HTTPX: Mapping[str, list[Callable[[Any], Awaitable[None]]]] = {"request": [_invite], "response": [_take_answer]}
+"""The `event_hooks` of an httpx client."""

@@ -1,0 +1,153 @@
+"""Taking part in another process's transaction, and how services tell each other of it: one header, there and back.
+
+    Quorate-Transaction: <gid>; left=8.5                    seconds until the deadline
+    Quorate-Transaction: <gid>; branches=1; voted=shop.3f9a  the answer: it took part, and these branches are prepared
+    Quorate-Transaction: <gid>; failed=1                    it took part, and must not be committed
+
+The rule: an answer leaves only once everything that was done for it is prepared. Then its branches wait for the decision, whatever becomes
+of this process.
+"""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from types import TracebackType
+from typing import NamedTuple
+
+from quorate.errors import BadRequest
+from quorate.logs import program_logger
+from quorate.transactions.client.log import CoordinatorLog, Taken, settled
+from quorate.transactions.client.participants import Participants
+from quorate.transactions.client.participation import Participation, current, described
+from quorate.transactions.coordinator.outcomes import is_gid
+from quorate.transactions.errors import NotJoined, RolledBack
+from quorate.transactions.records import Branch
+
+HEADER = "Quorate-Transaction"
+LEFT_S = 30.0
+"""For work in a transaction whose caller does not say how long it lasts."""
+LEFT_S_MAX = 30 * 86_400.0
+
+
+class Invitation(NamedTuple):
+    """What a request says of the transaction that it belongs to."""
+
+    gid: str
+    left: float = LEFT_S
+
+    def __str__(self) -> str:
+        return f"{self.gid}; left={self.left:.3f}"
+
+    @classmethod
+    def parse(cls, header: str) -> "Invitation":
+        """BadRequest for what is none."""
+        gid, values = _parse(header)
+        try:
+            left = min(max(float(values.get("left", LEFT_S)), 0.001), LEFT_S_MAX)
+        except ValueError:
+            raise BadRequest(f"{HEADER}: `left` is a number of seconds, not {values['left']!r:.40}") from None
+        return cls(gid, left)
+
+
+class Joined(Participation):
+    """`async with` it around the work for one request; then `vote` before the answer leaves."""
+
+    def __init__(self, log: CoordinatorLog, participants: Participants, invitation: Invitation, suffix: str) -> None:
+        super().__init__(log, participants, invitation.gid, f".{suffix}")
+        self._left = invitation.left
+        self._around: Participation | None = None
+        self._answer = ""
+
+    async def __aenter__(self) -> "Joined":
+        self.until = asyncio.get_running_loop().time() + self._left
+        self._around = current.get()
+        current.set(self)
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        if current.get() is self:  # a generator may be closed in another context
+            current.set(self._around)
+        if self._answer:
+            return
+        self.fail(error or RolledBack("its request ended without an answer"))
+        if kind is not GeneratorExit:
+            await settled(self.abandon())
+            return
+        with suppress(RuntimeError):  # the event loop has gone: nothing can be done any more
+            asyncio.get_running_loop()
+            self.log.spawn(self.abandon())
+
+    async def write_branches(self, branches: list[Branch]) -> None:
+        await self.log.register(self.gid, branches, timeout=self.left)
+
+    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
+        return await self.log.lock(self.gid, branch, keys, lasts=None, phases=self.phases, timeout=self.left)
+
+    async def abandon(self) -> None:
+        await super().abandon()
+        for leftover in self.leftovers():
+            program_logger().error("a rollback is incomplete", gid=self.gid, difference=leftover)
+
+    async def vote(self) -> str:
+        """Prepares this service's branches, and returns the value for the `Quorate-Transaction` header of the response.
+
+        Raises BadRequest inside an action or an AT session, which has to end before the vote."""
+        if not self._answer:
+            if asyncio.current_task() in self.working_tasks:
+                raise BadRequest("vote() was called inside an action or an AT session, and would wait for it; call it after that block")
+            self.ended_by = asyncio.current_task()
+            if self.failure is None:
+                try:
+                    async with asyncio.timeout(self.left):
+                        await self.prepare()
+                except Exception as error:
+                    self.fail(error)
+                    # The header says only that the service failed, and no exception reaches the application.
+                    program_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=described(error))
+            if self.failure is not None:
+                await self.abandon()
+                self._answer = f"{self.gid}; failed=1"
+            else:
+                voted = [*self.branches, *self.votes]
+                self._answer = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
+        return self._answer
+
+
+def invite(transaction: Participation) -> str:
+    """The header of a request."""
+    return str(Invitation(transaction.gid, transaction.left))
+
+
+def take_answer(transaction: Participation, header: str | None, service: str, status: int) -> None:
+    """What a service answered. NotJoined if it did not take part: what it did, it did for good."""
+    try:
+        gid, values = _parse(header or "")
+    except BadRequest:
+        gid, values = "", {}
+    if gid != transaction.gid:
+        why = "it failed, or lacks the middleware" if status >= 500 else "it lacks the middleware"
+        missing = NotJoined(f"{service} answered {status}, and did not take part in transaction {transaction.gid}: {why}")
+        transaction.fail(missing)
+        raise missing
+    if "failed" in values:
+        transaction.fail(RolledBack(f"{service} failed in its part"))
+    transaction.votes.extend(_voted(values))
+
+
+def votes_of(gid: str, header: str | None) -> tuple[str, ...] | None:
+    """The branches that a service has prepared, by the header of its answer; None if it failed in its part."""
+    if header is None:
+        return ()
+    answered, values = _parse(header)
+    return None if answered != gid or "failed" in values else _voted(values)
+
+
+def _voted(values: Mapping[str, str]) -> tuple[str, ...]:
+    return tuple(filter(None, values.get("voted", "").split(",")))
+
+
+def _parse(header: str) -> tuple[str, dict[str, str]]:
+    gid, *rest = (part.strip() for part in header.split(";"))
+    if not is_gid(gid):
+        raise BadRequest(f"{HEADER}: it begins with the transaction's id, 32 hexadecimal digits, not {gid!r:.60}")
+    return gid, {name.strip(): value.strip() for name, _, value in (part.partition("=") for part in rest)}

@@ -1,0 +1,77 @@
+"""A `session()` block that the response to an HTTP request can end, while a dependency still holds its session.
+
+The invariant: once the response starts, no further statement of the application reaches the session's transaction. Under an
+`@app.middleware("http")` the body of a streaming response runs concurrently with the commit, and would otherwise slip statements into it.
+"""
+
+from contextlib import AbstractAsyncContextManager
+from types import TracebackType
+from typing import Generic, TypeVar
+
+from greenlet import getcurrent, greenlet
+from sqlalchemy import event
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+
+from quorate.transactions.client.participation import current
+from quorate.transactions.client.responses import PendingResponse, is_ending, is_held_across_response, pending_response
+from quorate.transactions.errors import Closed
+
+S = TypeVar("S", bound=AsyncSession)
+
+TOO_LATE = (
+    "this session's transaction ended when the response started; in a streaming response or a background task, "
+    "open a new session inside `async with tx.begin():`, or use the database's `engine`"
+)
+
+
+class RequestSession(Generic[S]):
+    """Wraps the context manager of a session. Outside a request, and in a handler's own block, it only delegates."""
+
+    def __init__(self, block: AbstractAsyncContextManager[S]) -> None:
+        self._block = block
+        self._responses: list[PendingResponse] = []
+        """The first of these to start ends the block."""
+        self._is_ended = False
+        self._last_call: greenlet | None = None
+        """SQLAlchemy runs each awaited call in a greenlet of its own, which is dead once the call has returned."""
+
+    async def __aenter__(self) -> S:
+        session = await self._block.__aenter__()
+        transaction = current.get()
+        assert transaction is not None, "the block has been entered"
+        responses = [each for each in (pending_response(), transaction.inner_response()) if each is not None and not each.has_started]
+        if responses and is_held_across_response():
+            self._responses = responses
+            for response in responses:
+                response.blocks.append(self._end)
+            event.listen(session.sync_session, "do_orm_execute", self._on_use)
+            event.listen(session.sync_session, "before_flush", self._on_use)
+            if isinstance(session.bind, AsyncConnection):
+                event.listen(session.bind.sync_connection, "before_cursor_execute", self._on_use)
+        return session
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> bool | None:
+        if self._is_ended:
+            return None
+        self._unregister()
+        return await self._block.__aexit__(kind, error, trace)
+
+    async def _end(self, error: BaseException | None) -> None:
+        self._is_ended = True
+        self._unregister()
+        if error is None and self._last_call is not None and not self._last_call.dead:
+            closed = Closed(TOO_LATE)
+            await self._block.__aexit__(Closed, closed, None)
+            raise closed
+        await self._block.__aexit__(None if error is None else type(error), error, None)
+
+    def _unregister(self) -> None:
+        for response in self._responses:
+            if self._end in response.blocks:
+                response.blocks.remove(self._end)
+
+    def _on_use(self, *_: object) -> None:
+        if not any(response.has_started for response in self._responses):
+            self._last_call = getcurrent()
+        elif not is_ending.get():
+            raise Closed(TOO_LATE)

@@ -1,0 +1,136 @@
+"""Ends the `begin` and `session` blocks that a web framework keeps open while it sends the response.
+
+FastAPI runs the exit code of a dependency with `yield` after the response has been sent, except in versions 0.106 to 0.117. A commit there
+would come too late to change the status, and a vote would wait forever for the session.
+
+The invariant: under `Join`, every block that a dependency or a middleware holds has ended before the first byte of the response is sent.
+"""
+
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cache
+from types import FrameType
+
+from quorate.logs import program_logger
+from quorate.transactions.client.log import settled
+from quorate.transactions.errors import RolledBack
+
+End = Callable[[BaseException | None], Awaitable[None]]
+"""Ends one block as if it had been left, with the given exception or with none."""
+
+ASGI_ARGUMENTS = ("scope", "receive", "send")
+LATE_EXIT_STACKS = ("fastapi_inner_astack", "fastapi_astack")
+"""Keys of the ASGI scope under which FastAPI keeps the exit stack that it closes after the response."""
+EXIT_DEPTH_MAX = 16
+"""Frames between a block's exit and FastAPI's exit stack: enough for a dependency that uses a few context managers of its own."""
+
+_pending: ContextVar["PendingResponse | None"] = ContextVar("quorate_response", default=None)
+is_ending: ContextVar[bool] = ContextVar("quorate_is_ending", default=False)
+"""True in the code that flushes, prepares and commits for a response, which may still use the sessions that the application may not."""
+
+
+class PendingResponse:
+    """The blocks that must end before the response to one request starts. `with` makes it the current one."""
+
+    def __init__(self) -> None:
+        self.has_started = False
+        self.blocks: list[End] = []
+        """The blocks that are open, outermost first. A block that is left normally removes itself."""
+
+    def __enter__(self) -> "PendingResponse":
+        self._around = _pending.get()
+        _pending.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.has_started = True
+        if _pending.get() is self:  # A coroutine may be closed in another context.
+            _pending.set(self._around)
+
+    async def start(self, status: int) -> None:
+        """Ends the open blocks, innermost first, and raises the error of one that cannot commit.
+
+        A 5xx status rolls them back: it may come from a timeout middleware while the handler is halfway through its work."""
+        self.has_started = True
+        if self.blocks:
+            await settled(self.end_blocks(RolledBack(f"the response has status {status}") if status >= 500 else None))
+
+    async def end_blocks(self, reason: BaseException | None) -> None:
+        """Ends the open blocks as if `reason` had been raised in them. Raises only another error than that."""
+        self.has_started = True
+        error = reason
+        with ending():
+            while self.blocks:
+                try:
+                    await self.blocks.pop()(error)
+                except Exception as raised:
+                    error = raised
+        if error is not None and error is not reason:
+            raise error
+
+
+@contextmanager
+def ending() -> Iterator[None]:
+    """Sets `is_ending` for the duration of the block."""
+    token = is_ending.set(True)
+    try:
+        yield
+    finally:
+        is_ending.reset(token)
+
+
+def pending_response() -> PendingResponse | None:
+    """Returns the response of the request that `Join` is serving, unless it has started."""
+    response = _pending.get()
+    return None if response is None or response.has_started else response
+
+
+def is_held_across_response() -> bool:
+    """True if the block being entered may stay open until after the response, and False for a block that ends by itself.
+
+    Only the call stack tells the two apart. A dependency's block is entered by the request's own task, through an asynchronous generator
+    or an exit stack; a middleware's block is entered directly by an ASGI callable. A block in a handler, in a task that the handler has
+    started or in the body of a streaming response must not be cut short, because half of its work would be committed."""
+    is_direct, is_suspendable = True, False
+    for frame in _callers():
+        module, code = frame.f_globals.get("__name__", ""), frame.f_code
+        if module == "starlette.responses":
+            return False
+        if module == "contextlib":
+            is_suspendable |= code.co_name == "enter_async_context"
+        elif code.co_argcount >= 3 and code.co_varnames[code.co_argcount - 3 : code.co_argcount] == ASGI_ARGUMENTS:
+            return is_direct or is_suspendable
+        elif not module.startswith("quorate."):
+            is_direct = False
+            is_suspendable |= bool(code.co_flags & inspect.CO_ASYNC_GENERATOR)
+    return False
+
+
+def warn_if_response_was_sent() -> None:
+    """Logs a warning if FastAPI is closing the calling block after the response, which happens only without `Join`."""
+    if "fastapi" not in sys.modules:
+        return
+    for _, frame in zip(range(EXIT_DEPTH_MAX), _callers()):
+        caller = frame.f_back
+        if caller is not None and frame.f_code.co_name == "__aexit__" and caller.f_globals.get("__name__", "").startswith("fastapi."):
+            scope, stack = caller.f_locals.get("scope"), frame.f_locals.get("self")
+            if isinstance(scope, dict) and scope.get("type") == "http" and any(scope.get(key, ()) is stack for key in LATE_EXIT_STACKS):
+                _warn_once()
+
+
+@cache
+def _warn_once() -> None:
+    program_logger().warning(
+        "a transaction in a FastAPI dependency commits after the response has been sent, so a client can get 200 for a write that is "
+        "rolled back; add the middleware: app.add_middleware(Join, coordinator=tx)"
+    )
+
+
+def _callers() -> Iterator[FrameType]:
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None:
+        yield frame
+        frame = frame.f_back

@@ -1,0 +1,363 @@
+"""A transaction in the process that began it.
+
+    block      sessions are opened, actions run; nothing is prepared
+    prepare    the branches are in the log; then each votes
+    decide     one entry of the log: from here on the outcome is certain
+    finish     every branch carries it out; what fails now is done later, by whichever process can
+
+The rule: only this process asks for a commit, so whatever it gives up may be rolled back at once.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from types import TracebackType
+from typing import TypeVar
+
+from quorate.errors import BadRequest, QuorateError, Uncertain
+from quorate.logs import program_logger
+from quorate.transactions.client.log import CoordinatorLog, Taken, settled
+from quorate.transactions.client.participants import Participants
+from quorate.transactions.client.participation import Part, Participation, cannot_follow, current, described, together
+from quorate.transactions.client.responses import (
+    PendingResponse,
+    is_ending,
+    is_held_across_response,
+    pending_response,
+    warn_if_response_was_sent,
+)
+from quorate.transactions.client.verdicts import Verdict, verdict_of, wait_for_verdict
+from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, RollingBack
+from quorate.transactions.records import Branch, BranchState, Mode
+from quorate.transactions.resources import TOPICS, DecidingResource
+from quorate.transactions.topics.branch import MessagesWork
+
+E = TypeVar("E", bound=BaseException)
+
+DECIDE_S = 10.0
+"""How long the decision is asked for, deadline or not: it is made then, and the answer is wanted."""
+REMOTE_UNDO_S = 5.0
+"""How long a rollback waits for the services that joined to undo their changes, before it reports ROLLING_BACK."""
+
+
+class Transaction(Participation):
+    """Made by `Coordinator.begin`."""
+
+    def __init__(self, log: CoordinatorLog, participants: Participants, *, timeout: float, phases: int) -> None:
+        super().__init__(log, participants, "")
+        self.outcome = Outcome.UNDECIDED
+        self.differences: tuple[str, ...] = ()
+        """After the block, one line for each branch that did not follow the decision or is not undone yet."""
+        self.phases = phases
+        self._timeout = timeout
+        self._timer: asyncio.Timeout
+        self._around: Participation | None = None
+        """That in whose block this one stands."""
+        self._is_joined = False
+        """To the one around it, which does all the work."""
+        self._is_begun = False
+        self._response: PendingResponse | None = None
+        """The HTTP response before which the block must end, if a dependency or a middleware holds it."""
+        self._is_ended_by_response = False
+        self._holder: asyncio.Task[object] | None = None
+        """The task that entered the block, until the block ends."""
+        self._inner_response: PendingResponse | None = None
+        self._is_announced = False
+        """Whether other services may have joined."""
+        self._results: dict[str, Branch] = {}
+        """The branches that this process has tried to finish, with their resulting state and note."""
+
+    def __repr__(self) -> str:
+        return f"<Transaction {self.gid} {self.outcome.value}>"
+
+    async def __aenter__(self) -> "Transaction":
+        if self.gid:
+            raise BadRequest(f"transaction {self.gid} can be entered once; call `begin()` for each")
+        around = self._around = current.get()
+        # A task may outlive the block in which it was made: its transactions are its own.
+        self._is_joined = around is not None and around.log is self.log and not around.is_closed
+        self.gid = around.gid if around is not None and self._is_joined else self.log.new_gid()
+        self.until = asyncio.get_running_loop().time() + self._timeout
+        self._timer = asyncio.timeout(self._timeout)
+        await self._timer.__aenter__()
+        self._holder = asyncio.current_task()
+        if (response := pending_response()) is not None and is_held_across_response():
+            self._response = response
+            self._response.blocks.append(self._end_before_response)
+        if self._is_joined:
+            return around if isinstance(around, Transaction) else self
+        current.set(self)
+        self.log.gathering.open_count += 1
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        if kind is GeneratorExit and not _has_loop():
+            return  # the event loop has gone without ending this task: nothing can be awaited
+        try:
+            if self._is_ended_by_response:
+                if error is not None and not self._is_joined and self._note not in getattr(error, "__notes__", ()):
+                    error.add_note(self._note)
+                return
+            if self._response is not None:
+                self._response.blocks.remove(self._end_before_response)
+            elif error is None and not self._is_joined:
+                warn_if_response_was_sent()
+            await self._leave(kind, error, trace)
+        finally:
+            if current.get() is self:  # a generator may be closed in another context
+                current.set(self._around)
+
+    def inner_response(self) -> PendingResponse | None:
+        """An `@app.middleware("http")` that begins the transaction leaves its block while the endpoint's task is still responding."""
+        if self._holder is asyncio.current_task() or self.is_closed:
+            return None
+        self._inner_response = self._inner_response or PendingResponse()
+        return self._inner_response
+
+    async def _end_before_response(self, error: BaseException | None) -> None:
+        """Leaves the block on behalf of the task that holds it."""
+        self._is_ended_by_response = True
+        if not self._is_joined:
+            current.set(self)  # The actions that three phases defer look for it. The caller's context is a copy.
+        await self._leave(None if error is None else type(error), error, None)
+
+    async def _leave(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        try:
+            await self._leave_timer_and_end(kind, error, trace)
+        finally:
+            self._holder = None  # The task's context refers to this transaction, so both would be left to the garbage collector.
+            if not self._is_joined:
+                self.log.gathering.open_count -= 1
+
+    async def _leave_timer_and_end(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            await self._timer.__aexit__(kind, error, trace)  # never waits
+        except TimeoutError:
+            late = f"its {self._timeout:g} s are over"
+            if self._is_joined:
+                raise self._fail_around(RolledBack(f"transaction {self.gid}: {late}; it is rolled back")) from error
+            await settled(self._roll_back(late))
+            raise self._rolled_back(late) from error
+        if self._is_joined:
+            if error is not None:
+                self._fail_around(error)
+        elif kind is GeneratorExit:  # of a generator that is closed, or of a task that was destroyed, which cannot wait
+            self.log.spawn(self._roll_back("its generator was closed"))
+        else:
+            await self._end(error)
+
+    async def _end(self, error: BaseException | None) -> None:
+        self.ended_by = asyncio.current_task()
+        try:
+            await settled(self._commit() if error is None else self._roll_back(f"{type(error).__name__}: {error}"))
+        except asyncio.CancelledError as cancellation:
+            cancellation.add_note(self._note)
+            raise
+        finally:
+            if error is not None:
+                error.add_note(self._note)
+
+    @property
+    def _note(self) -> str:
+        return f"transaction {self.gid}: {self.outcome.value}"
+
+    @property
+    def _differences_text(self) -> str:
+        """Names the branches that have not carried out the decision; empty if there are none."""
+        return f"; {'; '.join(self.differences)}; see `quorate transactions show {self.gid}`" if self.differences else ""
+
+    def _fail_around(self, error: E) -> E:
+        assert self._around is not None, self
+        self._around.fail(error)
+        return error
+
+    def _rolled_back(self, why: str) -> QuorateError:
+        """What to raise after a rollback."""
+        if self.outcome is Outcome.MIXED:
+            return Mixed(f"transaction {self.gid}: {why}; the rollback is incomplete{self._differences_text}", gid=self.gid)
+        if self.outcome is Outcome.ROLLING_BACK:
+            return RollingBack(f"transaction {self.gid}: rolling back: {why}{self._differences_text}", gid=self.gid)
+        return RolledBack(f"transaction {self.gid}: rolled back: {why}{self._differences_text}")
+
+    async def announce(self) -> None:
+        self._is_announced = True
+        async with self._registering:  # its first entry may be under way
+            if not self._is_begun:
+                await self.write_branches([])
+
+    @property
+    def can_be_decided_here(self) -> bool:  # type: ignore[override]
+        return not self._is_begun and self.phases == 2
+
+    def _deciding_part(self) -> Part | None:
+        """The one whose own commit is the decision; the messages are told who decides."""
+        messages = self.parts.get(TOPICS)
+        deciding = self.parts.get(self.local.name) if self.local is not None else None
+        if messages is not None:
+            assert isinstance(messages.work, MessagesWork), messages
+            if deciding is not None:
+                assert isinstance(deciding.resource, DecidingResource), deciding
+                messages.work.decider = deciding.resource.identity
+            elif len(self.parts) == 1 and self.can_be_decided_here and not self.branches:
+                messages.work.decider, deciding = None, messages
+        if deciding is not None:
+            deciding.decides = True
+        return deciding
+
+    async def write_branches(self, branches: list[Branch]) -> None:
+        local = self.local
+        if local is not None and not (branches and all(branch.resource in (local.name, TOPICS) for branch in branches)):
+            raise cannot_follow(local.name)
+        if self._is_begun:
+            await self.log.register(self.gid, branches, timeout=self.left)
+        elif branches and self.phases == 2 and all(self._asks_for_decision(branch) for branch in branches):
+            return  # one entry of the log both begins and commits it
+        else:
+            self._is_begun = True  # also if no answer comes
+            await self.log.begin(self.gid, branches, phases=self.phases, lasts=self.left)
+
+    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
+        if self.local is not None:
+            raise cannot_follow(self.local.name)
+        lasts = None if self._is_begun else self.left
+        self._is_begun = True  # also if no answer comes
+        return await self.log.lock(self.gid, branch, keys, lasts=lasts, phases=self.phases, timeout=self.left)
+
+    def _asks_for_decision(self, branch: Branch) -> bool:
+        return branch.mode == Mode.XA and self.participants.resources[branch.resource].asks_for_decisions
+
+    async def _end_inner_sessions(self, reason: BaseException | None) -> None:
+        if self._inner_response is not None:
+            is_ending.set(True)  # The caller is a task of its own, so this lasts until the transaction has ended.
+            try:
+                await self._inner_response.end_blocks(reason)
+            except Exception as error:
+                self.fail(error)
+
+    async def _commit(self) -> None:
+        await self._end_inner_sessions(self.failure)
+        if self.failure is not None:
+            await self._roll_back(f"{type(self.failure).__name__}: {self.failure}")
+            raise self._rolled_back(f"a part of it failed: {described(self.failure)}") from self.failure
+        deciding = self._deciding_part()
+        try:
+            async with asyncio.timeout(self.left):
+                await self.prepare()
+        except Exception as error:
+            why = "its time is over" if isinstance(error, TimeoutError) else described(error)
+            await self._roll_back(why)
+            raise self._rolled_back(why) from error
+        if not self._is_begun and not self.branches:
+            self.outcome = Outcome.COMMITTED  # nothing was done in it
+            return
+        if deciding is not None:
+            await self._decide_by(deciding)
+            return
+        try:
+            if self._is_begun:
+                ready = [*self.branches, *self.votes]
+                decision, why = await self.log.decide(self.gid, commit=True, ready=ready, refused=self.refused, timeout=DECIDE_S)
+            else:
+                self._is_begun = True
+                decision, why = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_S)
+        except QuorateError as error:
+            raise InDoubt(f"transaction {self.gid}: the coordinator does not say whether it is committed: {error}", gid=self.gid) from error
+        await self._finish(commit=decision is Outcome.COMMITTED)
+        if decision is not Outcome.COMMITTED:
+            raise self._rolled_back(why)
+        if self.outcome is Outcome.MIXED:
+            raise Mixed(f"transaction {self.gid}: a participant did otherwise than decided{self._differences_text}", gid=self.gid)
+
+    async def _decide_by(self, part: Part) -> None:
+        """Its commit is the decision, and the log of transactions has no entry of it."""
+        try:
+            await part.work.commit()
+        except Uncertain as error:
+            raise InDoubt(f"transaction {self.gid}: nobody can say yet whether it is committed: {error}", gid=self.gid) from error
+        except QuorateError as error:
+            await self._roll_back(described(error))
+            raise self._rolled_back(described(error)) from error
+        del self.branches[part.id]  # it has nothing left to finish
+        await self._finish(commit=True)
+
+    async def _roll_back(self, why: str) -> None:
+        self.outcome = Outcome.ROLLING_BACK
+        await self._end_inner_sessions(RolledBack(why))
+        await self.abandon()
+        if self._is_begun:
+            try:
+                await self.log.decide(self.gid, commit=False, refused=self.refused, reason=why, timeout=DECIDE_S)
+            except QuorateError as error:
+                # Nobody else can ask for a commit, so the log will say the same, at the deadline at the latest.
+                program_logger().warning("the coordinator was not told of a rollback", gid=self.gid, reason=str(error))
+        await self._finish(commit=False)
+
+    async def _finish(self, *, commit: bool) -> None:
+        """Carry out the decision. What was built on another branch is taken back before that; everything else at the same time."""
+        self.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
+        in_turn: dict[str, list[Branch]] = {}
+        others = []
+        for branch in reversed(self.branches.values()):
+            if commit and branch.mode == Mode.AT:
+                self.log.spawn(self._forget(branch))
+            elif commit or branch.undone_in_turn is None:
+                others.append(self._finish_branch(branch, commit=commit))
+            else:
+                in_turn.setdefault(branch.undone_in_turn, []).append(branch)
+        await together([*others, *map(self._take_back, in_turn.values())])
+        leftovers = self.leftovers()
+        self.parts.clear()  # their tasks know this transaction: sessions would be left to the garbage collector
+        self.outcome, self.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
+        if leftovers:
+            self.outcome, self.differences = Outcome.MIXED, (*leftovers, *self.differences)
+        if self.outcome is Outcome.MIXED:
+            # The application may be handling an exception of its own, and never look at the outcome.
+            program_logger().error("a transaction ended mixed", gid=self.gid, difference="; ".join(self.differences))
+
+    async def _verdict(self, decision: Outcome) -> Verdict:
+        """Judges the branches of this process and, after a rollback, those of the services that joined."""
+        own = verdict_of(decision, (self.branches | self._results).values(), self.participants)
+        if decision is Outcome.COMMITTED or not self._is_announced or own.outcome is Outcome.MIXED:
+            return own
+        finished = {id: branch for id, branch in self._results.items() if branch.state != BranchState.OPEN}
+        try:
+            return await wait_for_verdict(self.log, self.participants, self.gid, decision, finished=finished, wait_s=REMOTE_UNDO_S)
+        except QuorateError as error:
+            return Verdict(Outcome.ROLLING_BACK, (*own.differences, f"the state of the services that joined is unknown ({error})"))
+
+    async def _forget(self, branch: Branch) -> None:
+        """It is committed already; its undo record is removed, for which nobody needs to wait."""
+        await self._finish_branch(branch, commit=True)
+
+    async def _take_back(self, steps: list[Branch]) -> None:
+        for step in steps:
+            if not await self._finish_branch(step, commit=False):
+                return  # whoever does it later goes on from there
+
+    async def _finish_branch(self, branch: Branch, *, commit: bool) -> bool:
+        """Whether it is done. If not, the coordinator has it done again."""
+        try:
+            state, note = await self.participants.finish(self.log.id, self.gid, branch, commit=commit)
+        except Exception as error:
+            program_logger().warning(
+                "a branch could not be finished yet; it is tried again", gid=self.gid, branch=branch.id, commit=commit, reason=str(error)
+            )
+            self._results[branch.id] = branch._replace(note=described(error))
+            if self._is_begun:
+                await self.log.failed(self.gid, branch.id, f"{type(error).__name__}: {error}")
+            return False
+        self._results[branch.id] = branch._replace(state=state, note=note)
+        if branch.mode == Mode.AT and not commit:
+            await self.log.undone(self.gid, branch.id, state, note)
+        elif self._is_begun:
+            self.log.finished(self.gid, branch.id, state, note)
+        return True
+
+
+def _has_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

@@ -1,0 +1,59 @@
+"""Derives the reported outcome of a decided transaction from the state of its branches.
+
+The invariant: `rolled back` is reported only when it can no longer become `mixed`. The decision alone does not prove that, because an AT
+undo can find that its rows have changed, and a saga step may have no compensation.
+"""
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from quorate.transactions.client.log import CoordinatorLog
+from quorate.transactions.client.participants import Participants
+from quorate.transactions.errors import Outcome
+from quorate.transactions.records import Branch, BranchState, Mode
+
+POLL_S, POLL_S_MAX = 0.01, 0.25
+"""The pause between two queries for branches that other processes are undoing; it doubles each time."""
+
+
+class Verdict(NamedTuple):
+    """An outcome, and one line for each branch that has not carried out the decision."""
+
+    outcome: Outcome
+    differences: tuple[str, ...] = ()
+
+
+def verdict_of(decision: Outcome, branches: Iterable[Branch], participants: Participants) -> Verdict:
+    """Combines the decision with the `state` and `note` of each branch."""
+    is_commit = decision is Outcome.COMMITTED
+    contrary = (BranchState.HEURISTIC, BranchState.ROLLED_BACK if is_commit else BranchState.COMMITTED)
+    differences, pending, is_uncertain = [], [], False
+    for branch in branches:
+        if branch.state in contrary:
+            cause = "it has no cancel handler" if branch.mode == Mode.ACTION else "its database did not follow the decision"
+            differences.append(f"{branch.id}: {branch.note or cause}")
+        elif branch.state == BranchState.OPEN and not is_commit and branch.undone_in_turn is not None:
+            pending.append(f"{branch.id} is not undone yet" + (f" ({branch.note})" if branch.note else ""))
+            action = participants.actions.get(branch.action)
+            is_uncertain |= action is None or not action.has_cancel
+    outcome = Outcome.MIXED if differences else Outcome.ROLLING_BACK if is_uncertain else decision
+    return Verdict(outcome, (*differences, *pending))
+
+
+async def wait_for_verdict(
+    log: CoordinatorLog, participants: Participants, gid: str, decision: Outcome, *, finished: Mapping[str, Branch], wait_s: float
+) -> Verdict:
+    """Returns the verdict on all branches in the log, after waiting up to `wait_s` for it to stop being ROLLING_BACK.
+
+    `finished` holds the branches that this process has finished, which the log may not know yet."""
+    loop = asyncio.get_running_loop()
+    deadline, pause_s = loop.time() + wait_s, POLL_S
+    while True:
+        shown = await log.show(gid)
+        logged = {branch.id: branch for branch in shown.branches} if shown is not None else {}
+        verdict = verdict_of(decision, {**logged, **finished}.values(), participants)
+        if verdict.outcome is not Outcome.ROLLING_BACK or loop.time() + pause_s > deadline:
+            return verdict
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, POLL_S_MAX)

@@ -1,0 +1,99 @@
+"""This process as a worker: it carries out decisions that others have left, and lets the coordinator know that it lives."""
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+
+from msgpack import unpackb
+
+from quorate.cluster.client import Subscription
+from quorate.errors import QuorateError
+from quorate.logs import program_logger
+from quorate.transactions.client.log import CoordinatorLog
+from quorate.transactions.client.participants import Participants
+from quorate.transactions.coordinator.driver import capability
+from quorate.transactions.records import Branch, Mode
+from quorate.transactions.resources import BranchId
+
+ALIVE_S = 1.0
+"""Between two signs of life: several fit into what the leader waits (driver.SILENT_MS)."""
+PAUSE_S = 0.2
+"""Before the work is offered anew."""
+ORDERS_MAX = 32
+"""Branches of one database or action that are finished concurrently, so that a database that comes back is not flooded. The limit is not
+shared, because a participant that hangs would use it up."""
+
+
+class Worker:
+    """`run` until it is cancelled."""
+
+    def __init__(self, log: CoordinatorLog, participants: Participants) -> None:
+        self._log = log
+        self._participants = participants
+        self._running: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self._places: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(ORDERS_MAX))
+        self.is_offering = asyncio.Event()
+        """Set once the leader knows this process."""
+
+    async def run(self) -> None:
+        try:
+            while True:
+                with suppress(QuorateError):  # another leader, or none: offer the work anew
+                    await self._offer()
+                self.is_offering.clear()
+                await asyncio.sleep(PAUSE_S)
+        finally:
+            for task in self._running.values():
+                task.cancel()
+            await asyncio.gather(*self._running.values(), return_exceptions=True)
+
+    async def _offer(self) -> None:
+        async with self._log.work(self._participants.capabilities()) as orders:
+            self.is_offering.set()
+            taking = asyncio.create_task(self._take(orders))
+            alive = asyncio.create_task(self._say_alive())
+            try:
+                done, _ = await asyncio.wait([taking, alive], return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    task.result()
+            finally:
+                taking.cancel()
+                alive.cancel()
+                await asyncio.gather(taking, alive, return_exceptions=True)
+
+    async def _take(self, orders: Subscription) -> None:
+        async for order in orders:
+            match order:
+                case [str(gid), bool(commit), bytes(branch)]:
+                    self._begin(gid, commit, branch)
+
+    async def _say_alive(self) -> None:
+        """Ends when the leader does not know this process any more."""
+        is_known = True
+        while is_known:
+            await asyncio.sleep(ALIVE_S)
+            is_known = await self._log.alive()
+
+    def _begin(self, gid: str, commit: bool, packed: bytes) -> None:
+        """An order that is being carried out already, here or by the transaction's own block, is not begun again."""
+        branch = Branch(*unpackb(packed))
+        key = gid, branch.id
+        id = BranchId(self._log.id, gid, branch.id)
+        if (interrupt := self._participants.running_steps.get(id)) is not None:
+            interrupt()  # The compensation must not overtake its step. The leader repeats the order.
+        elif key not in self._running and id not in self._participants.finishing:
+            task = self._running[key] = asyncio.create_task(self._carry_out(gid, branch, commit=commit))
+            task.add_done_callback(lambda _: self._running.pop(key, None))
+
+    async def _carry_out(self, gid: str, branch: Branch, *, commit: bool) -> None:
+        async with self._places[capability(branch)]:
+            try:
+                state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit)
+            except Exception as error:
+                program_logger().warning("a branch cannot be finished yet", gid=gid, branch=branch.id, reason=str(error))
+                await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error}")
+            else:
+                if branch.mode == Mode.AT and not commit:
+                    await self._log.undone(gid, branch.id, state, note)
+                else:
+                    self._log.finished(gid, branch.id, state, note)

@@ -1,0 +1,209 @@
+"""Branches at services, which the nodes call over HTTP: `POST <service>/<action>` to try, then `/confirm` or `/cancel`.
+
+The rule: a service is called at the address in the configuration and nowhere else; a redirection is not followed. Every call may come
+again, and says by its headers for which transaction and branch it is.
+"""
+
+import asyncio
+import re
+import ssl
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from types import TracebackType
+from typing import NamedTuple
+
+from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar, TCPConnector
+from msgpack import packb, unpackb
+
+from quorate.cluster.security.tls.contexts import Reloading, TlsFiles
+from quorate.errors import QuorateError
+from quorate.transactions.client.administration import Administration
+from quorate.transactions.client.joining import HEADER, votes_of
+from quorate.transactions.coordinator.driver import Driver, Order, Worker
+from quorate.transactions.records import AS_DECIDED, Branch, Mode, Transaction
+
+BRANCH_HEADER = "Quorate-Branch"
+ACTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")
+"""One segment of a path, which cannot lead out of the service's address."""
+LEADER = "leader"
+"""The worker of these branches: whichever node leads."""
+CALL_S = 10.0
+"""One call; a service that needs longer answers 425 and is asked again."""
+CALLS_MAX = 64
+"""Calls of one service at the same time, so that a slow one does not fill this node."""
+ATTEMPTS = 5
+"""At a try whose outcome is unknown, before the transaction is rolled back."""
+PAUSE_S, PAUSE_S_MAX = 0.2, 2.0
+"""Before the second attempt at a try; doubled for each further one."""
+ANSWER_BYTES_MAX = 500
+"""Of what a service says with a no or an error."""
+
+
+class Steps(NamedTuple):
+    """Which calls the branch wants. Kept in the log as its details."""
+
+    is_tried: bool = True
+    """If not, whoever commits has called the service already, and answers for its yes."""
+    is_confirmed: bool = True
+    is_cancelled: bool = True
+
+    def packed(self) -> bytes:
+        details: bytes = packb(self)
+        return details
+
+    @classmethod
+    def of(cls, branch: Branch) -> "Steps":
+        return cls(*unpackb(branch.details)) if branch.details else cls()
+
+
+class Kind(Enum):
+    """Of an answer."""
+
+    DONE = "done"
+    REFUSED = "refused"
+    WORKING = "still works on it"
+    UNKNOWN = "unknown"
+
+
+class Answered(NamedTuple):
+    kind: Kind
+    why: str = ""
+    votes: tuple[str, ...] = ()
+    """Branches that the service registered itself, and prepared."""
+
+
+@dataclass(slots=True)
+class Votes:
+    """What the services answered to a try."""
+
+    ready: list[str] = field(default_factory=list)
+    refused: list[str] = field(default_factory=list)
+    """Definite: nothing is reserved there."""
+    why: str = ""
+    """The first answer that was no yes."""
+
+
+class Callbacks:
+    """Of one node. The end of `async with` closes its connections."""
+
+    def __init__(self, addresses: Mapping[str, str], tls: TlsFiles | None = None) -> None:
+        """With `tls`, a service at https:// may have a certificate of the cluster's authority, and may ask for the node's."""
+        self._tls = Reloading(tls, lambda files: files.load_into(ssl.create_default_context())) if tls else None
+        self._addresses = addresses
+        self._places = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
+        # Each service is limited by its semaphore. aiohttp's default limit of 100 connections is shared, so slow services would use it up.
+        self._session = ClientSession(connector=TCPConnector(limit=0), timeout=ClientTimeout(total=CALL_S), cookie_jar=DummyCookieJar())
+
+    async def __aenter__(self) -> "Callbacks":
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        await self._session.close()
+
+    async def call(self, gid: str, branch: Branch, step: str) -> Answered:
+        """`step`: "" for a try, "/confirm" or "/cancel"."""
+        address = self._addresses.get(branch.resource)
+        if address is None:
+            return Answered(Kind.UNKNOWN, f"service {branch.resource} is not in this node's configuration")
+        if not ACTION.fullmatch(branch.action):
+            return Answered(Kind.UNKNOWN, f"{branch.action!r:.80} is no name of an action")
+        path = f"/{branch.action}{step}"
+        headers = {HEADER: gid, BRANCH_HEADER: branch.id, "Content-Type": "application/json"}
+        if branch.trace:
+            headers["traceparent"] = branch.trace
+        context: ssl.SSLContext | bool = self._tls.current() if self._tls else True
+        try:
+            async with (
+                self._places[branch.resource],
+                self._session.post(address + path, data=branch.arguments, headers=headers, allow_redirects=False, ssl=context) as response,
+            ):
+                said = (await response.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").strip()
+                status, votes = response.status, votes_of(gid, response.headers.get(HEADER))
+        except QuorateError as error:
+            return Answered(Kind.UNKNOWN, f"service {branch.resource}: {error}")
+        except (ClientError, TimeoutError, OSError) as error:
+            what = "did not answer in time" if isinstance(error, TimeoutError) else f"cannot be reached: {error}"
+            return Answered(Kind.UNKNOWN, f"service {branch.resource} {what}")
+        why = f"service {branch.resource} answered {status} to POST {path}{f': {said}' if said else ''}"
+        if 200 <= status < 300:
+            return Answered(Kind.DONE, votes=votes) if votes is not None else Answered(Kind.UNKNOWN, f"{why}, and failed in its part")
+        return Answered({409: Kind.REFUSED, 425: Kind.WORKING}.get(status, Kind.UNKNOWN), why)
+
+    async def ask(self, transaction: Transaction, *, left: float) -> Votes:
+        """Try every branch that wants it, at the same time, for at most `left` seconds."""
+        votes = Votes()
+        tried = []
+        for branch in transaction.open_branches:
+            if branch.mode == Mode.SERVICE:
+                if Steps.of(branch).is_tried:
+                    tried.append(branch)
+                else:
+                    votes.ready.append(branch.id)
+        answers = await asyncio.gather(*(self._try(transaction.gid, branch, left) for branch in tried))
+        for branch, answer in zip(tried, answers):
+            if answer.kind is Kind.DONE:
+                votes.ready += [branch.id, *answer.votes]
+                continue
+            votes.why = votes.why or answer.why
+            if answer.kind is Kind.REFUSED:
+                votes.refused.append(branch.id)
+        return votes
+
+    async def _try(self, gid: str, branch: Branch, left: float) -> Answered:
+        answer = Answered(Kind.UNKNOWN, f"service {branch.resource} did not answer before the deadline")
+        failure_count, pause = 0, PAUSE_S
+        try:
+            async with asyncio.timeout(left):
+                while True:
+                    answer = await self.call(gid, branch, "")
+                    failure_count += answer.kind is Kind.UNKNOWN
+                    if answer.kind in (Kind.DONE, Kind.REFUSED) or failure_count >= ATTEMPTS:
+                        return answer
+                    await asyncio.sleep(pause)
+                    pause = min(2 * pause, PAUSE_S_MAX)
+        except TimeoutError:
+            return answer
+
+
+class LeadingWorker(Worker):
+    """The node that leads, as one of its own workers."""
+
+    def is_gone(self, now_ms: int) -> bool:
+        return False
+
+
+class Finishing:
+    """Carries out decisions at services, where this node leads."""
+
+    def __init__(self, services: Iterable[str], callbacks: Callbacks, driver: Driver, log: Callable[[], Administration]) -> None:
+        self._callbacks = callbacks
+        self._driver = driver
+        self._log = log
+        self._running: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self.worker = LeadingWorker(LEADER, frozenset(f"service:{name}" for name in services), self._begin, 0)
+
+    async def close(self) -> None:
+        for task in self._running.values():
+            task.cancel()
+        await asyncio.gather(*self._running.values(), return_exceptions=True)
+
+    def _begin(self, order: Order) -> None:
+        """An order that is being carried out already is not begun again."""
+        key = order.transaction.gid, order.branch.id
+        if key not in self._running:
+            task = self._running[key] = asyncio.create_task(self._carry_out(order))
+            task.add_done_callback(lambda _: self._running.pop(key, None))
+
+    async def _carry_out(self, order: Order) -> None:
+        gid, branch = order.transaction.gid, order.branch
+        try:
+            steps = Steps.of(branch)
+            if steps.is_confirmed if order.commit else steps.is_cancelled:
+                answer = await self._callbacks.call(gid, branch, "/confirm" if order.commit else "/cancel")
+                if answer.kind is not Kind.DONE:
+                    self._driver.on_failed(gid, branch.id, answer.why)
+                    return
+            self._log().finished(gid, branch.id, AS_DECIDED[order.transaction.state])
+        except Exception as error:
+            self._driver.on_failed(gid, branch.id, f"{type(error).__name__}: {error}")

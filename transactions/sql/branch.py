@@ -1,0 +1,141 @@
+"""A branch in the process that works on it, from its first statement until its decision is carried out."""
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from quorate.errors import QuorateError, Refused, Uncertain
+from quorate.transactions.resources import BranchId, Work
+from quorate.transactions.sql.dialect import Failure
+from quorate.transactions.sql.tables import is_tombstone
+from quorate.transactions.sql.transaction import OpenTransaction, Stage, discard
+
+if TYPE_CHECKING:
+    from quorate.transactions.sql.database import SqlDatabase
+
+HELD_S = 5.0
+"""A prepared branch keeps its connection for the decision, which then needs no other; if that takes longer, others may need it."""
+
+
+class SqlWork(Work):
+    """Its session is an AsyncSession. A branch that its database's `works` no longer lists is somebody else's to finish."""
+
+    def __init__(self, database: "SqlDatabase", branch: BranchId, transaction: OpenTransaction) -> None:
+        self.details = transaction.details
+        self._database = database
+        self._branch = branch
+        self._transaction = transaction
+        self._preparing: asyncio.Task[None] | None = None
+        self._held: asyncio.TimerHandle | None = None
+
+    def __repr__(self) -> str:
+        return f"<SqlWork {self._branch} {self._transaction.stage.name}>"
+
+    @property
+    def session(self) -> AsyncSession:
+        return self._transaction.session
+
+    @property
+    def leftover(self) -> str:
+        return self._transaction.leftover
+
+    async def prepare(self) -> None:
+        """Uncertain if the answer was lost and the database cannot be asked. To repeat it then asks again."""
+        if self._preparing is None:
+            self._preparing = self._database.spawn(self._prepare())
+        elif self._preparing.done() and isinstance(self._preparing.exception(), Uncertain):
+            self._preparing = self._database.spawn(self._ask())
+        # Half-way through, a cancellation would leave the outcome unknown. So it goes on, and `finish` waits for it.
+        await asyncio.shield(self._preparing)
+
+    async def _prepare(self) -> None:
+        transaction, database = self._transaction, self._database
+        try:
+            async with asyncio.timeout(transaction.timeout):
+                await transaction.flush(closes=True)
+        except BaseException:
+            await self._roll_back()
+            raise
+        try:
+            async with asyncio.timeout(transaction.timeout):
+                await database.prepare(transaction, self._branch)
+        except Exception as error:
+            if database.dialect.failure(error) is Failure.LOST:
+                database.works.pop(self._branch, None)
+                await transaction.lose()
+                await self._ask()
+                return
+            await self._roll_back()
+            if is_tombstone(error, self._branch):
+                raise Refused(f"branch {self._branch} was rolled back before it was prepared") from None
+            raise database.connections.explained(error) from None
+        transaction.stage = Stage.PREPARED
+        self._hold()
+
+    def _hold(self) -> None:
+        if self._branch in self._database.works and self._transaction.stage is Stage.PREPARED:
+            self._held = asyncio.get_running_loop().call_later(HELD_S, lambda: self._database.spawn(self.leave()))
+
+    async def _ask(self) -> None:
+        """The answer to PREPARE was lost: see whether it was done, and if not, make sure that it never will be."""
+        try:
+            if self._branch in await self._database.prepared():
+                return
+            finished = await self._database.finish(self._branch, commit=False, details=self.details)
+        except QuorateError as error:
+            raise Uncertain(f"branch {self._branch} may be prepared or not: {error}") from None
+        raise Refused(f"the connection was lost before branch {self._branch} was prepared; it is {finished.value}")
+
+    async def abandon(self) -> None:
+        if self._preparing is not None:
+            with suppress(Exception):
+                await asyncio.shield(self._preparing)
+        await asyncio.shield(self._database.spawn(self._roll_back()))
+
+    async def _roll_back(self) -> None:
+        if self._transaction.stage in (Stage.OPEN, Stage.GIVEN_UP):
+            await self._transaction.rollback()
+            if self._database.works.pop(self._branch, None) is self:
+                self._database.abandoned(self._branch)
+
+    async def finish(self, *, commit: bool) -> bool:
+        """Carry the decision out on the branch's own connection. False if another has to do it. The caller has taken the branch off
+        `works`."""
+        if self._preparing is not None:
+            try:
+                await asyncio.wait([self._preparing])
+            except asyncio.CancelledError:
+                self._database.works[self._branch] = self
+                self._hold()
+                raise
+        if self._held is not None:
+            self._held.cancel()
+        transaction, dialect = self._transaction, self._database.dialect
+        if transaction.stage is not Stage.PREPARED:
+            await transaction.revoke()
+            return False
+        try:
+            transaction.leftover = await dialect.finish(transaction.send, self._branch, commit=commit, is_own=True)
+        except BaseException as error:
+            await discard(transaction.connection)
+            if not isinstance(error, Exception):
+                raise
+            return False
+        transaction.stage = Stage.ENDED
+        self._database.spawn(transaction.release())  # some drivers send a ROLLBACK first, for which nobody needs to wait
+        return True
+
+    async def leave(self) -> None:
+        """Give the connection back: a prepared branch stays as it is, and any process can finish it."""
+        if self._database.works.pop(self._branch, None) is not self:
+            return
+        if self._held is not None:
+            self._held.cancel()
+        if self._transaction.stage is not Stage.PREPARED:
+            await self._transaction.rollback()
+        elif self._database.dialect.is_prepared_bound:
+            await discard(self._transaction.connection)
+        else:
+            await self._transaction.release()

@@ -1,0 +1,271 @@
+"""MariaDB and MySQL: XA START to XA PREPARE.
+
+In MariaDB a prepared branch stays with its connection: no other can finish it until that one has closed, though XA RECOVER lists it all the
+time. So the connection's number is kept with the branch, and whoever finishes the branch from elsewhere closes that connection.
+"""
+
+import asyncio
+import math
+import uuid
+from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, closing, suppress
+from typing import Protocol, cast
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.ext.asyncio import AsyncConnection
+
+from quorate.errors import BadRequest, Refused
+from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, root, scalar
+from quorate.transactions.sql.statements import Routine, mysql_ending
+
+FAILURES = {
+    1397: Failure.UNKNOWN_BRANCH,
+    1205: Failure.BLOCKED,
+    1213: Failure.BLOCKED,
+    3572: Failure.BLOCKED,  # MySQL, for NOWAIT
+    1146: Failure.MISSING,
+    1044: Failure.FORBIDDEN,
+    1142: Failure.FORBIDDEN,
+    1143: Failure.FORBIDDEN,
+    1227: Failure.FORBIDDEN,
+    1053: Failure.LOST,  # the server shuts down
+    1927: Failure.LOST,  # the connection was killed
+    4031: Failure.LOST,  # MySQL closed the connection after wait_timeout
+}
+CLIENT_ERRORS = range(2000, 3000)
+"""Numbers that drivers give to errors of their own."""
+ROLLED_BACK = (1399, 1402, 1613, 1614)
+"""The errors of XA END after the server has rolled the branch back, for example after a deadlock. XA ROLLBACK is still needed."""
+NO_SAVEPOINT = 1305
+INCOMPLETE_ROLLBACK = "Warning 1196 "
+"""How the row of SHOW WARNINGS begins after a rollback that could not undo every change."""
+RECOVER_FAILED = 1401
+"""MySQL's error for XA RECOVER without the privilege XA_RECOVER_ADMIN."""
+XA_VERSIONS_MIN = {"MariaDB": (10, 5, 2), "MySQL": (5, 7, 7)}
+"""Older servers roll a prepared branch back when its connection closes."""
+TIMEOUT_S_MAX = 31_536_000
+"""The largest value of lock_wait_timeout and of the idle timeouts."""
+CLOSING_S = 0.005
+"""A connection that was closed frees its branch some 3 ms later."""
+
+SAVE = (
+    "SET @quorate_lock_wait = @@innodb_lock_wait_timeout, @quorate_table_wait = @@lock_wait_timeout"
+    " /*M! , @quorate_idle = @@idle_transaction_timeout */ /*!50700 , @quorate_idle = @@wait_timeout */"
+)
+RESTORE = (
+    "SET innodb_lock_wait_timeout = @quorate_lock_wait, lock_wait_timeout = @quorate_table_wait"
+    " /*M! , idle_transaction_timeout = @quorate_idle */ /*!50700 , wait_timeout = @quorate_idle */"
+)
+"""These settings have no form that ends with the transaction, and the connection may be the application's afterwards. MySQL has no
+idle_transaction_timeout, so wait_timeout takes its place. Only MariaDB runs /*M! comments, and only MySQL runs /*!50700 comments."""
+WITNESS = "quorate_begun"
+"""A savepoint at the start of a local transaction. It is missing at the commit if the server has ended that transaction meanwhile and has
+silently begun another."""
+
+
+class _Cursor(Protocol):
+    description: object
+
+    def fetchall(self) -> Awaitable[Sequence[Sequence[object]]]: ...
+
+    def execute(self, query: str) -> Awaitable[object]: ...
+
+    def nextset(self) -> Awaitable[bool | None]: ...
+
+
+class _Connection(Protocol):
+    def cursor(self) -> AbstractAsyncContextManager[_Cursor]: ...
+
+    def get_transaction_status(self) -> bool: ...
+
+
+def _xid(branch: BranchId) -> str:
+    """Two parts of at most 64 bytes each; joined by "-" they are the branch's name."""
+    return f"'{str(branch).removesuffix(f'-{branch.branch}')}','{branch.branch}'"
+
+
+def _quoted(name: str) -> str:
+    return f"`{name.replace('`', '``')}`"
+
+
+def _number(error: BaseException) -> object:
+    return error.args[0] if error.args else None
+
+
+def _is_witness_missing(error: BaseException) -> bool:
+    return _number(error) == NO_SAVEPOINT and WITNESS in str(error)
+
+
+async def _roll_back(send: Send, statements: str) -> str:
+    if INCOMPLETE_ROLLBACK in await send(f"{statements}; SHOW WARNINGS; {RESTORE}"):
+        return "its writes to non-transactional tables, such as MyISAM, Aria or MEMORY tables, could not be rolled back"
+    return ""
+
+
+class MariaDB(Dialect):
+    label = "MariaDB"
+    drivers = {"asyncmy": "asyncmy", "aiomysql": "aiomysql"}
+    control_options = {"isolation_level": "AUTOCOMMIT"}  # without it XA COMMIT fails outside the branch's own connection
+    is_prepared_bound = True
+    is_rollback_durable = False
+    table_options = " ENGINE = InnoDB CHARACTER SET ascii COLLATE ascii_bin"
+
+    def sender(self, driver: str, connection: object) -> Send:
+        async def send(statements: str) -> str:
+            async with cast(_Connection, connection).cursor() as cursor:
+                await cursor.execute(statements)
+                rows = ""
+                while await cursor.nextset():
+                    if cursor.description:
+                        rows = "\n".join(" ".join(map(str, row)) for row in await cursor.fetchall())
+            return rows
+
+        return send
+
+    def has_left_transaction(self, driver: str, connection: object) -> bool:
+        return not cast(_Connection, connection).get_transaction_status()
+
+    async def refresh_status(self, send: Send) -> None:
+        await send("DO 0")  # An error packet carries no status flags.
+
+    def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
+        def definition_of(routine: Routine) -> str:
+            """Empty if the user may not read it."""
+            if is_branch:  # Inside XA the server itself refuses to commit.
+                return ""
+            with closing(connection.connection.cursor()) as cursor:
+                cursor.execute(
+                    "SELECT routine_definition FROM information_schema.routines "
+                    "WHERE routine_schema = COALESCE(%s, DATABASE()) AND routine_name = %s AND routine_type = 'PROCEDURE'",
+                    routine,
+                )
+                return "; ".join(definition or "" for (definition,) in cursor.fetchall())
+
+        return mysql_ending(sql, definition_of)
+
+    def product(self, connection: AsyncConnection) -> str:
+        return "MariaDB" if getattr(connection.dialect, "is_mariadb", False) else "MySQL"
+
+    async def grantee(self, connection: AsyncConnection) -> str:
+        user, _, host = str(await scalar(connection, "SELECT CURRENT_USER()")).rpartition("@")
+        return f"{_quoted(user)}@{_quoted(host)}"
+
+    async def missing_xa_grants(self, connection: AsyncConnection) -> list[str]:
+        try:
+            await connection.exec_driver_sql("XA RECOVER")
+        except DBAPIError as error:
+            if _number(root(error)) != RECOVER_FAILED and self.failure(error) is not Failure.FORBIDDEN:
+                raise
+            return [f"GRANT XA_RECOVER_ADMIN ON *.* TO {await self.grantee(connection)}"]
+        return []
+
+    def _failure(self, error: BaseException) -> Failure:
+        number = _number(error)
+        if not isinstance(number, int) or number in CLIENT_ERRORS:
+            return Failure.LOST
+        return FAILURES.get(number, Failure.OTHER)
+
+    async def schema(self, connection: AsyncConnection) -> str:
+        name = await scalar(connection, "SELECT DATABASE()")
+        if name is None:
+            raise BadRequest("its address names no database: write it at the end, as in mariadb://user:password@host/name")
+        return f"{_quoted(str(name))}."
+
+    async def check_xa(self, connection: AsyncConnection) -> None:
+        product, version = self.product(connection), connection.dialect.server_version_info or ()
+        if version < XA_VERSIONS_MIN[product]:
+            found, needed = (".".join(map(str, each[:3])) for each in (version, XA_VERSIONS_MIN[product]))
+            raise BadRequest(
+                f'{product} {found} rolls a prepared transaction back when its connection closes, so mode="xa" needs {needed} or newer. '
+                'Upgrade the server, or use mode="at" or "local"'
+            )
+        probe = _xid(BranchId("0" * 16, uuid.uuid4().hex, "probe"))
+        try:
+            for statement in (f"XA START {probe}", f"XA END {probe}", f"XA ROLLBACK {probe}"):
+                await connection.exec_driver_sql(statement)
+        except DBAPIError as error:
+            raise BadRequest(f"the server makes no XA transactions: {error.orig}") from None
+
+    async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
+        """CREATE TABLE cannot be rolled back. To prepare a statement checks the rights that it needs."""
+        await connection.execute(text("SET @quorate_statement = :statement"), {"statement": statement})
+        await connection.exec_driver_sql("PREPARE quorate_statement FROM @quorate_statement")
+
+    async def details(self, connection: AsyncConnection) -> Mapping[str, str | int]:
+        """Numbers begin again when the server is restarted; with the client's address and port they are unique."""
+        known = (await connection.get_raw_connection()).info
+        if "quorate_details" not in known:
+            client = "SELECT id, host FROM information_schema.processlist WHERE id = CONNECTION_ID()"
+            number, host = (await connection.execute(text(client))).one()
+            await connection.rollback()
+            known["quorate_details"] = {"connection": int(number), "client": str(host)}
+        return cast(Mapping[str, str | int], known["quorate_details"])
+
+    async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:
+        seconds = max(1, math.ceil(min(timeout, TIMEOUT_S_MAX)))
+        idle = f"/*M! , idle_transaction_timeout = {seconds} */ /*!50700 , wait_timeout = {seconds} */"
+        waits = f"SET innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds} {idle}"
+        level = f"SET TRANSACTION ISOLATION LEVEL {isolation}; " if isolation else ""
+        start = f"XA START {_xid(branch)}" if branch else f"START TRANSACTION; SAVEPOINT {WITNESS}"
+        await send(f"{SAVE}; {waits}; {level}{start}")
+
+    async def commit(self, send: Send, last: str = "") -> None:
+        try:
+            await send(f"RELEASE SAVEPOINT {WITNESS}; {f'{last}; ' if last else ''}COMMIT; {RESTORE}")
+        except Exception as error:
+            if _is_witness_missing(error):
+                raise Refused(ENDED_UNSEEN) from None
+            raise
+
+    async def rollback(self, send: Send, branch: BranchId | None) -> str:
+        if branch is None:
+            try:
+                return await _roll_back(send, f"RELEASE SAVEPOINT {WITNESS}; ROLLBACK")
+            except Exception as error:
+                if not _is_witness_missing(error):
+                    raise
+            await _roll_back(send, "ROLLBACK")
+            return ENDED_UNSEEN
+        try:
+            await send(f"XA END {_xid(branch)}")
+        except Exception as error:
+            if _number(error) not in ROLLED_BACK:
+                raise
+        return await _roll_back(send, f"XA ROLLBACK {_xid(branch)}")
+
+    async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
+        await send(f"{marker}; XA END {_xid(branch)}; XA PREPARE {_xid(branch)}")
+
+    async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
+        if is_own and not commit:
+            return await _roll_back(send, f"XA ROLLBACK {_xid(branch)}")
+        await send(f"XA {'COMMIT' if commit else 'ROLLBACK'} {_xid(branch)}" + (f"; {RESTORE}" if is_own else ""))
+        return ""
+
+    async def free(self, connection: AsyncConnection, details: Mapping[str, str | int]) -> None:
+        number = details.get("connection")
+        if isinstance(number, int):
+            client = await scalar(connection, "SELECT host FROM information_schema.processlist WHERE id = :id", id=number)
+            if client is not None and client == details.get("client"):
+                with suppress(DBAPIError):  # gone meanwhile, or another user's: its process lets it go by itself
+                    await connection.exec_driver_sql(f"KILL {number}")
+        await asyncio.sleep(CLOSING_S)
+
+    async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
+        """Only the statement is undone when it fails. INSERT IGNORE would make drivers print a warning."""
+        try:
+            await connection.execute(text(statement), parameters)
+        except IntegrityError:
+            return False
+        return True
+
+    async def prepared(self, connection: AsyncConnection) -> list[str]:
+        """Of the whole server: its databases share their branches."""
+        names = []
+        for _, gtrid_length, _, joined in await connection.execute(text("XA RECOVER")):
+            data = joined if isinstance(joined, bytes) else str(joined).encode()
+            names.append(f"{data[:gtrid_length].decode('ascii', 'replace')}-{data[gtrid_length:].decode('ascii', 'replace')}")
+        return names

@@ -1,0 +1,237 @@
+"""PostgreSQL: PREPARE TRANSACTION, which any later session of the same database and user can finish.
+
+The driver is in its autocommit mode throughout, so that BEGIN is ours and takes the settings of the transaction along. No statement
+relies on the session's state outside a transaction, because a pooler may give each transaction another server connection.
+"""
+
+from collections.abc import Awaitable
+from contextlib import suppress
+from functools import cache
+from typing import Any, Protocol, cast
+
+from sqlalchemy import event, text
+from sqlalchemy.engine import AdaptedConnection, Connection, ExceptionContext
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+
+from quorate.errors import BadRequest, Refused
+from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.dialect import Dialect, Failure, Send, scalar, verbatim
+from quorate.transactions.sql.statements import standard_ending
+
+FAILURES = {
+    "42704": Failure.UNKNOWN_BRANCH,
+    "55000": Failure.BLOCKED,  # another session is finishing this very branch
+    "55P03": Failure.BLOCKED,
+    "40001": Failure.BLOCKED,
+    "40P01": Failure.BLOCKED,
+    "42P01": Failure.MISSING,
+    "42501": Failure.FORBIDDEN,
+}
+LOST = ("08", "57P")
+"""Classes of errors after which the connection is gone: connection exceptions, and a server that shuts down."""
+TIMEOUT_MS_MAX = 2**31 - 1
+"""The largest value of lock_timeout and idle_in_transaction_session_timeout: 24.8 days."""
+CONTROL = "quorate_control"
+"""The execution option of control connections, and the key in `Connection.info` that is set while one of their statements runs."""
+PSYCOPG_IDLE = 0
+"""psycopg.pq.TransactionStatus.IDLE."""
+
+SCHEMA = """
+    SELECT quote_ident(coalesce(current_schema(), (
+        SELECT nspname FROM unnest(string_to_array(current_setting('search_path'), ',')) WITH ORDINALITY AS path(name, position)
+        JOIN pg_namespace ON trim(path.name) IN (nspname, quote_ident(nspname)) ORDER BY position LIMIT 1
+    )))
+"""
+"""current_schema() skips a schema without the USAGE privilege. If that leaves none, the first is used, and errors advise a GRANT."""
+
+
+class _Asyncpg(Protocol):
+    _top_xact: object
+
+    def execute(self, query: str) -> Awaitable[str]: ...
+
+    def get_server_pid(self) -> int: ...
+
+    def is_closed(self) -> bool: ...
+
+    def is_in_transaction(self) -> bool: ...
+
+    def transaction(self) -> object: ...
+
+
+class _PsycopgCursor(Protocol):
+    statusmessage: str | None
+
+    def nextset(self) -> bool | None: ...
+
+
+class _Libpq(Protocol):
+    backend_pid: int
+    transaction_status: int
+
+
+class _Psycopg(Protocol):
+    pgconn: _Libpq
+
+    def execute(self, query: str, *, prepare: bool) -> Awaitable[_PsycopgCursor]: ...
+
+
+class PostgreSQL(Dialect):
+    label = "PostgreSQL"
+    drivers = {"asyncpg": "asyncpg", "psycopg": "psycopg[binary]", "psycopg_async": "psycopg[binary]"}
+    transaction_options = {"isolation_level": "AUTOCOMMIT"}
+    control_options = {"isolation_level": "AUTOCOMMIT", CONTROL: "yes"}
+
+    def sender(self, driver: str, connection: object) -> Send:
+        if driver == "asyncpg":
+            asyncpg = cast(_Asyncpg, connection)
+            return _old_asyncpg_sender(asyncpg) if _is_asyncpg_old() else asyncpg.execute
+        psycopg = cast(_Psycopg, connection)
+
+        async def send(statements: str) -> str:
+            cursor = await psycopg.execute(statements, prepare=False)
+            while cursor.nextset():
+                pass
+            return cursor.statusmessage or ""
+
+        return send
+
+    def has_left_transaction(self, driver: str, connection: object) -> bool:
+        if driver == "asyncpg":
+            asyncpg = cast(_Asyncpg, connection)
+            return not asyncpg.is_closed() and not asyncpg.is_in_transaction()
+        return cast(_Psycopg, connection).pgconn.transaction_status == PSYCOPG_IDLE
+
+    def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
+        return standard_ending(sql)
+
+    async def is_pooled(self, driver: str, connection: object) -> bool:
+        """Whether the driver's own connection leads to a pooler, which announces a made-up process ID."""
+        pid = cast(_Asyncpg, connection).get_server_pid() if driver == "asyncpg" else cast(_Psycopg, connection).pgconn.backend_pid
+        return await self.sender(driver, connection)(f"SELECT 1 WHERE pg_backend_pid() = {pid}") == "SELECT 0"
+
+    async def grantee(self, connection: AsyncConnection) -> str:
+        return str(await scalar(connection, "SELECT quote_ident(current_user)"))
+
+    def schema_grants(self, schema: str, grantee: str) -> list[str]:
+        return [f"GRANT USAGE ON SCHEMA {schema.removesuffix('.')} TO {grantee}"]
+
+    async def role_reset(self, connection: AsyncConnection) -> str:
+        """A prepared transaction belongs to the role that prepares it, and only that role or a superuser can finish it."""
+        names = "quote_literal(session_user), quote_literal(current_user), quote_literal(current_setting('role'))"
+        has_plpgsql = "EXISTS (SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege('public', oid, 'USAGE'))"
+        session_user, current_user, role, can_branch = (await connection.execute(text(f"SELECT {names}, {has_plpgsql}"))).one()
+        # Deferred triggers run first, while the application's role is still in effect.
+        reset = f"SET CONSTRAINTS ALL IMMEDIATE; SET SESSION AUTHORIZATION {session_user}; SET ROLE {role}"
+        if not can_branch:
+            return reset
+        return f"DO $quorate$ BEGIN IF current_user <> {current_user} OR session_user <> {session_user} THEN {reset}; END IF; END $quorate$"
+
+    def install(self, engine: AsyncEngine) -> None:
+        if engine.dialect.driver == "asyncpg":
+            event.listen(engine.sync_engine, "before_cursor_execute", _begin_control_statement)
+            event.listen(engine.sync_engine, "after_cursor_execute", _commit_control_statement)
+            event.listen(engine.sync_engine, "handle_error", _roll_back_control_statement)
+
+    def _failure(self, error: BaseException) -> Failure:
+        code = getattr(error, "sqlstate", None)
+        if not isinstance(code, str) or code.startswith(LOST):
+            return Failure.LOST
+        return FAILURES.get(code, Failure.OTHER)
+
+    async def schema(self, connection: AsyncConnection) -> str:
+        found = await scalar(connection, SCHEMA)
+        if found is None:
+            raise BadRequest("no schema of its search_path exists: name one, as in ALTER ROLE ... SET search_path = ...")
+        return f"{found}."
+
+    async def check_xa(self, connection: AsyncConnection) -> None:
+        if await scalar(connection, "SELECT current_setting('max_prepared_transactions')::int") == 0:
+            raise BadRequest(
+                "the server does not prepare transactions: set max_prepared_transactions in postgresql.conf to at least max_connections, "
+                "and restart it"
+            )
+
+    async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
+        send = await self.sender_of(connection)
+        await send("BEGIN")
+        try:
+            await verbatim(connection, statement)
+        finally:
+            await send("ROLLBACK")
+
+    async def isolation(self, connection: AsyncConnection) -> str | None:
+        return await connection.get_isolation_level()
+
+    async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:
+        ms = max(1, round(min(timeout * 1000, TIMEOUT_MS_MAX)))
+        level = f" ISOLATION LEVEL {isolation}" if isolation else ""
+        await send(f"BEGIN{level}; SET LOCAL lock_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}")
+
+    async def commit(self, send: Send, last: str = "") -> None:
+        if (tag := await send(f"{last}; COMMIT" if last else "COMMIT")) != "COMMIT":
+            raise Refused(f"a statement had failed, so the transaction is rolled back ({tag})")
+
+    async def rollback(self, send: Send, branch: BranchId | None) -> str:
+        await send("ROLLBACK")
+        return ""
+
+    async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
+        # After a failed statement the answer is ROLLBACK, and no error.
+        if (tag := await send(f"{marker}; PREPARE TRANSACTION '{branch}'")) != "PREPARE TRANSACTION":
+            raise Refused(f"a statement had failed, so the branch is rolled back ({tag})")
+
+    async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
+        await send(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{branch}'")
+        return ""
+
+    async def prepared(self, connection: AsyncConnection) -> list[str]:
+        names = await scalar(connection, "SELECT array_agg(gid) FROM pg_prepared_xacts WHERE database = current_database()")
+        return [str(name) for name in names] if isinstance(names, list) else []
+
+
+@cache
+def _is_asyncpg_old() -> bool:
+    from importlib.metadata import version
+
+    return tuple(map(int, version("asyncpg").split(".")[:2])) < (0, 32)
+
+
+def _old_asyncpg_sender(connection: _Asyncpg) -> Send:
+    """Before 0.32, asyncpg opens a cursor only in a transaction that it knows of, and `session.stream()` needs a cursor."""
+
+    async def send(statements: str) -> str:
+        try:
+            return await connection.execute(statements)
+        finally:
+            connection._top_xact = connection.transaction() if not connection.is_closed() and connection.is_in_transaction() else None
+
+    return send
+
+
+# asyncpg prepares and executes a statement in two round trips. Outside a transaction a pooler may send them to different server
+# connections, so each statement of a control connection gets a transaction of its own.
+
+
+def _begin_control_statement(connection: Connection, *_: Any) -> None:
+    if CONTROL in connection.get_execution_options():
+        with suppress(Exception):  # If the connection is lost, the statement itself fails, and SQLAlchemy notices that.
+            if not cast(_Asyncpg, connection.connection.driver_connection).is_in_transaction():
+                _execute(connection, "BEGIN")
+                connection.info[CONTROL] = True
+
+
+def _commit_control_statement(connection: Connection, *_: Any) -> None:
+    if CONTROL in connection.get_execution_options() and connection.info.pop(CONTROL, False):
+        _execute(connection, "COMMIT")
+
+
+def _roll_back_control_statement(context: ExceptionContext) -> None:
+    connection = context.connection
+    if connection is not None and not context.is_disconnect and not connection.invalidated and connection.info.pop(CONTROL, False):
+        with suppress(Exception):  # The statement's own error says more.
+            _execute(connection, "ROLLBACK")
+
+
+def _execute(connection: Connection, statement: str) -> None:
+    cast(AdaptedConnection, connection.connection.dbapi_connection).run_async(lambda asyncpg: asyncpg.execute(statement))

@@ -1,0 +1,58 @@
+"""Creates the application's sessions from its own sessionmaker or session class.
+
+A session that takes part in a transaction uses that transaction's connection and no other, and cannot commit it.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import event
+from sqlalchemy.engine import Connection
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
+
+from quorate.errors import BadRequest
+
+MAKERS = (async_sessionmaker, sessionmaker)
+
+
+def plain_session(connection: AsyncConnection) -> AsyncSession:
+    return AsyncSession(bind=connection, expire_on_commit=False)
+
+
+def engine_of(maker: Any) -> object:
+    """The engine to which a sessionmaker is bound."""
+    if (engine := maker.kw.get("bind")) is None:
+        raise BadRequest("the sessionmaker is not bound to an engine: pass a URL or an AsyncEngine, and the sessionmaker as sessionmaker=")
+    return engine
+
+
+class Sessions:
+    """The session factory of one database."""
+
+    def __init__(self, factory: Callable[..., AsyncSession]) -> None:
+        """Raises BadRequest unless `factory` is a subclass of AsyncSession, or a sessionmaker for one."""
+        made: object = getattr(factory, "class_", None) if isinstance(factory, MAKERS) else factory
+        if not (isinstance(made, type) and issubclass(made, AsyncSession)):
+            raise BadRequest(f"sessionmaker must be an async_sessionmaker or a subclass of AsyncSession, got {type(factory).__name__}")
+        self._factory: Any = factory if isinstance(factory, MAKERS) else async_sessionmaker(class_=made, expire_on_commit=False)
+
+    def reading(self, engine: AsyncEngine) -> AsyncSession:
+        session: AsyncSession = self._factory(bind=engine)
+        return session
+
+    def joining(self, connection: AsyncConnection) -> AsyncSession:
+        """A session inside the transaction that is open on `connection`."""
+        binds = {key: connection if bind is connection.engine else bind for key, bind in (self._factory.kw.get("binds") or {}).items()}
+        # With another join_transaction_mode, closing the session would discard its writes, or its commit() would end the transaction.
+        session: AsyncSession = self._factory(bind=connection, binds=binds, join_transaction_mode="rollback_only", twophase=False)
+        event.listen(session.sync_session, "after_begin", _refuse_other_connections, insert=True)
+        return session
+
+
+def _refuse_other_connections(session: Session, transaction: object, connection: Connection) -> None:
+    if connection is not session.bind:
+        raise BadRequest(
+            "the session's binds or get_bind() chose a connection outside the transaction, whose writes would not commit with it. "
+            "Declare each engine as a database, with a sessionmaker that uses only that engine"
+        )

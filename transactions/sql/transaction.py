@@ -1,0 +1,310 @@
+"""One open transaction in a database, with an ordinary session in it. It begins and ends by us alone.
+
+The application may call `commit` on the session: it flushes, and what it wrote takes effect with the transaction. `rollback` gives the
+whole transaction up, since nobody else would know that a part of it is missing; `begin_nested` rolls back parts.
+
+Nothing else may end the transaction. A statement that would do so is refused before it runs. If the server has ended the transaction, for
+example after a deadlock, every later statement and the commit are refused, even if the application has caught the error.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from enum import Enum
+from typing import cast
+from weakref import ref
+
+from sqlalchemy import event
+from sqlalchemy.engine import AdaptedConnection, Connection, ExceptionContext
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+from sqlalchemy.orm import Session
+
+from quorate.errors import BadRequest, Refused
+from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line
+from quorate.transactions.sql.statements import is_ordinary
+
+OPTION = "quorate_transaction"
+"""The execution option by which a connection's events find their transaction. A weak reference: in a cycle, each session and connection
+would be left to the garbage collector."""
+
+
+ANSWER_S = 1.0
+"""For what needs no lock. A database that stands still for longer loses the connection, and rolls back by itself what was open on it."""
+
+
+class Stage(Enum):
+    OPEN = "open"
+    GIVEN_UP = "rolled back by its application: session.rollback() ends it, begin_nested() rolls back parts"
+    REVOKED = "rolled back by its coordinator"
+    PREPARED = "prepared"
+    ENDED = "ended"
+
+
+MakeSession = Callable[[AsyncConnection], AsyncSession]
+
+
+class OpenTransaction:
+    """Made by `begin`; ended by its owner with `dialect` and `send`, and then `release` or `discard`."""
+
+    def __init__(
+        self, dialect: Dialect, connection: AsyncConnection, make_session: MakeSession, branch: BranchId | None, timeout: float
+    ) -> None:
+        assert connection.sync_connection is not None, "it has connected"
+        self._driver = connection.dialect.driver, connection.sync_connection.connection.driver_connection
+        self.stage = Stage.OPEN
+        self.connection = connection
+        self.send = dialect.sender(*self._driver)
+        self.details: Mapping[str, str | int] = {}
+        """What another process needs to finish the branch."""
+        self.recorder: object | None = None
+        """Of the AT mode: takes the application's statements."""
+        self.session = make_session(connection)
+        self._dialect = dialect
+        self._branch = branch
+        self.timeout = timeout
+        self._is_used = False
+        self._has_begun = False
+        self._ended_because = ""
+        """Why the server no longer has the transaction. The stage stays OPEN, because the connection still needs our rollback."""
+        self._is_flushed = False
+        self.leftover = ""
+        """After the rollback, describes the changes that it did not undo. Empty if there are none."""
+
+    @classmethod
+    async def begin(
+        cls,
+        dialect: Dialect,
+        connection: AsyncConnection,
+        branch: BranchId | None,
+        *,
+        isolation: str | None,
+        timeout: float,
+        make_session: MakeSession,
+    ) -> "OpenTransaction":
+        """On a fresh connection, which is the transaction's from now on."""
+        try:
+            async with asyncio.timeout(timeout):
+                self = cls(dialect, connection, make_session, branch, timeout)
+                if branch is not None:
+                    self.details = await dialect.details(connection)
+
+                def begin(connection: Connection) -> None:
+                    """All at once: each call from asyncio into SQLAlchemy costs as much as a statement."""
+                    connection.execution_options(**{OPTION: ref(self)}, **dialect.transaction_options)
+                    # Our BEGIN comes first, so that a SET LOCAL in the application's "begin" listener is inside the transaction.
+                    self._now(connection, lambda send: dialect.begin(send, branch, isolation=isolation, timeout=timeout))
+                    connection.begin()  # for SQLAlchemy only: the session joins it, and does not end it
+
+                await connection.run_sync(begin)
+                self._has_begun = True
+        except BaseException as error:
+            if isinstance(error, Exception) and dialect.failure(error) is Failure.LOST:
+                await _notice_loss(connection)
+            await discard(connection)
+            raise
+        return self
+
+    async def rollback(self) -> None:
+        """Never raises: a transaction whose connection is lost is rolled back by its database."""
+        if self.stage in (Stage.ENDED, Stage.PREPARED):
+            return
+        was_open, self.stage = self.stage is Stage.OPEN, Stage.ENDED
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                if was_open:
+                    await self._roll_back(self.send)
+                await self.release()
+        except Exception:
+            await discard(self.connection)
+        except BaseException:
+            await discard(self.connection)
+            raise
+
+    async def _roll_back(self, send: Send) -> None:
+        # A failed COMMIT or PREPARE ends the transaction too, as does an error that `on_error` has seen. Neither commits anything.
+        is_end_explained = self._is_flushed or self._ended_because not in ("", ENDED_UNSEEN)
+        if not is_end_explained and (self._ended_because or self._dialect.has_left_transaction(*self._driver)):
+            self.leftover = ENDED_UNSEEN
+        kept = await self._dialect.rollback(send, self._branch)
+        if kept and not (kept == ENDED_UNSEEN and is_end_explained):
+            self.leftover = kept
+
+    async def release(self) -> None:
+        """Nothing of the application is open on the connection any more: it goes back to its pool."""
+        try:
+            await self.connection.run_sync(self._close)
+        except Exception:
+            await discard(self.connection)
+
+    def _close(self, connection: Connection) -> None:
+        if self.session.in_transaction():
+            self.session.sync_session.close()
+        connection.close()
+
+    async def lose(self) -> None:
+        """The connection is lost."""
+        await _notice_loss(self.connection)
+        self.stage = Stage.ENDED
+        await discard(self.connection)
+
+    async def revoke(self) -> None:
+        """Somebody else has decided, whatever the application is doing."""
+        if self.stage is Stage.OPEN:
+            self.stage = Stage.REVOKED
+            await discard(self.connection)
+
+    def check(self) -> None:
+        """Refused unless the application may still work here."""
+        if self.stage is Stage.OPEN and self._has_begun and not self._ended_because and self._dialect.has_left_transaction(*self._driver):
+            self._ended_because = ENDED_UNSEEN
+        if self._ended_because:
+            raise Refused(self._ended_because)
+        if self.stage is not Stage.OPEN:
+            raise Refused(f"this transaction is {self.stage.value}")
+
+    async def flush(self, *, closes: bool = False) -> None:
+        """Does what the session's own commit would do before COMMIT. Refused if the transaction cannot commit any more."""
+        self.check()
+        if self.session.in_transaction():
+            await self.session.run_sync(_flush, closes)
+            self.check()
+        self._is_flushed = True
+
+    # What SQLAlchemy tells of the connection
+
+    def on_commit(self) -> None:
+        if self.stage is Stage.OPEN:
+            raise BadRequest("this connection belongs to a transaction, which commits it: leave out the connection's own commit()")
+
+    def on_rollback(self, connection: Connection) -> None:
+        if self.stage is Stage.OPEN:
+            self.stage = Stage.GIVEN_UP
+            if not connection.invalidated:
+                self._now(connection, self._roll_back)
+
+    def on_options(self, connection: Connection, options: dict[str, object]) -> None:
+        """An isolation level for the session: begin again with it."""
+        level = options.get("isolation_level")
+        if level is None or self.stage is not Stage.OPEN:
+            return
+        if self._is_used:
+            raise BadRequest("the isolation level is set before the first statement of a session")
+        del options["isolation_level"]
+
+        async def again(send: Send) -> None:
+            await self._dialect.rollback(send, self._branch)
+            await self._dialect.begin(send, self._branch, isolation=str(level), timeout=self.timeout)
+
+        self._now(connection, again)
+
+    def _now(self, connection: Connection, work: Callable[[Send], Awaitable[None]]) -> None:
+        """Events are synchronous, in a greenlet that can wait."""
+        cast(AdaptedConnection, connection.connection.dbapi_connection).run_async(lambda _: work(self.send))
+
+    def on_statement(self, connection: Connection, sql: str) -> None:
+        self.check()
+        # The AT mode's recorder refuses these statements itself, among others.
+        if self.recorder is None and not is_ordinary(sql):
+            ending = self._dialect.ending(connection, sql, is_branch=self._branch is not None)
+            if ending is not None:
+                raise BadRequest(
+                    f"{ending} would end the database transaction before its outcome is decided, so the statement was not run. "
+                    "Run it outside the transaction, on the database's engine; session.begin_nested() rolls back a part"
+                )
+        self._is_used = True
+
+    def on_error(self, connection: Connection, error: BaseException) -> None:
+        """Finds out whether the server has rolled back the whole transaction, or only the failed statement."""
+        if self.stage is not Stage.OPEN or self._ended_because or self._dialect.failure(error) is Failure.LOST:
+            return
+        try:
+            self._now(connection, self._dialect.refresh_status)
+            has_ended = self._dialect.has_left_transaction(*self._driver)
+        except Exception:
+            has_ended = True
+        if has_ended:
+            self._ended_because = (
+                f"the database rolled back the whole transaction after this error: {first_line(error)}. "
+                "Retry the whole transaction, not the statement"
+            )
+
+
+def _flush(session: Session, closes: bool) -> None:
+    while (savepoint := session.get_nested_transaction()) is not None:  # Closing the session would roll it back.
+        savepoint.commit()
+    session.dispatch.before_commit(session)
+    session.flush()
+    if closes:
+        session.close()
+
+
+async def _notice_loss(connection: AsyncConnection) -> None:
+    """SQLAlchemy finds out by itself, and drops the connections of the same age too."""
+    with suppress(Exception):
+        async with asyncio.timeout(ANSWER_S):
+            await connection.exec_driver_sql("SELECT 1")
+
+
+async def discard(connection: AsyncConnection) -> None:
+    """Cut a connection in an unknown state. What it had open and not prepared, the database rolls back."""
+    with suppress(Exception):
+        await connection.invalidate()
+    with suppress(Exception):
+        await connection.close()
+
+
+def install(engine: AsyncEngine) -> None:
+    """Pass the engine's events to the connection's OpenTransaction, if it has one. A second call for the same engine changes nothing."""
+    for name, listener in _LISTENERS.items():
+        event.listen(engine.sync_engine, name, listener)
+
+
+def transaction_of(connection: Connection) -> OpenTransaction | None:
+    found: ref[OpenTransaction] | None = connection.get_execution_options().get(OPTION)
+    return found() if found is not None else None
+
+
+def _on_begin(connection: Connection) -> None:
+    if (transaction := transaction_of(connection)) is not None:
+        transaction.check()
+    elif OPTION in connection.get_execution_options():
+        raise Refused(f"this transaction is {Stage.ENDED.value}")
+
+
+def _on_commit(connection: Connection) -> None:
+    if (transaction := transaction_of(connection)) is not None:
+        transaction.on_commit()
+
+
+def _on_rollback(connection: Connection) -> None:
+    if (transaction := transaction_of(connection)) is not None:
+        transaction.on_rollback(connection)
+
+
+def _on_options(connection: Connection, options: dict[str, object]) -> None:
+    if (transaction := transaction_of(connection)) is not None:
+        transaction.on_options(connection, options)
+
+
+def _on_statement(connection: Connection, cursor: object, sql: str, *_: object) -> None:
+    if (transaction := transaction_of(connection)) is not None:
+        transaction.on_statement(connection, sql)
+
+
+def _on_error(context: ExceptionContext) -> None:
+    connection = context.connection
+    if connection is None or context.is_disconnect or context.sqlalchemy_exception is None:
+        return
+    if (transaction := transaction_of(connection)) is not None:
+        transaction.on_error(connection, context.sqlalchemy_exception)
+
+
+_LISTENERS: dict[str, Callable[..., None]] = {
+    "begin": _on_begin,
+    "commit": _on_commit,
+    "rollback": _on_rollback,
+    "set_connection_execution_options": _on_options,
+    "before_cursor_execute": _on_statement,
+    "handle_error": _on_error,
+}

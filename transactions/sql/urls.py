@@ -1,0 +1,278 @@
+"""Turns a database URL, as hosting providers issue it, into an AsyncEngine.
+
+A parameter that asks for security is either honoured or refused, never dropped. Sources: "Connection Strings" in the libpq manual, and
+"Command Options for Encrypted Connections" in the MySQL manual.
+"""
+
+import re
+import ssl
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import unquote, urlencode
+
+from sqlalchemy import event
+from sqlalchemy.engine import URL, Engine, make_url
+from sqlalchemy.engine import Dialect as EngineDialect
+from sqlalchemy.exc import ArgumentError, NoSuchModuleError
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+
+from quorate.errors import BadRequest
+from quorate.transactions.sql.dialect import Dialect
+from quorate.transactions.sql.mariadb import MariaDB
+from quorate.transactions.sql.postgresql import PostgreSQL
+from quorate.transactions.sql.sqlite import SQLite
+
+MARIADB = MariaDB()
+POSTGRESQL = PostgreSQL()
+DIALECTS: Mapping[str, Dialect] = {"postgresql": POSTGRESQL, "mariadb": MARIADB, "mysql": MARIADB, "sqlite": SQLite()}
+"""By SQLAlchemy's name."""
+ALIASES = {"postgres": "postgresql", "mysql2": "mysql"}
+OTHER_CLIENTS = frozenset({"connection_limit", "pool_timeout", "reconnect", "supa"})
+"""Parameters that providers add for Prisma, Rails and their own statistics. They are ignored."""
+
+_HOST_LIST = re.compile(r"(?P<start>postgres[\w+]*://(?:[^/?]*@)?)(?P<hosts>[^/?@]*,[^/?@]*)(?P<rest>[/?].*)?", re.DOTALL)
+_HOST_AND_PORT = re.compile(r"\[?(?P<host>.*?)\]?(?::(?P<port>\d+))?")
+
+
+def supported(backend: str, driver: str) -> Dialect:
+    """The dialect of an engine. Raises BadRequest if the database or the driver is not supported."""
+    dialect = DIALECTS.get(backend)
+    if dialect is None or driver not in dialect.drivers:
+        there_are = ", ".join(f"{name}+{driver}" for name, each in DIALECTS.items() for driver in each.drivers)
+        raise BadRequest(f"{backend}+{driver} is not supported; there are {there_are}")
+    return dialect
+
+
+def make_engine(database: object) -> AsyncEngine:
+    """Raises BadRequest for a URL that cannot work. Nothing is connected yet."""
+    url = _parse(database)
+    backend, _, driver = url.drivername.partition("+")
+    backend = ALIASES.get(backend, backend)
+    if not driver and backend in DIALECTS:
+        driver = "psycopg" if backend == "postgresql" and _libpq_only(url) else next(iter(DIALECTS[backend].drivers))
+    dialect = supported(backend, driver)
+    url = url.set(drivername=f"{backend}+{driver}").difference_update_query(OTHER_CLIENTS)
+    try:
+        if dialect is POSTGRESQL:
+            return _postgresql_engine(url, driver)
+        if dialect is MARIADB:
+            return _mysql_engine(url, driver)
+        return create_async_engine(url, **dialect.engine_options(url))
+    except (ImportError, NoSuchModuleError):
+        raise BadRequest(f'its driver is missing: pip install "{dialect.drivers[driver]}"') from None
+    except (ArgumentError, ValueError) as error:
+        raise BadRequest(f"its URL has an invalid parameter: {error}") from None
+
+
+def _parse(database: object) -> URL:
+    if isinstance(database, Engine):
+        raise BadRequest("a synchronous Engine cannot be used: pass its URL with an async driver, or the result of create_async_engine()")
+    if not isinstance(database, str | URL):
+        raise BadRequest(f"expected a URL, an AsyncEngine or an async_sessionmaker, got {type(database).__name__}")
+    try:
+        url = _parse_text(database.strip()) if isinstance(database, str) else database
+    except (ArgumentError, ValueError):
+        raise BadRequest(
+            'its address cannot be read. It looks like "postgresql://user:password@host:5432/name", and in the password @ is written '
+            "%40, / is %2F"
+        ) from None
+    if url.host and url.host.lower().startswith("%2f"):  # the directory of a Unix socket
+        url = url._replace(host=None).update_query_dict({"host": unquote(url.host)})
+    if isinstance(password := url.query.get("password"), str):  # SQLAlchemy hides a password only in its usual place.
+        url = url.set(password=password).difference_update_query(["password"])
+    return url
+
+
+def _parse_text(text: str) -> URL:
+    """SQLAlchemy takes libpq's list of hosts only as parameters."""
+    listed = _HOST_LIST.fullmatch(text)
+    if listed is None:
+        return make_url(text)
+    found = [match for each in listed["hosts"].split(",") if (match := _HOST_AND_PORT.fullmatch(each))]
+    query = {"host": ",".join(unquote(each["host"]) for each in found), "port": ",".join(each["port"] or "5432" for each in found)}
+    return make_url(listed["start"] + (listed["rest"] or "")).update_query_dict(query)
+
+
+def _take(url: URL, *names: str) -> tuple[URL, dict[str, str]]:
+    """Removes these parameters from the URL, and returns their values. The last of repeated values counts, as in libpq."""
+    return url.difference_update_query(names), {name: url.normalized_query[name][-1] for name in names if name in url.query}
+
+
+def _is_true(value: str) -> bool:
+    return value.lower() in ("1", "true", "yes", "on")
+
+
+# PostgreSQL
+
+SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
+ASYNCPG_DSN = (
+    *("sslmode", "sslcert", "sslkey", "sslrootcert", "sslcrl", "sslpassword", "ssl_min_protocol_version", "ssl_max_protocol_version"),
+    *("passfile", "target_session_attrs", "application_name", "options"),
+)
+"""libpq parameters that asyncpg understands in a DSN, though not as the keyword arguments into which SQLAlchemy turns a URL."""
+ASYNCPG_NUMBERS = {"connect_timeout": float, "timeout": float, "command_timeout": float, "statement_cache_size": int}
+ASYNCPG_ARGUMENTS = ("host", "port", "user", "database", "ssl", "prepared_statement_cache_size", "direct_tls")
+"""Parameters that SQLAlchemy passes on correctly."""
+ASYNCPG_IF_KNOWN = ("service", "servicefile", "krbsrvname", "gsslib")
+"""Keyword arguments of recent versions of asyncpg."""
+LIBPQ_TUNING = (
+    *("keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
+    *("client_encoding", "fallback_application_name", "sslcompression", "sslsni"),
+)
+"""libpq parameters that asyncpg lacks and can do without."""
+LIBPQ_OPTIONAL = ("channel_binding", "gssencmode", "load_balance_hosts")
+"""libpq parameters that asyncpg satisfies only with the values `disable` and `prefer`."""
+LIBPQ_ONLY = ("hostaddr", "require_auth", "requirepeer", "sslcertmode", "sslcrldir", "sslnegotiation")
+
+WITHOUT_PREPARED_STATEMENTS: Mapping[str, Mapping[str, object]] = {
+    "asyncpg": {"statement_cache_size": 0, "prepared_statement_cache_size": 0, "prepared_statement_name_func": lambda: ""},
+    "psycopg": {"prepare_threshold": None},
+}
+"""Behind a pooler, the next transaction may run on another server connection, which lacks a named statement or has one of that name."""
+
+
+def _libpq_only(url: URL) -> list[str]:
+    """The parameters of the URL that only psycopg can honour."""
+    return [
+        name
+        for name, (*_, value) in url.normalized_query.items()
+        if name in LIBPQ_ONLY
+        or (name in LIBPQ_OPTIONAL and value not in ("disable", "prefer"))
+        or (name, value) == ("sslrootcert", "system")
+    ]
+
+
+def _postgresql_engine(url: URL, driver: str) -> AsyncEngine:
+    url, taken = _take(url, "pgbouncer", "dbname")
+    url = url.set(database=taken.get("dbname"))
+    if url.query.get("ssl") == "true":  # libpq's spelling for compatibility with JDBC
+        url = url.difference_update_query(["ssl"]).update_query_dict({"sslmode": "require"})
+    if url.query.get("sslmode", "prefer") not in SSL_MODES:
+        raise BadRequest(f"sslmode must be one of {', '.join(SSL_MODES)}, got {url.query['sslmode']!r}")
+    url, arguments = _asyncpg_arguments(url) if driver == "asyncpg" else (url, {})
+    engine = create_async_engine(url, connect_args=arguments, **POSTGRESQL.engine_options(url))
+    _adapt_to_pooler(engine, _is_true(taken["pgbouncer"]) if "pgbouncer" in taken else None)
+    return engine
+
+
+def _asyncpg_arguments(url: URL) -> tuple[URL, dict[str, Any]]:
+    if unsupported := _libpq_only(url):
+        name = unsupported[0]
+        raise BadRequest(f"asyncpg does not support {name}={url.query[name]}: start the URL with postgresql+psycopg://")
+    url, dsn = _take(url.difference_update_query([*LIBPQ_TUNING, *LIBPQ_OPTIONAL]), *ASYNCPG_DSN)
+    url, numbers = _take(url, *ASYNCPG_NUMBERS)
+    if unknown := sorted(url.query.keys() - {*ASYNCPG_ARGUMENTS, *ASYNCPG_IF_KNOWN}):
+        raise BadRequest(f"its URL has the unknown parameter {unknown[0]!r}; a server setting is written as options=-c%20name%3Dvalue")
+    arguments: dict[str, Any] = {name: ASYNCPG_NUMBERS[name](value) for name, value in numbers.items()}
+    if (timeout := arguments.pop("connect_timeout", 0)) > 0:
+        arguments["timeout"] = timeout
+    if dsn:
+        arguments["dsn"] = f"postgresql://?{urlencode(dsn)}"
+    return url, arguments
+
+
+def _adapt_to_pooler(engine: AsyncEngine, is_pooled: bool | None) -> None:
+    """Turns named prepared statements off behind a pooler. If `is_pooled` is None, the first connection finds that out."""
+    driver = "asyncpg" if engine.dialect.driver == "asyncpg" else "psycopg"
+
+    @event.listens_for(engine.sync_engine, "do_connect")
+    def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
+        nonlocal is_pooled
+        if is_pooled is None:
+            connection: Any = dialect.connect(*positional, **arguments)
+            try:
+                is_pooled = connection.run_async(lambda own: POSTGRESQL.is_pooled(driver, own))
+            finally:
+                connection.close()
+        if is_pooled:
+            arguments.update(WITHOUT_PREPARED_STATEMENTS[driver])
+
+
+# MySQL and MariaDB
+
+MYSQL_SSL_MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
+MYSQL_TLS = (
+    *("sslmode", "sslca", "sslcapath", "sslcert", "sslkey", "sslcipher", "sslcheckhostname"),
+    *("ssl", "usessl", "sslaccept", "sslverifycert", "sslverifyidentity"),
+)
+"""In lower case and without hyphens and underscores, because each client spells them differently."""
+CLIENT_SSL = 0x800
+"""The capability flag with which a server offers TLS."""
+NEEDS_TLS = (2061, 3159)
+"""Error numbers: caching_sha2_password needs a secure connection, and the server has require_secure_transport."""
+
+
+def _mysql_engine(url: URL, driver: str) -> AsyncEngine:
+    spelled = {name: plain for name in url.query if (plain := re.sub("[-_]", "", name).lower()) in MYSQL_TLS}
+    url, taken = _take(url, *spelled)
+    tls = {spelled[name]: value for name, value in taken.items()}
+    mode = _mysql_ssl_mode(tls)
+    engine = create_async_engine(url, **MARIADB.engine_options(url))
+    if mode in (None, "PREFERRED"):
+        _negotiate_tls(engine, _tls_context("REQUIRED", tls), is_preferred=mode is not None)
+    elif mode != "DISABLED":
+        _require_tls(engine, _tls_context(mode, tls))
+    return engine
+
+
+def _mysql_ssl_mode(tls: Mapping[str, str]) -> str | None:
+    """The ssl-mode that the parameters amount to, or None if there are none."""
+    if "sslmode" in tls:
+        mode = tls["sslmode"].upper().replace("-", "_")
+        if mode not in MYSQL_SSL_MODES:
+            raise BadRequest(f"ssl-mode must be one of {', '.join(MYSQL_SSL_MODES)}, got {tls['sslmode']!r}")
+        return mode
+    if not tls:
+        return None
+    if tls.get("ssl", tls.get("usessl", "")).lower() in ("0", "false", "no", "off"):
+        return "DISABLED"
+    if tls.get("sslaccept") == "accept_invalid_certs" or not _is_true(tls.get("sslverifycert", "true")):
+        return "REQUIRED"
+    if tls.keys() <= {"sslcert", "sslkey", "sslcipher"}:
+        return "REQUIRED"
+    return "VERIFY_IDENTITY" if _is_true(tls.get("sslcheckhostname", tls.get("sslverifyidentity", "true"))) else "VERIFY_CA"
+
+
+def _tls_context(mode: str | None, tls: Mapping[str, str]) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = mode == "VERIFY_IDENTITY"
+    try:
+        if mode == "REQUIRED":
+            context.verify_mode = ssl.CERT_NONE
+        elif "sslca" in tls or "sslcapath" in tls:
+            context.load_verify_locations(tls.get("sslca"), tls.get("sslcapath"))
+        else:
+            context.load_default_certs()
+        if "sslcert" in tls:
+            context.load_cert_chain(tls["sslcert"], tls.get("sslkey"))
+        if "sslcipher" in tls:
+            context.set_ciphers(tls["sslcipher"])
+    except OSError as error:
+        files = ", ".join(tls[name] for name in ("sslca", "sslcapath", "sslcert", "sslkey", "sslcipher") if name in tls)
+        raise BadRequest(f"the TLS parameters of its URL cannot be loaded ({files}): {error.strerror or error}") from None
+    return context
+
+
+def _require_tls(engine: AsyncEngine, context: ssl.SSLContext) -> None:
+    @event.listens_for(engine.sync_engine, "do_connect")
+    def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
+        connection: Any = dialect.connect(*positional, **{**arguments, "ssl": context})
+        # aiomysql carries on in plain text if the server offers no TLS.
+        if dialect.driver == "aiomysql" and not connection.driver_connection.server_capabilities & CLIENT_SSL:
+            connection.close()
+            raise ConnectionError("the URL requires TLS, which the server does not offer")
+        return connection
+
+
+def _negotiate_tls(engine: AsyncEngine, context: ssl.SSLContext, *, is_preferred: bool) -> None:
+    """Tries TLS first if it is preferred, and otherwise only when the server requires it. The drivers cannot negotiate this."""
+
+    @event.listens_for(engine.sync_engine, "do_connect")
+    def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
+        encrypted = {**arguments, "ssl": context}
+        try:
+            return dialect.connect(*positional, **(encrypted if is_preferred else arguments))
+        except Exception as error:
+            if not is_preferred and (not error.args or error.args[0] not in NEEDS_TLS):
+                raise
+        return dialect.connect(*positional, **(arguments if is_preferred else encrypted))

@@ -1,0 +1,56 @@
+"""The rights that operations on topics need. The name of a topic is a key of the group `_topics`: to send is to write it, to consume is to
+read it. What is not recognised needs all rights to the group."""
+
+from collections.abc import Iterable, Iterator
+
+from msgpack import unpackb
+
+from quorate.cluster.wire.needs import Need, Verb
+from quorate.transactions.coordinator.machine import MALFORMED
+from quorate.transactions.coordinator.service import TAKES_PART
+from quorate.transactions.resources import TOPICS
+from quorate.transactions.topics.records import Operation, Query
+
+READS_ALL, WRITES_ALL = Need(Verb.READ, TOPICS), Need(Verb.WRITE, TOPICS)
+
+
+def of_topic(verb: Verb, topic: object) -> Need:
+    return Need.of_key(verb, TOPICS, str(topic).encode())
+
+
+def of_command(command: bytes) -> Iterable[Need]:
+    try:
+        return dict.fromkeys(need for operation in unpackb(command) for need in _of_operation(operation)) or TAKES_PART
+    except MALFORMED:
+        return READS_ALL, WRITES_ALL
+
+
+def of_query(query: bytes) -> Iterable[Need]:
+    try:
+        asked = unpackb(query)
+    except MALFORMED:
+        asked = None
+    match asked:
+        case [Query.DEAD | Query.FIND, str(topic), *_]:
+            return (of_topic(Verb.READ, topic),)
+        case [Query.OUTCOME, _]:
+            return TAKES_PART
+    return (READS_ALL,)
+
+
+def _of_operation(operation: object) -> Iterator[Need]:
+    match operation:
+        case [Operation.SEND | Operation.HOLD | Operation.PUBLISH as number, *_, list(rows)]:
+            for topic, *_ in rows:
+                yield of_topic(Verb.WRITE, topic)
+            if number != Operation.SEND:
+                yield from TAKES_PART
+        case [Operation.DECIDE, *_]:
+            yield from TAKES_PART
+        case [Operation.JOIN | Operation.DONE | Operation.FAIL, topic, *_]:
+            yield of_topic(Verb.READ, topic)
+        case [Operation.REPLAY | Operation.REVIVE | Operation.DROP | Operation.FORGET | Operation.KEEP, topic, *_]:
+            yield of_topic(Verb.READ, topic)
+            yield of_topic(Verb.WRITE, topic)
+        case _:
+            raise ValueError("no operation")

@@ -1,0 +1,217 @@
+"""Topics at a node: what clients write, and the work of the leader.
+
+A process that consumes, or that has databases whose transactions send messages, keeps a subscription to the leader. Over it come messages,
+and questions about transactions that nobody has decided.
+"""
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, ClassVar
+
+from msgpack import packb, unpackb
+
+from quorate.cluster.http.samples import Sample
+from quorate.cluster.node.services import HostingNode, Service
+from quorate.cluster.wire.needs import ANY_USER, Need, Verb
+from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.errors import BadRequest, QuorateError, Unavailable
+from quorate.protocols.shared import sessions
+from quorate.transactions.coordinator.machine import stamped
+from quorate.transactions.coordinator.service import TAKES_PART
+from quorate.transactions.records import GROUP as COORDINATOR
+from quorate.transactions.records import Answer, State
+from quorate.transactions.records import Query as TransactionsQuery
+from quorate.transactions.resources import TOPICS
+from quorate.transactions.topics.broker import needs
+from quorate.transactions.topics.broker.delivery import Consumer, Delivery, Process
+from quorate.transactions.topics.broker.machine import Rules, TopicsMachine
+from quorate.transactions.topics.broker.metrics import samples
+from quorate.transactions.topics.records import Held, Message, Operation, gid_of
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+    from quorate.cluster.replica.replica import Replica
+
+GROUP = TOPICS
+CALL_S = 5.0
+WINDOW_MAX = 10_000
+"""Messages that a consumer may have and not have answered."""
+
+
+class TopicsService(Service):
+    """Hosted by every node, in a group of its own."""
+
+    name = "topics"
+    groups: ClassVar[tuple[str, ...]] = (GROUP,)
+    rules: ClassVar[Rules] = Rules()
+    """Of the machines that are made. Only tests of what a rule is for set others."""
+
+    @classmethod
+    def machine(cls) -> TopicsMachine:
+        return TopicsMachine(cls.rules)
+
+    def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
+        super().__init__(node, settings)
+        self._delivery: Delivery | None = None
+        """While this node leads."""
+        self._subscriptions: dict[tuple[ServerConnection, int], tuple[Process, Consumer | None]] = {}
+
+    def methods(self) -> Mapping[str, Method]:
+        return {
+            "topics_write": Method(self._write, (bytes,), needs.of_command),
+            "topics_consume": Method(
+                self._consume, (int, str, int, str, str, int, int, bytes), lambda *params: (needs.of_topic(Verb.READ, params[3]),)
+            ),
+            "topics_answer": Method(self._answer, (int, str, list), TAKES_PART),
+            "topics_leave": Method(self._leave, (int,), ANY_USER),
+            "topics_alive": Method(self._alive, (str,), TAKES_PART),
+            "topics_databases": Method(self._databases, (), (needs.READS_ALL,)),
+        }
+
+    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
+        return needs.of_query(query)
+
+    def samples(self) -> Iterable[Sample]:
+        for replica in self.node.replicas:
+            if replica.group == GROUP and isinstance(replica.machine, TopicsMachine):
+                yield from samples(replica.machine, self.node.unix_ms())
+
+    # What clients call
+
+    def _write(self, connection: ServerConnection, id: int, command: bytes) -> None:
+        """Replicate operations; their answers come behind the status byte of a command outside any session."""
+        self.node.replica(GROUP).propose_for(connection, id, sessions.plain(stamped(self.node.unix_ms(), command)))
+
+    def _consume(
+        self,
+        connection: ServerConnection,
+        id: int,
+        number: int,
+        worker: str,
+        consumer_number: int,
+        topic: str,
+        group: str,
+        window: int,
+        generation: int,
+        had: bytes,
+    ) -> None:
+        """Messages come as notifications."""
+        delivery = self._leading()
+        if topic not in delivery.machine.topics or group not in delivery.machine.topics[topic].groups:
+            raise BadRequest(f"topic {topic!r:.110} has no group {group!r:.110}; join it first")
+
+        def send(generation: int, messages: list[tuple[Message, int]]) -> None:
+            connection.notify("topics_consume", [number, packb((generation, messages))])
+
+        process = delivery.on_process(worker, self.node.clock.now_ms())
+        consumer = Consumer(worker, topic, group, consumer_number, max(1, min(window, WINDOW_MAX)), send, lambda: connection.takes_more)
+        self._keep(connection, number, process, consumer)
+        connection.reply(id, None)
+        delivery.on_consumer(process, consumer, unpackb(had), generation)
+
+    def _answer(self, connection: ServerConnection, id: int, number: int, worker: str, databases: list[str]) -> None:
+        """A process offers to tell what became of transactions in its databases: questions come as notifications."""
+
+        def ask(held: Held) -> None:
+            connection.notify("topics_answer", [number, held.id, held.decider])
+
+        process = self._leading().on_process(worker, self.node.clock.now_ms(), frozenset(map(str, databases)), ask)
+        self._keep(connection, number, process, None)
+        connection.reply(id, None)
+
+    def _keep(self, connection: ServerConnection, number: int, process: Process, consumer: Consumer | None) -> None:
+        self._subscriptions[connection, number] = process, consumer
+        if process.connection is connection:
+            return  # a program that begins a loop again and again leaves nothing behind
+        process.connection = connection
+
+        def on_lost() -> None:
+            for lost in [each for each in self._subscriptions if each[0] is connection]:
+                del self._subscriptions[lost]
+            if process.connection is connection and self._delivery is not None:
+                self._delivery.on_lost(process, self.node.clock.now_ms())
+
+        connection.at_end.append(on_lost)
+
+    def _leave(self, connection: ServerConnection, id: int, number: int) -> None:
+        process, consumer = self._subscriptions.pop((connection, number), (None, None))
+        if process is not None and consumer is not None and self._delivery is not None:
+            self._delivery.on_left(process, consumer)
+        connection.reply(id, None)
+
+    def _alive(self, connection: ServerConnection, id: int, worker: str) -> None:
+        connection.reply(id, self._leading().on_heard(worker, self.node.clock.now_ms()))
+
+    def _databases(self, connection: ServerConnection, id: int) -> None:
+        """For people: about which somebody can be asked."""
+        connected = [process for process in self._leading().processes.values() if process.lost_ms is None]
+        connection.reply(id, sorted({identity for process in connected for identity in process.databases}))
+
+    def _leading(self) -> Delivery:
+        if self._delivery is None:
+            replica = self.node.replica(GROUP)
+            if replica.is_leader:
+                raise Unavailable(f"{self.node.name} leads the topics since just now; ask again")
+            raise replica.not_leader()
+        return self._delivery
+
+    # What the leader does
+
+    async def lead(self, replica: "Replica") -> None:
+        machine = replica.machine
+        if replica.group != GROUP or not isinstance(machine, TopicsMachine):
+            return
+        work = asyncio.Event()
+        delivery = self._delivery = machine.listener = Delivery(machine, self.node.clock.now_ms(), work.set)
+        deciding: asyncio.Task[None] | None = None
+        try:
+            while True:
+                work.clear()
+                due = delivery.look(self.node.clock.now_ms(), self.node.unix_ms())
+                operations: list[object] = [
+                    (Operation.FAIL, each.topic, each.group, each.generation, [(each.sequence, each.failure_count, -1, each.error)])
+                    for each in due.charged
+                ]
+                await self._propose(replica, operations)
+                if due.undecided and (deciding is None or deciding.done()):  # beside: while the coordinator has no leader, messages go on
+                    deciding = asyncio.create_task(self._decide(replica, due.undecided))
+                wait_ms = delivery.wait_ms()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None if wait_ms is None else wait_ms / 1000):
+                        await work.wait()
+        finally:
+            machine.listener = self._delivery = None
+            self._subscriptions.clear()
+            if deciding is not None:
+                deciding.cancel()
+                await asyncio.wait([deciding])
+
+    async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
+        assert isinstance(replica.machine, TopicsMachine), replica.machine
+        # The operations repeat each topic's retention, so they would undo a change of it that is proposed and not yet applied.
+        async for _ in replica.changes():
+            if not replica.applier.waiting:
+                break
+        if replica.serving:
+            await self._propose(replica, replica.machine.trimming(keep_bytes))
+
+    async def _propose(self, replica: "Replica", operations: list[object]) -> None:
+        if operations:
+            with suppress(QuorateError):  # they are due again at the next look, here or at the next leader
+                await replica.propose(stamped(self.node.unix_ms(), packb(operations)), timeout=CALL_S)
+
+    async def _decide(self, replica: "Replica", undecided: list[Held]) -> None:
+        await self._propose(replica, await self._decisions(undecided))
+
+    async def _decisions(self, undecided: list[Held]) -> list[object]:
+        """What the coordinator's log says of them. What it has never heard of, its leader rolls back: see groups.roll_back_unknown."""
+        found: list[object] = []
+        with suppress(QuorateError):  # they are asked about again
+            for held in undecided:
+                query = packb((TransactionsQuery.OUTCOME, gid_of(held.id)))
+                match unpackb(await self.node.replica(COORDINATOR).query(query, timeout=CALL_S)):
+                    case [Answer.OK | Answer.CLOSED, State.COMMITTED | State.ROLLED_BACK as state, _]:
+                        found.append((Operation.DECIDE, held.id, state == State.COMMITTED))
+        return found
