@@ -10,7 +10,7 @@ from quorate.cluster.node.services import Fact, HostingNode, Service
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.needs import ANY_USER, Need
 from quorate.cluster.wire.rpc import Method
-from quorate.primitives.coordination.lock_methods import LockMethods
+from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
 from quorate.primitives.ratelimit.owner import METHOD, OwnedLimits
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import DESCRIBE, SUBSCRIBE
 from quorate.primitives.backends.keys.backend import KeyPlace
-from quorate.primitives.backends.keys.turns import TurnTracker
+from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.protocols.core import Entry, Kind
 
 

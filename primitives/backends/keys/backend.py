@@ -31,9 +31,9 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.forks import call_in_forked_child
 from quorate.primitives.backends.interface import DELETED, DESCRIBE, Contender, Hold, Place, QueueState, Wanted, prefix_of
+from quorate.primitives.backends.keys.handover.leader import state_of
 from quorate.primitives.backends.keys.sessions import Joined, Session, Sessions
 from quorate.primitives.backends.keys.store import Store
-from quorate.primitives.backends.keys.turns import state_of
 from quorate.primitives.backends.waiter import LONG_WAIT_MS, Waiter, contender_of
 from quorate.primitives.errors import LockLost
 

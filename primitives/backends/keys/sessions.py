@@ -10,8 +10,8 @@ from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.kv.commands import Comparison, LimitReached, Operation, TxnResult
 from quorate.cluster.kv.limits import LEASE_KEYS_MAX
 from quorate.errors import Forbidden, QuorateError, TooLarge, Uncertain
+from quorate.primitives.backends.keys.handover.subscription import TurnSubscription
 from quorate.primitives.backends.keys.store import Store, StoreLease
-from quorate.primitives.backends.keys.turn_subscription import TurnSubscription
 from quorate.primitives.backends.session_pool import SessionPool
 
 WRITE_AGAIN_MS = 200

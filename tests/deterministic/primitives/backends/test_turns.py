@@ -8,9 +8,9 @@ import pytest
 
 from quorate import Busy, Lock, LockLost, Semaphore
 from quorate.primitives.backends.keys.backend import in_order, place_of, prefix_of
-from quorate.primitives.backends.keys.turns import TurnTracker
-from quorate.primitives.coordination import lock_methods
-from quorate.primitives.coordination.lock_methods import LockMethods
+from quorate.primitives.backends.keys.handover import rpc_methods
+from quorate.primitives.backends.keys.handover.leader import TurnTracker
+from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
 from quorate.testkit.engine_simulator.world.network import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
@@ -111,7 +111,7 @@ def test_a_waiter_leaves_a_leader_that_is_cut_off_before_its_next_renewal(admiss
 @pytest.mark.parametrize("has_rule", [True, False])
 def test_the_next_one_sees_a_write_that_the_holder_began_and_did_not_wait_for(has_rule, monkeypatch):
     if not has_rule:
-        monkeypatch.setattr(lock_methods, "would_overtake", lambda connection: False)
+        monkeypatch.setattr(rpc_methods, "would_overtake", lambda connection: False)
     with queue_of_three() as (cluster, holder, second, _):
 
         async def write_and_release():

@@ -12,7 +12,7 @@ from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import ANNOUNCE, DESCRIBE, SUBSCRIBE, UNSUBSCRIBE
-from quorate.primitives.backends.keys.turns import TurnTracker
+from quorate.primitives.backends.keys.handover.leader import TurnTracker
 
 SUBSCRIPTIONS_MAX = 1_000
 """The limit for one connection. A client needs one subscription for each group and TTL; beyond the limit its waiters use watches."""
