@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from quorate.transactions.outbox.publisher import Publisher as Publisher
     from quorate.transactions.outbox.rabbitmq import RabbitMQ as RabbitMQ
     from quorate.transactions.outbox.redis_streams import RedisStreams as RedisStreams
-    from quorate.transactions.topics.client import Message as Message
+    from quorate.transactions.topics.client.topics import Message as Message
 
 _PLACES = {
     "quorate.errors": ("Refused",),
@@ -68,7 +68,7 @@ _PLACES = {
     "quorate.transactions.outbox.publisher": ("Publisher",),
     "quorate.transactions.outbox.rabbitmq": ("RabbitMQ",),
     "quorate.transactions.outbox.redis_streams": ("RedisStreams",),
-    "quorate.transactions.topics.client": ("Message",),
+    "quorate.transactions.topics.client.topics": ("Message",),
     "quorate.transactions.client.transaction": ("Transaction",),
 }
 _PLACE = {name: place for place, names in _PLACES.items() for name in names}

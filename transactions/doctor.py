@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.client.administration import Administration, Known
+from quorate.transactions.administration import Administration, Known
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import Answer
 from quorate.transactions.resources import BranchId

@@ -68,7 +68,7 @@ def doctor(
     - `quorate transactions doctor --database bank=file:/run/secrets/bank --finish-orphans`
     """
     from quorate.cli.transactions.listing import printable
-    from quorate.transactions.client.administration import Administration
+    from quorate.transactions.administration import Administration
     from quorate.transactions.doctor import examine
 
     addresses = _addresses(context, databases)

@@ -13,7 +13,7 @@ from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOpti
 from quorate.inputs.values import duration
 
 if TYPE_CHECKING:
-    from quorate.transactions.topics.administration import Survey, TopicsAdministration
+    from quorate.transactions.topics.client.administration import Survey, TopicsAdministration
     from quorate.transactions.topics.records import Failed
 
 PERIOD_YEARS_MAX = 3_000
@@ -239,7 +239,7 @@ def _with_topics(
 ) -> T:
     from secrets import token_hex
 
-    from quorate.transactions.topics.administration import TopicsAdministration
+    from quorate.transactions.topics.client.administration import TopicsAdministration
 
     return with_client(context, endpoints, data, timeout, lambda client: work(TopicsAdministration(client, "", token_hex)))
 
@@ -304,7 +304,7 @@ def _as_json(found: "Survey") -> dict[str, output.Json]:
 
 def _body_repr(letter: "Failed") -> str:
     """The decoded body, or the stored bytes if they cannot be decoded."""
-    from quorate.transactions.topics.client import UndecodableBody, decode_body
+    from quorate.transactions.topics.client.topics import UndecodableBody, decode_body
 
     try:
         return repr(decode_body(letter.message.body))

@@ -13,7 +13,7 @@ from quorate.cli.transactions.databases import doctor, explain, outbox, work
 from quorate.cli.transactions.messages import messages_app
 
 if TYPE_CHECKING:
-    from quorate.transactions.client.administration import Administration, Known
+    from quorate.transactions.administration import Administration, Known
     from quorate.transactions.coordinator.unfinished import Survey
 
 T = TypeVar("T")
@@ -254,7 +254,7 @@ transactions_app.add_typer(messages_app, name="messages")
 def _with_log(
     context: typer.Context, endpoints: str | None, data: str | None, timeout: float, work: "Callable[[Administration], Awaitable[T]]"
 ) -> T:
-    from quorate.transactions.client.administration import Administration
+    from quorate.transactions.administration import Administration
 
     return with_client(context, endpoints, data, timeout, lambda client: work(Administration(client)))
 

@@ -42,7 +42,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.testkit.databases import servers
 from quorate.transactions import Coordinator, Database, Outcome, RolledBack
-from quorate.transactions.client.log import CoordinatorLog
+from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP, Branch, BranchState, Mode
 from quorate.transactions.sql.dialect import CONNECTIONS_MAX
 

@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 from quorate.errors import BadRequest
 from quorate.logs import program_logger
-from quorate.transactions.client.log import CoordinatorLog, Taken, settled
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.participation import Participation, current, described
 from quorate.transactions.coordinator.outcomes import is_gid
 from quorate.transactions.errors import NotJoined, RolledBack
+from quorate.transactions.log import CoordinatorLog, Taken, settled
 from quorate.transactions.records import Branch
 
 HEADER = "Quorate-Transaction"

@@ -11,14 +11,14 @@ from contextlib import asynccontextmanager
 from contextvars import ContextVar
 
 from quorate.errors import BadRequest, Refused
-from quorate.transactions.client.log import CoordinatorLog, Taken
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.responses import PendingResponse
 from quorate.transactions.coordinator.row_locks import row_named
 from quorate.transactions.errors import Closed, NoTransaction, RolledBack
+from quorate.transactions.log import CoordinatorLog, Taken
 from quorate.transactions.records import Branch, Mode, State, pack
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
-from quorate.transactions.topics.branch import MessagesWork
+from quorate.transactions.topics.client.branch import MessagesWork
 
 PAUSE_S = 0.005
 """Before asking again, also where the coordinator answers at once."""

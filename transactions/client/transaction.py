@@ -15,7 +15,6 @@ from typing import TypeVar
 
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.logs import program_logger
-from quorate.transactions.client.log import CoordinatorLog, Taken, settled
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.participation import Part, Participation, cannot_follow, current, described, together
 from quorate.transactions.client.responses import (
@@ -27,9 +26,10 @@ from quorate.transactions.client.responses import (
 )
 from quorate.transactions.client.verdicts import Verdict, verdict_of, wait_for_verdict
 from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, RollingBack
+from quorate.transactions.log import CoordinatorLog, Taken, settled
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, DecidingResource
-from quorate.transactions.topics.branch import MessagesWork
+from quorate.transactions.topics.client.branch import MessagesWork
 
 E = TypeVar("E", bound=BaseException)
 

@@ -8,9 +8,9 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from quorate.transactions.client.log import CoordinatorLog
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Outcome
+from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode
 
 POLL_S, POLL_S_MAX = 0.01, 0.25

@@ -10,7 +10,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.security.tls.credentials import files_of
 from quorate.errors import Unavailable
-from quorate.transactions.client.administration import Administration
+from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.callbacks import Callbacks
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from quorate.cluster.http.application import error_response
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import decode_text
 from quorate.inputs.values import duration
-from quorate.transactions.client.administration import Known
+from quorate.transactions.administration import Known
 from quorate.transactions.coordinator.callbacks import ACTION, LEADER, Steps, Votes
 from quorate.transactions.coordinator.outcomes import is_gid
 from quorate.transactions.coordinator.unfinished import SHOWN_MAX, Survey, survey

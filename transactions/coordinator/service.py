@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from typer import Typer
 
     from quorate.cluster.replica.replica import Replica
-    from quorate.transactions.client.administration import Administration
+    from quorate.transactions.administration import Administration
     from quorate.transactions.coordinator.connections import Connections
 
 TAKES_PART, LOOKS = (Need(Verb.WRITE, GROUP),), (Need(Verb.READ, GROUP),)

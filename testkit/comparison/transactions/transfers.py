@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from quorate.transactions.actions.database_actions import PreparedAction, Reservation
 from quorate.transactions.client.coordinator import Coordinator
 from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.topics.client import Message
+from quorate.transactions.topics.client.topics import Message
 
 ADD = text("UPDATE account SET balance = balance + :cents WHERE id = :account")
 HOLD = text("UPDATE account SET balance = balance - :cents, held = held + :cents WHERE id = :account")

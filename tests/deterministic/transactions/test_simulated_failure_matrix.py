@@ -19,11 +19,11 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.client.log import CoordinatorLog
 from quorate.transactions.client.participation import Part, Participation
 from quorate.transactions.coordinator.driver import Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine, Rules
 from quorate.transactions.coordinator.service import GROUP
+from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.resources import BranchId, Finished
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from quorate import connect
-from quorate.transactions.client.administration import Administration
+from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.row_locks import row_key
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import Branch, Mode

@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate import connect
 from quorate.transactions import Coordinator
-from quorate.transactions.client.administration import Administration
+from quorate.transactions.administration import Administration
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import Branch, Mode
 from quorate.transactions.resources import BranchId

@@ -11,7 +11,7 @@ import pytest
 from quorate import connect
 from quorate.errors import Unavailable
 from quorate.transactions import Outcome
-from quorate.transactions.client.administration import Administration
+from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.service import GROUP
 from tests.support.databases import postgresql
 from tests.support.transactions.live_bank import FIRST, LASTS_S, SECOND, Bank, bank

@@ -16,7 +16,7 @@ from quorate.testkit.chaos.observe import NodeConnection
 from quorate.testkit.chaos.workloads.transactions.accounts import ACCOUNT_COUNT, OPENING_BALANCE, Books
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess
-from quorate.transactions.client.administration import Administration
+from quorate.transactions.administration import Administration
 from quorate.transactions.records import GROUP, Query
 
 LOOK_S = 0.2

@@ -9,8 +9,8 @@ from msgpack import packb
 
 from quorate import connect
 from quorate.transactions import Coordinator
-from quorate.transactions.topics.administration import TopicsAdministration
 from quorate.transactions.topics.broker.topic import FAILURES_MAX
+from quorate.transactions.topics.client.administration import TopicsAdministration
 from quorate.transactions.topics.records import Operation
 from tests.full.transactions.live_cluster import World
 from tests.support.cli.command import Command

@@ -11,11 +11,11 @@ from quorate import connect
 from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError, Unavailable
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.client.administration import Administration
+from quorate.transactions.administration import Administration
 from quorate.transactions.resources import TOPICS, BranchId, Finished
-from quorate.transactions.topics.administration import TopicsAdministration
-from quorate.transactions.topics.branch import TopicsResource
 from quorate.transactions.topics.broker.service import GROUP
+from quorate.transactions.topics.client.administration import TopicsAdministration
+from quorate.transactions.topics.client.branch import TopicsResource
 from tests.support.cluster.processes import running_cluster
 from tests.support.transactions.topics.shop import Shop
 from tests.support.waiting import PATIENCE_S, until

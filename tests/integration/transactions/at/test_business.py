@@ -8,7 +8,7 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
 from quorate.errors import QuorateError
-from quorate.transactions.client.administration import Administration
+from quorate.transactions.administration import Administration
 from tests.support.transactions.at.shop import Shop, Stop
 from tests.support.waiting import PATIENCE_S, until
 

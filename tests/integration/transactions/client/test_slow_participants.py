@@ -15,7 +15,7 @@ from quorate.transactions.coordinator import callbacks
 from quorate.transactions.coordinator.callbacks import CALLS_MAX, Callbacks, Kind
 from quorate.transactions.records import Branch, Mode, pack
 from quorate.transactions.resources import DecidingResource
-from quorate.transactions.topics.answering import Answering
+from quorate.transactions.topics.client.answering import Answering
 from tests.support.transactions.memory_database import MemoryDatabase
 from tests.support.transactions.memory_database import Server as MemoryServer
 from tests.support.waiting import PATIENCE_S, until

@@ -13,7 +13,7 @@ from sqlalchemy.exc import OperationalError
 from quorate.cli.transactions import messages as commands
 from quorate.errors import BadRequest, Unavailable
 from quorate.transactions import Coordinator, Outcome, RolledBack
-from quorate.transactions.topics.administration import TopicsAdministration
+from quorate.transactions.topics.client.administration import TopicsAdministration
 from quorate.transactions.topics.records import Operation
 from tests.support.transactions.topics.shop import Shop
 from tests.support.waiting import PATIENCE_S

@@ -7,7 +7,7 @@ from msgpack import packb, unpackb
 
 from quorate.errors import BadRequest
 from quorate.transactions.records import Answer, State
-from quorate.transactions.topics.client import CALL_S, Topics
+from quorate.transactions.topics.client.topics import CALL_S, Topics
 from quorate.transactions.topics.records import Failed, Message, Operation, Query
 
 LISTED_MAX = 1_000

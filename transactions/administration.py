@@ -6,10 +6,10 @@ from typing import NamedTuple
 from msgpack import packb, unpackb
 
 from quorate.errors import BadRequest, Refused
-from quorate.transactions.client.log import CALL_S, OUTCOMES, CoordinatorLog
 from quorate.transactions.coordinator.row_locks import row_named
 from quorate.transactions.coordinator.unfinished import Survey
 from quorate.transactions.errors import Outcome
+from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
 from quorate.transactions.records import Answer, Command, Query, State
 
 LOCKS_SHOWN_MAX = 1_000

@@ -12,7 +12,7 @@ from quorate.errors import QuorateError
 from quorate.logs import program_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, DecidingResource
-from quorate.transactions.topics.client import ALIVE_S, PAUSE_S, Topics
+from quorate.transactions.topics.client.topics import ALIVE_S, PAUSE_S, Topics
 from quorate.transactions.topics.records import Operation, gid_of
 
 AWAY_S = 10.0

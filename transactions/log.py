@@ -16,9 +16,9 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.values import INTEGER_MAX
 from quorate.protocols.shared.sessions import Status
 from quorate.timing import TIMEOUT_S_MAX
-from quorate.transactions.client.gathering import Gathering
 from quorate.transactions.coordinator.outcomes import GID_LENGTH, is_gid
 from quorate.transactions.errors import Closed, Outcome
+from quorate.transactions.gathering import Gathering
 from quorate.transactions.records import GROUP, Answer, Branch, BranchState, Command, Query, State, Transaction, pack
 
 REPORT_S = 0.1

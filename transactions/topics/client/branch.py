@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from quorate.errors import Refused, Unavailable, Uncertain
 from quorate.transactions.records import Answer, State
 from quorate.transactions.resources import TOPICS, BranchId, Finished, ResourceManager, Work
-from quorate.transactions.topics.client import Topics
+from quorate.transactions.topics.client.topics import Topics
 from quorate.transactions.topics.records import Operation
 
 FINISHED = {State.COMMITTED: Finished.COMMITTED, State.ROLLED_BACK: Finished.ROLLED_BACK}
