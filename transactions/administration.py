@@ -6,11 +6,11 @@ from typing import NamedTuple
 from msgpack import packb, unpackb
 
 from quorate.errors import BadRequest, Refused
-from quorate.transactions.coordinator.row_locks import row_named
-from quorate.transactions.coordinator.unfinished import Survey
+from quorate.transactions.commands import Answer, Command, Query
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
-from quorate.transactions.records import Answer, Command, Query, State
+from quorate.transactions.records import State, row_named
+from quorate.transactions.survey import Survey
 
 LOCKS_SHOWN_MAX = 1_000
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from operator import itemgetter
 from secrets import token_hex
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgpack import unpackb
 
@@ -16,10 +16,10 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.values import INTEGER_MAX
 from quorate.protocols.shared.sessions import Status
 from quorate.timing import TIMEOUT_S_MAX
-from quorate.transactions.coordinator.outcomes import GID_LENGTH, is_gid
+from quorate.transactions.commands import Answer, Command, Query, Taken
 from quorate.transactions.errors import Closed, Outcome
 from quorate.transactions.gathering import Gathering
-from quorate.transactions.records import GROUP, Answer, Branch, BranchState, Command, Query, State, Transaction, pack
+from quorate.transactions.records import GID_LENGTH, GROUP, Branch, BranchState, State, Transaction, is_gid, pack
 
 REPORT_S = 0.1
 """How long what was finished waits for more, to share one entry of the log: well below driver.GRACE_MS, after which others do it too."""
@@ -28,16 +28,6 @@ REPORTS_MAX = 500
 CALL_S = 5.0
 
 OUTCOMES = {State.ACTIVE: Outcome.UNDECIDED, State.COMMITTED: Outcome.COMMITTED, State.ROLLED_BACK: Outcome.ROLLED_BACK}
-
-
-class Taken(NamedTuple):
-    """A row that another transaction has changed, or is undoing."""
-
-    gid: str
-    state: State
-    since_ms: int
-    """When it began, or was decided."""
-    key: bytes
 
 
 class CoordinatorLog:
@@ -62,7 +52,7 @@ class CoordinatorLog:
         self._ahead_ms = now_ms - int(loop.time() * 1000)
 
     def new_gid(self) -> str:
-        """See outcomes.py for what it says."""
+        """Returns a new transaction id, which begins with the current time."""
         return f"{self.now_ms():012x}{self._make_id(10)}"
 
     def now_ms(self) -> int:

@@ -1,4 +1,4 @@
-"""What the coordinator's log holds of a transaction and its branches, and the commands that change it.
+"""What the coordinator's log holds: transactions, their branches, and the keys of the rows that they lock.
 
 A transaction is ACTIVE until one entry decides it, once and for all; it ends when every branch has carried that out. Records are never
 changed but replaced, so a frozen view of them stays as it was.
@@ -6,12 +6,22 @@ changed but replaced, so a frozen view of them stays as it was.
 
 from collections.abc import Callable, Sequence
 from enum import IntEnum
+from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from msgpack import Packer
+from msgpack import Packer, packb, unpackb
 
 GROUP = "_transactions"
 """The group that holds the coordinator's log."""
+
+GID_LENGTH = 32
+"""Hexadecimal digits: 12 of the time at which it began, unix time in milliseconds, and 20 of chance."""
+KEY_LENGTH_MAX = 64
+"""The longest key of a locked row, in bytes. A longer primary key is replaced by its digest."""
+KEYS_MAX = 10_000
+"""The most rows that one branch may lock, because one log entry holds all their keys."""
+DIGEST = b"\xc1"
+"""The first byte of a row key that is a digest. No msgpack value begins with it."""
 
 pack: Callable[[object], bytes] = Packer(autoreset=True).pack
 """Of commands and their results. One Packer for all: `packb` makes a new one, with its buffer, each time."""
@@ -158,57 +168,35 @@ class Transaction(NamedTuple):
         return cls(gid, worker, began_ms, deadline_ms, phases, made, State(state), decided_ms, reason)
 
 
-class Command(IntEnum):
-    """The first field of a command. A number is never reused."""
-
-    IDENTIFY = 1
-    """[id]: name this coordinator, for all time. The first one counts."""
-    BEGIN = 2
-    """[gid, worker, timeout_ms, phases, branches]: also registers the branches that are known by then."""
-    REGISTER = 3
-    """[gid, branches]"""
-    DECIDE = 4
-    """[gid, commit, branches that voted yes, branches that refused, reason]"""
-    FINISH = 5
-    """[[gid, branch, state, note], ...]: what became of branches, of any number of transactions."""
-    EXPIRE = 6
-    """[[gid, worker], ...]: roll back what is past its deadline or unknown, or whose caller (if given) is gone."""
-    RESOLVE = 7
-    """[gid, branch, note]: an operator says what became of a branch; nobody works on it any more."""
-    COMMIT = 8
-    """[gid, worker, branches]: begin and commit in one entry. Only for branches in the cluster's own groups, all prepared: what is left of
-    them asks for its decision by itself."""
-    LOCK = 9
-    """[gid, worker, timeout_ms, phases, branch, keys]: register a branch with the rows that it has changed, if no other transaction has one
-    of them: [OK, its place among the branches]. Begins the transaction if timeout_ms is not 0, also where a row is taken."""
+def began_ms(gid: str) -> int:
+    """When the transaction began, by what its caller knew of the coordinator's clock."""
+    return int(gid[:12], 16)
 
 
-class Answer(IntEnum):
-    """The first field of a result."""
-
-    OK = 0
-    CLOSED = 1
-    """[outcome, reason]: the transaction was decided before; nothing was registered."""
-    UNKNOWN = 2
-    """[]: no such transaction; where a decision was asked for, it counts as rolled back."""
-    FORGOTTEN = 3
-    """[]: it is older than what is remembered."""
-    REFUSED = 4
-    """[message]"""
-    TAKEN = 5
-    """[gid, state, since_ms, key]: another transaction has this row, and what became of it so far."""
+def is_gid(value: object) -> bool:
+    return type(value) is str and len(value) == GID_LENGTH and not value.strip("0123456789abcdef")
 
 
-class Query(IntEnum):
-    """The first field of a query."""
+def capability(branch: Branch) -> str:
+    """What a process must have declared to finish the branch."""
+    match branch.mode:
+        case Mode.XA | Mode.AT:
+            return f"database:{branch.resource}"
+        case Mode.ACTION:
+            return f"action:{branch.action}"
+        case _:
+            return f"service:{branch.resource}"
 
-    OUTCOME = 1
-    """[gid]: [OK, state, reason], or as a command is answered about what has ended."""
-    SHOW = 2
-    """[gid]: [OK, transaction]"""
-    LIST = 3
-    """[after gid, limit]: [OK, unfinished transactions]"""
-    TAKEN = 4
-    """[gid, keys]: [OK], or TAKEN as LOCK answers it."""
-    LOCKS = 5
-    """[after gid, limit]: [OK, [[gid, branch, number of rows, some of their keys], ...]], by gid."""
+
+def row_key(database: str, table: str, values: Sequence[object]) -> bytes:
+    """Names a row by its primary key: packed, every part with its length in front."""
+    key: bytes = packb((database, table, *values), default=str)  # dates and decimals
+    return key if len(key) <= KEY_LENGTH_MAX else DIGEST + blake2b(key, digest_size=32).digest()
+
+
+def row_named(key: bytes) -> str:
+    """For people."""
+    if key.startswith(DIGEST):
+        return f"row {key[1:9].hex()}"
+    database, table, *values = unpackb(key)
+    return f"{database}: {table} {', '.join(map(str, values))}"

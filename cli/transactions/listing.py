@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cli import output
 from quorate.cli.output import Column, text_of
-from quorate.transactions.coordinator.unfinished import BRANCH_STATES, STATES, Survey, Unfinished, participant
 from quorate.transactions.records import BranchState, Mode, State
+from quorate.transactions.survey import BRANCH_STATES, STATES, Survey, Unfinished, participant
 
 if TYPE_CHECKING:
     from quorate.transactions.outbox.administration import Survey as OutboxSurvey

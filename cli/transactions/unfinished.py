@@ -14,7 +14,7 @@ from quorate.cli.transactions.messages import messages_app
 
 if TYPE_CHECKING:
     from quorate.transactions.administration import Administration, Known
-    from quorate.transactions.coordinator.unfinished import Survey
+    from quorate.transactions.survey import Survey
 
 T = TypeVar("T")
 
@@ -80,7 +80,7 @@ def show(
     - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
     """
     from quorate.cli.transactions.listing import show_one
-    from quorate.transactions.records import Answer
+    from quorate.transactions.commands import Answer
 
     _check(gid)
 
@@ -189,8 +189,8 @@ def rollback(
     """
     from quorate.cli.transactions.listing import printable
     from quorate.errors import Refused
+    from quorate.transactions.commands import Answer
     from quorate.transactions.errors import Outcome
-    from quorate.transactions.records import Answer
 
     _check(gid)
 
@@ -260,7 +260,7 @@ def _with_log(
 
 
 def _check(gid: str) -> None:
-    from quorate.transactions.coordinator.outcomes import GID_LENGTH, is_gid
+    from quorate.transactions.records import GID_LENGTH, is_gid
 
     if not is_gid(gid):
         raise UsageError(f"a transaction's id is {GID_LENGTH} hexadecimal digits, not {gid!r}; `quorate transactions` lists them")

@@ -25,7 +25,7 @@ from quorate.transactions.at.restoring.undo import Rules
 from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import Sql
 from quorate.transactions.at.undo_table import UndoTable
-from quorate.transactions.coordinator.row_locks import row_key
+from quorate.transactions.records import row_key
 from quorate.transactions.resources import BranchId, UndoingResource
 from quorate.transactions.sql.database import RUN_S, SqlDatabase
 from quorate.transactions.sql.tables import Mark, row

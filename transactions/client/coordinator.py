@@ -14,13 +14,14 @@ from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions.actions.actions import Step
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
-from quorate.transactions.client.joining import Invitation, Joined
+from quorate.transactions.client.joining import Joined
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.participation import Participation, current, current_participation
 from quorate.transactions.client.transaction import Transaction
 from quorate.transactions.client.verdicts import wait_for_verdict
 from quorate.transactions.client.worker import Worker
 from quorate.transactions.errors import Outcome
+from quorate.transactions.header import Invitation
 from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name

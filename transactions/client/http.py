@@ -4,9 +4,10 @@ from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any
 
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.client.joining import HEADER, Joined, invite, take_answer
+from quorate.transactions.client.joining import Joined, invite, take_answer
 from quorate.transactions.client.participation import current
 from quorate.transactions.client.responses import PendingResponse, ending
+from quorate.transactions.header import HEADER
 
 if TYPE_CHECKING:
     import httpx

@@ -1,52 +1,23 @@
-"""Taking part in another process's transaction, and how services tell each other of it: one header, there and back.
-
-    Quorate-Transaction: <gid>; left=8.5                    seconds until the deadline
-    Quorate-Transaction: <gid>; branches=1; voted=shop.3f9a  the answer: it took part, and these branches are prepared
-    Quorate-Transaction: <gid>; failed=1                    it took part, and must not be committed
+"""Taking part in another process's transaction. transactions/header.py describes the header by which services announce it.
 
 The rule: an answer leaves only once everything that was done for it is prepared. Then its branches wait for the decision, whatever becomes
 of this process.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import NamedTuple
 
 from quorate.errors import BadRequest
 from quorate.logs import program_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.participation import Participation, current, described
-from quorate.transactions.coordinator.outcomes import is_gid
+from quorate.transactions.commands import Taken
 from quorate.transactions.errors import NotJoined, RolledBack
-from quorate.transactions.log import CoordinatorLog, Taken, settled
+from quorate.transactions.header import Invitation, parse_header, voted_branches
+from quorate.transactions.log import CoordinatorLog, settled
 from quorate.transactions.records import Branch
-
-HEADER = "Quorate-Transaction"
-LEFT_S = 30.0
-"""For work in a transaction whose caller does not say how long it lasts."""
-LEFT_S_MAX = 30 * 86_400.0
-
-
-class Invitation(NamedTuple):
-    """What a request says of the transaction that it belongs to."""
-
-    gid: str
-    left: float = LEFT_S
-
-    def __str__(self) -> str:
-        return f"{self.gid}; left={self.left:.3f}"
-
-    @classmethod
-    def parse(cls, header: str) -> "Invitation":
-        """BadRequest for what is none."""
-        gid, values = _parse(header)
-        try:
-            left = min(max(float(values.get("left", LEFT_S)), 0.001), LEFT_S_MAX)
-        except ValueError:
-            raise BadRequest(f"{HEADER}: `left` is a number of seconds, not {values['left']!r:.40}") from None
-        return cls(gid, left)
 
 
 class Joined(Participation):
@@ -121,7 +92,7 @@ def invite(transaction: Participation) -> str:
 def take_answer(transaction: Participation, header: str | None, service: str, status: int) -> None:
     """What a service answered. NotJoined if it did not take part: what it did, it did for good."""
     try:
-        gid, values = _parse(header or "")
+        gid, values = parse_header(header or "")
     except BadRequest:
         gid, values = "", {}
     if gid != transaction.gid:
@@ -131,23 +102,4 @@ def take_answer(transaction: Participation, header: str | None, service: str, st
         raise missing
     if "failed" in values:
         transaction.fail(RolledBack(f"{service} failed in its part"))
-    transaction.votes.extend(_voted(values))
-
-
-def votes_of(gid: str, header: str | None) -> tuple[str, ...] | None:
-    """The branches that a service has prepared, by the header of its answer; None if it failed in its part."""
-    if header is None:
-        return ()
-    answered, values = _parse(header)
-    return None if answered != gid or "failed" in values else _voted(values)
-
-
-def _voted(values: Mapping[str, str]) -> tuple[str, ...]:
-    return tuple(filter(None, values.get("voted", "").split(",")))
-
-
-def _parse(header: str) -> tuple[str, dict[str, str]]:
-    gid, *rest = (part.strip() for part in header.split(";"))
-    if not is_gid(gid):
-        raise BadRequest(f"{HEADER}: it begins with the transaction's id, 32 hexadecimal digits, not {gid!r:.60}")
-    return gid, {name.strip(): value.strip() for name, _, value in (part.partition("=") for part in rest)}
+    transaction.votes.extend(voted_branches(values))

@@ -18,7 +18,7 @@ from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, TooLarge
 from quorate.timing import TIMEOUT_S_MAX
 from quorate.transactions.client.participation import Participation
-from quorate.transactions.coordinator.outcomes import began_ms
+from quorate.transactions.records import began_ms
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work, name_of_group
 
 CALL_S = 5.0

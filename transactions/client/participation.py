@@ -13,10 +13,10 @@ from contextvars import ContextVar
 from quorate.errors import BadRequest, Refused
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.responses import PendingResponse
-from quorate.transactions.coordinator.row_locks import row_named
+from quorate.transactions.commands import Taken
 from quorate.transactions.errors import Closed, NoTransaction, RolledBack
-from quorate.transactions.log import CoordinatorLog, Taken
-from quorate.transactions.records import Branch, Mode, State, pack
+from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.records import Branch, Mode, State, pack, row_named
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
 from quorate.transactions.topics.client.branch import MessagesWork
 

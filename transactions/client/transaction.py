@@ -25,8 +25,9 @@ from quorate.transactions.client.responses import (
     warn_if_response_was_sent,
 )
 from quorate.transactions.client.verdicts import Verdict, verdict_of, wait_for_verdict
+from quorate.transactions.commands import Taken
 from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, RollingBack
-from quorate.transactions.log import CoordinatorLog, Taken, settled
+from quorate.transactions.log import CoordinatorLog, settled
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, DecidingResource
 from quorate.transactions.topics.client.branch import MessagesWork

@@ -10,9 +10,8 @@ from quorate.cluster.client import Subscription
 from quorate.errors import QuorateError
 from quorate.logs import program_logger
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.coordinator.driver import capability
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import Branch, Mode
+from quorate.transactions.records import Branch, Mode, capability
 from quorate.transactions.resources import BranchId
 
 ALIVE_S = 1.0

@@ -19,8 +19,8 @@ from msgpack import packb, unpackb
 from quorate.cluster.security.tls.contexts import Reloading, TlsFiles
 from quorate.errors import QuorateError
 from quorate.transactions.administration import Administration
-from quorate.transactions.client.joining import HEADER, votes_of
 from quorate.transactions.coordinator.driver import Driver, Order, Worker
+from quorate.transactions.header import HEADER, votes_of
 from quorate.transactions.records import AS_DECIDED, Branch, Mode, Transaction
 
 BRANCH_HEADER = "Quorate-Branch"

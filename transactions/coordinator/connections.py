@@ -4,7 +4,6 @@ it calls. Both are opened when they are first wanted, and closed when the node s
 import asyncio
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING
 
 from quorate.cluster.client import Client
 from quorate.cluster.node.services import HostingNode
@@ -12,9 +11,7 @@ from quorate.cluster.security.tls.credentials import files_of
 from quorate.errors import Unavailable
 from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.callbacks import Callbacks
-
-if TYPE_CHECKING:
-    from quorate.cluster.replica.replica import Replica
+from quorate.transactions.records import GROUP
 
 
 class Connections:
@@ -26,10 +23,11 @@ class Connections:
         self._log: Administration | None = None
         self._callbacks: Callbacks | None = None
 
-    def log(self, replica: "Replica") -> Administration:
+    def log(self) -> Administration:
         """Unavailable while this node does not know the cluster's members."""
         if self._log is None:
-            addresses = [member.client_address for member in replica.core.configuration.members if member.client_address]
+            members = self._node.replica(GROUP).core.configuration.members
+            addresses = [member.client_address for member in members if member.client_address]
             if not addresses:
                 raise Unavailable(f"{self._node.name} does not know the members of the cluster yet; ask again, or another node")
             client = Client(addresses, exactly_once=False, credentials=self._node.credentials)

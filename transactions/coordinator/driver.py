@@ -10,7 +10,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.records import Branch, Mode, State, Transaction
+from quorate.transactions.records import Branch, Mode, State, Transaction, capability
 
 SILENT_MS = 5_000
 """A process that has not been heard for so long is taken for dead: what it has begun and not decided is rolled back. Processes say every
@@ -73,17 +73,6 @@ class Due:
     orders: list[tuple[Worker, Order]] = field(default_factory=list)
     expired: list[tuple[str, str]] = field(default_factory=list)
     """(gid, worker) for an EXPIRE command."""
-
-
-def capability(branch: Branch) -> str:
-    """What a process must have declared to finish the branch."""
-    match branch.mode:
-        case Mode.XA | Mode.AT:
-            return f"database:{branch.resource}"
-        case Mode.ACTION:
-            return f"action:{branch.action}"
-        case _:
-            return f"service:{branch.resource}"
 
 
 class Driver:

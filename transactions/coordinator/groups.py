@@ -18,10 +18,10 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.prepared import outcome
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
+from quorate.transactions.commands import Answer, Command, Query
 from quorate.transactions.coordinator.driver import Driver, Order, Worker
 from quorate.transactions.coordinator.machine import CoordinatorMachine, stamped
-from quorate.transactions.coordinator.outcomes import began_ms
-from quorate.transactions.records import AS_DECIDED, Answer, BranchState, Command, Query, State
+from quorate.transactions.records import AS_DECIDED, BranchState, State, began_ms
 from quorate.transactions.resources import TOPICS, BranchId, name_of_group
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.records import gid_of

@@ -15,25 +15,26 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from quorate.cluster.http.application import error_response
+from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import decode_text
 from quorate.inputs.values import duration
 from quorate.transactions.administration import Known
+from quorate.transactions.commands import Answer
 from quorate.transactions.coordinator.callbacks import ACTION, LEADER, Steps, Votes
-from quorate.transactions.coordinator.outcomes import is_gid
-from quorate.transactions.coordinator.unfinished import SHOWN_MAX, Survey, survey
+from quorate.transactions.coordinator.connections import Connections
+from quorate.transactions.coordinator.settings import TransactionsSettings
+from quorate.transactions.coordinator.unfinished import SHOWN_MAX, local_machine, survey
 from quorate.transactions.errors import Closed, Outcome
-from quorate.transactions.records import Answer, Branch, Mode, State, Transaction
+from quorate.transactions.records import Branch, Mode, State, Transaction, is_gid
 from quorate.transactions.resources import BRANCH_LENGTH_MAX
-
-if TYPE_CHECKING:
-    from quorate.transactions.coordinator.service import TransactionsService
+from quorate.transactions.survey import Survey
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 B = TypeVar("B", bound=BaseModel)
@@ -89,10 +90,10 @@ class RollBack(BaseModel):
 class HttpApi:
     """Of one node."""
 
-    def __init__(self, service: "TransactionsService") -> None:
-        self._service = service
-        self._node = service.node
-        self._settings = service.settings
+    def __init__(self, node: HostingNode, settings: TransactionsSettings, connections: Connections) -> None:
+        self._node = node
+        self._settings = settings
+        self._connections = connections
 
     def routes(self) -> list[web.RouteDef]:
         return [
@@ -123,9 +124,9 @@ class HttpApi:
         """As the leader tells it; else as this node has it, and why."""
         try:
             async with asyncio.timeout(SURVEY_S):
-                return await self._service.log().survey(limit=limit, timeout=SURVEY_S), ""
+                return await self._connections.log().survey(limit=limit, timeout=SURVEY_S), ""
         except (QuorateError, TimeoutError) as error:
-            here = survey(self._service.coordinator(), None, limit=limit, now_ms=0, unix_ms=self._node.unix_ms())
+            here = survey(local_machine(self._node), None, limit=limit, now_ms=0, unix_ms=self._node.unix_ms())
             return here, str(error) or "the leader did not answer in time"
 
     async def _show(self, request: web.Request) -> web.Response:
@@ -133,14 +134,14 @@ class HttpApi:
         known = await self._known(gid)
         told = {"gid": gid, "outcome": known.outcome.value, "reason": known.reason, "finished": known.answer != Answer.OK}
         if known.answer == Answer.OK:
-            found = await self._service.log().survey(gid=gid, limit=1, timeout=REQUEST_S)
+            found = await self._connections.log().survey(gid=gid, limit=1, timeout=REQUEST_S)
             for each in found.shown:
                 told |= {name: value for name, value in each.as_json().items() if name in ("deadline_ms", "branches", "awaited")}
         return web.json_response(told, headers={"Cache-Control": "no-store"})
 
     async def _known(self, gid: str) -> Known:
         """BadRequest if nobody can tell any more."""
-        known = await self._service.log().known(gid, timeout=REQUEST_S)
+        known = await self._connections.log().known(gid, timeout=REQUEST_S)
         if known.answer == Answer.FORGOTTEN:
             raise BadRequest(f"transaction {gid}: it is longer ago than outcomes are remembered")
         return known
@@ -160,7 +161,7 @@ class HttpApi:
 
     async def _begin(self, request: web.Request) -> web.Response:
         asked = await _body(request, Begin)
-        gid = await self._service.log().begin_without_caller(lasts=asked.timeout)
+        gid = await self._connections.log().begin_without_caller(lasts=asked.timeout)
         return web.json_response({"gid": gid, "timeout": asked.timeout}, status=201, headers={"Location": f"/transactions/{gid}"})
 
     async def _register(self, request: web.Request) -> web.Response:
@@ -180,12 +181,12 @@ class HttpApi:
             raise BadRequest("arguments: JSON has no infinite numbers and no NaN") from None
         trace = request.headers.get("traceparent", "")[:100]
         branch = Branch(id, Mode.SERVICE, asked.service, asked.action, arguments, steps.packed(), LEADER, trace)
-        await self._service.log().register(gid, [branch], timeout=REQUEST_S)
+        await self._connections.log().register(gid, [branch], timeout=REQUEST_S)
         return web.json_response({"branch": id}, status=201)
 
     async def _commit(self, request: web.Request) -> web.Response:
         gid, asked = _gid(request), await _body(request, Commit)
-        log = self._service.log()
+        log = self._connections.log()
         await self._known(gid)
         transaction = await log.show(gid, timeout=REQUEST_S)
         votes = Votes()
@@ -202,12 +203,12 @@ class HttpApi:
         left = (transaction.deadline_ms - self._node.unix_ms()) / 1000
         if left <= 0:
             return Votes(why="its deadline has passed")
-        return await self._service.connections.callbacks().ask(transaction, left=left)
+        return await self._connections.callbacks().ask(transaction, left=left)
 
     async def _roll_back(self, request: web.Request) -> web.Response:
         gid, asked = _gid(request), await _body(request, RollBack)
         await self._known(gid)
-        outcome, reason = await self._service.log().decide(gid, commit=False, reason=asked.reason, timeout=DECIDE_S)
+        outcome, reason = await self._connections.log().decide(gid, commit=False, reason=asked.reason, timeout=DECIDE_S)
         return _outcome(gid, outcome, reason, wanted=Outcome.ROLLED_BACK)
 
 

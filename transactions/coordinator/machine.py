@@ -25,9 +25,22 @@ from msgpack import Packer, Unpacker, packb, unpackb
 from msgpack.exceptions import UnpackException
 
 from quorate.protocols.core import Entry, MemoryUse, StateMachine
-from quorate.transactions.coordinator.outcomes import GID_LENGTH, Outcomes, is_gid
-from quorate.transactions.coordinator.row_locks import HELD_MAX, KEY_LENGTH_MAX, KEYS_MAX, RowLocks
-from quorate.transactions.records import AS_DECIDED, Answer, Branch, BranchState, Command, Mode, Query, State, Transaction, pack
+from quorate.transactions.commands import Answer, Command, Query
+from quorate.transactions.coordinator.outcomes import Outcomes
+from quorate.transactions.coordinator.row_locks import HELD_MAX, RowLocks
+from quorate.transactions.records import (
+    AS_DECIDED,
+    GID_LENGTH,
+    KEY_LENGTH_MAX,
+    KEYS_MAX,
+    Branch,
+    BranchState,
+    Mode,
+    State,
+    Transaction,
+    is_gid,
+    pack,
+)
 
 STAMP = Struct("<Q")
 """In front of each command: unix time in milliseconds, by the leader's clock."""

@@ -8,8 +8,9 @@ from quorate.cli.output import duration
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import Fact
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.coordinator.unfinished import decided, participant
+from quorate.transactions.coordinator.unfinished import decided
 from quorate.transactions.records import BranchState, State
+from quorate.transactions.survey import participant
 
 LABELS = {State.ACTIVE: "undecided", State.COMMITTED: "committed", State.ROLLED_BACK: "rolled_back"}
 

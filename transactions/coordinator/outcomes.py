@@ -10,25 +10,14 @@ from itertools import islice
 
 from msgpack import packb
 
-from quorate.transactions.records import State
+from quorate.transactions.records import State, began_ms
 
-GID_LENGTH = 32
-"""Hexadecimal digits: 12 of the time at which it began, unix time in milliseconds, and 20 of chance."""
 REMEMBERED_MS = 3_600_000
 """An hour: a repeated request comes within seconds; who is in doubt asks within minutes."""
 REMEMBERED_MAX = 200_000
 """Outcomes, some 40 MB."""
 OLDEST_COUNT = 1_000
 """Outcomes that are next to be forgotten and are looked up at once."""
-
-
-def began_ms(gid: str) -> int:
-    """When the transaction began, by what its caller knew of the coordinator's clock."""
-    return int(gid[:12], 16)
-
-
-def is_gid(value: object) -> bool:
-    return type(value) is str and len(value) == GID_LENGTH and not value.strip("0123456789abcdef")
 
 
 class Outcomes:

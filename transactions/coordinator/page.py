@@ -7,8 +7,8 @@ from markupsafe import Markup
 
 from quorate.cli.output import duration
 from quorate.cluster.http import templating
-from quorate.transactions.coordinator.unfinished import STATES, Survey, Unfinished
 from quorate.transactions.records import State
+from quorate.transactions.survey import STATES, Survey, Unfinished
 
 PACKAGE = "quorate.transactions"
 WHY_LENGTH_MAX = 300

@@ -5,34 +5,9 @@ and none is kept here. Several branches of a transaction may have the same row: 
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from hashlib import blake2b
 
-from msgpack import packb, unpackb
-
-KEY_LENGTH_MAX = 64
-"""Of a row's key, which is a digest if the row's own is longer."""
-KEYS_MAX = 10_000
-"""Of one branch: one entry of the log has them all."""
 HELD_MAX = 500_000
 """In all, some 100 MB at each node."""
-
-
-DIGEST = b"\xc1"
-"""In front of one: no packed row begins so."""
-
-
-def row_key(database: str, table: str, values: Sequence[object]) -> bytes:
-    """Names a row by its primary key: packed, every part with its length in front."""
-    key: bytes = packb((database, table, *values), default=str)  # dates and decimals
-    return key if len(key) <= KEY_LENGTH_MAX else DIGEST + blake2b(key, digest_size=32).digest()
-
-
-def row_named(key: bytes) -> str:
-    """For people."""
-    if key.startswith(DIGEST):
-        return f"row {key[1:9].hex()}"
-    database, table, *values = unpackb(key)
-    return f"{database}: {table} {', '.join(map(str, values))}"
 
 
 class RowLocks:

@@ -19,13 +19,14 @@ from quorate.cluster.wire.needs import OPERATOR, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import QuorateError, Unavailable
 from quorate.protocols.shared import sessions
+from quorate.transactions.commands import Command
 from quorate.transactions.coordinator.driver import Driver, Order, Worker
 from quorate.transactions.coordinator.groups import GroupWorker, finish_prepared, roll_back_unknown
 from quorate.transactions.coordinator.machine import CoordinatorMachine, Rules, extends_transaction, stamped
 from quorate.transactions.coordinator.metrics import fact, samples
 from quorate.transactions.coordinator.settings import TransactionsSettings
-from quorate.transactions.coordinator.unfinished import survey
-from quorate.transactions.records import GROUP, Command, State
+from quorate.transactions.coordinator.unfinished import local_machine, survey
+from quorate.transactions.records import GROUP, State
 
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from typer import Typer
 
     from quorate.cluster.replica.replica import Replica
-    from quorate.transactions.administration import Administration
     from quorate.transactions.coordinator.connections import Connections
 
 TAKES_PART, LOOKS = (Need(Verb.WRITE, GROUP),), (Need(Verb.READ, GROUP),)
@@ -86,16 +86,6 @@ class TransactionsService(Service):
 
     may_use_quota_reserve = staticmethod(extends_transaction)
 
-    def replica(self) -> "Replica":
-        """This node's part of the coordinator."""
-        return self.node.replica(GROUP)
-
-    def coordinator(self) -> CoordinatorMachine:
-        """What this node has of it, perhaps behind."""
-        machine = self.replica().machine
-        assert isinstance(machine, CoordinatorMachine), machine
-        return machine
-
     @property
     def connections(self) -> "Connections":
         """To the leader and to the services of the configuration."""
@@ -104,10 +94,6 @@ class TransactionsService(Service):
 
             self._connections = Connections(self.node, self.settings.services)
         return self._connections
-
-    def log(self) -> "Administration":
-        """The coordinator's log, through whichever node leads."""
-        return self.connections.log(self.replica())
 
     def methods(self) -> Mapping[str, Method]:
         return {
@@ -124,7 +110,7 @@ class TransactionsService(Service):
     def routes(self) -> "Iterable[RouteDef]":
         from quorate.transactions.coordinator.http_api import HttpApi
 
-        return HttpApi(self).routes()
+        return HttpApi(self.node, self.settings, self.connections).routes()
 
     def hosts(self) -> Iterable[str]:
         return self.settings.hosts
@@ -142,7 +128,7 @@ class TransactionsService(Service):
 
     def facts(self) -> Iterable[Fact]:
         if any(replica.group == GROUP for replica in self.node.replicas):
-            yield fact(self.coordinator(), self.node.unix_ms())
+            yield fact(local_machine(self.node), self.node.unix_ms())
 
     # What clients call
 
@@ -268,7 +254,7 @@ class TransactionsService(Service):
             return
         from quorate.transactions.coordinator.callbacks import Finishing
 
-        finishing = Finishing(self.settings.services, self.connections.callbacks(), driver, self.log)
+        finishing = Finishing(self.settings.services, self.connections.callbacks(), driver, self.connections.log)
         driver.on_worker(finishing.worker)
         try:
             yield

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
-from quorate.transactions.coordinator.outcomes import began_ms
+from quorate.transactions.records import began_ms
 from quorate.transactions.resources import BranchId, DecidingResource, Finished, LocalResource, Operation, Work
 from quorate.transactions.sql.branch import SqlWork
 from quorate.transactions.sql.connections import Connections

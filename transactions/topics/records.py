@@ -3,7 +3,14 @@
 from enum import IntEnum
 from typing import NamedTuple
 
-from quorate.transactions.coordinator.outcomes import GID_LENGTH
+from quorate.transactions.records import GID_LENGTH
+
+BODY_BYTES_MAX = 262_144
+"""Of one message: larger data belongs into a store, and its key into the message."""
+FAILURES_MAX = 16
+"""Then a message is a dead letter: after some 45 minutes, by the delays of broker/topic.py."""
+GONE = -1
+"""In place of a generation: the group was removed, or the process was taken for dead. Its consumers have to begin anew."""
 
 
 class Operation(IntEnum):

@@ -18,8 +18,8 @@ from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.client.coordinator import Coordinator
 from quorate.transactions.client.keys import Keys
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.coordinator.service import GROUP
 from quorate.transactions.errors import Outcome
+from quorate.transactions.records import GROUP
 
 GROUPS = ("g1", "g2")
 KEYS = ("a", "b")

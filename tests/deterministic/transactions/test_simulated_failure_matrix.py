@@ -22,8 +22,8 @@ from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.client.participation import Part, Participation
 from quorate.transactions.coordinator.driver import Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine, Rules
-from quorate.transactions.coordinator.service import GROUP
 from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.records import GROUP
 from quorate.transactions.resources import BranchId, Finished
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 

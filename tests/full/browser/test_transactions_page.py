@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from quorate.transactions.coordinator.page import render
-from quorate.transactions.coordinator.unfinished import Survey
+from quorate.transactions.survey import Survey
 from tests.full.browser.chromium import missing, opened
 from tests.full.transactions.made_survey import NOW_MS, survey
 

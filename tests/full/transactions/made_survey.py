@@ -1,7 +1,7 @@
 """Unfinished transactions of every kind, for pages and lists."""
 
-from quorate.transactions.coordinator.unfinished import Awaited, Survey, Unfinished
 from quorate.transactions.records import Branch, BranchState, Mode, State, Transaction
+from quorate.transactions.survey import Awaited, Survey, Unfinished
 
 NOW_MS = 1_700_000_000_000
 

@@ -9,9 +9,8 @@ import pytest
 
 from quorate import connect
 from quorate.transactions.administration import Administration
-from quorate.transactions.coordinator.row_locks import row_key
 from quorate.transactions.errors import Outcome
-from quorate.transactions.records import Branch, Mode
+from quorate.transactions.records import Branch, Mode, row_key
 from tests.full.transactions.live_cluster import World
 from tests.support.cli.command import Command, Ran
 

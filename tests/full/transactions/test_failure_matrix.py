@@ -12,7 +12,7 @@ from quorate import connect
 from quorate.errors import Unavailable
 from quorate.transactions import Outcome
 from quorate.transactions.administration import Administration
-from quorate.transactions.coordinator.service import GROUP
+from quorate.transactions.records import GROUP
 from tests.support.databases import postgresql
 from tests.support.transactions.live_bank import FIRST, LASTS_S, SECOND, Bank, bank
 from tests.support.waiting import PATIENCE_S, until

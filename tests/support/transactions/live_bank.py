@@ -14,7 +14,7 @@ from quorate.testkit.chaos.workloads.transactions.audit import Audit, Transfer
 from quorate.testkit.chaos.workloads.transactions.databases import DatabaseAccounts, DatabaseBooks
 from quorate.testkit.checkers.histories import history
 from quorate.transactions import Coordinator, InDoubt, Outcome
-from quorate.transactions.coordinator.service import GROUP
+from quorate.transactions.records import GROUP
 from quorate.transactions.resources import BranchId, Finished
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.transaction import OpenTransaction

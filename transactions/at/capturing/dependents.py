@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from quorate.transactions.at.catalogue import Action, Catalogue, Reference, Table, refused
 from quorate.transactions.at.rows import Identity, Row, Rows, any_of, batches, identity, is_anonymous
-from quorate.transactions.coordinator.row_locks import KEYS_MAX
+from quorate.transactions.records import KEYS_MAX
 
 
 class Affected(NamedTuple):

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from quorate.transactions.topics.broker.machine import Rules, TopicsMachine
 from quorate.transactions.topics.broker.topic import Group, Topic
-from quorate.transactions.topics.records import Held, Message
+from quorate.transactions.topics.records import GONE, Held, Message
 
 SILENT_MS = 5_000
 """A process that has not been heard for so long is taken for dead. Processes say every second that they live."""
@@ -28,8 +28,6 @@ BATCH_BYTES = 262_144
 BATCH_MAX = 100
 ASK_MS, ASK_MS_MAX = 500, 30_000
 """Between two questions about the same transaction: doubled each time, up to half a minute, for ever."""
-GONE = -1
-"""In place of a generation: the group was removed, or the process was taken for dead. Its consumers have to begin anew."""
 ASKED_MAX = 200
 """Questions of one look."""
 LEFT_MS = 500

@@ -19,16 +19,15 @@ from typing import Any, Protocol
 from msgpack import Unpacker, packb, unpackb
 
 from quorate.protocols.core import Entry, MemoryUse, StateMachine
+from quorate.transactions.commands import Answer
 from quorate.transactions.coordinator.machine import MALFORMED, STAMP, Refusal
-from quorate.transactions.coordinator.outcomes import Outcomes, is_gid
-from quorate.transactions.records import Answer, State
+from quorate.transactions.coordinator.outcomes import Outcomes
+from quorate.transactions.records import State, is_gid
 from quorate.transactions.topics.broker.topic import MESSAGE_BYTES, Group, Topic, cost
-from quorate.transactions.topics.records import ADDING, Failed, Held, Message, Operation, Query, gid_of
+from quorate.transactions.topics.records import ADDING, BODY_BYTES_MAX, Failed, Held, Message, Operation, Query, gid_of
 
 BYTES_MAX = 256 << 20
 """In memory on every node, for all topics: messages, those that wait for their transaction, and dead letters."""
-BODY_BYTES_MAX = 262_144
-"""Of one message: larger data belongs into a store, and its key into the message."""
 HELD_MAX = 100_000
 """Transactions whose messages wait for their decision."""
 HELD_ROWS_MAX = 1_000

@@ -17,11 +17,12 @@ from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared import sessions
+from quorate.transactions.commands import Answer
+from quorate.transactions.commands import Query as TransactionsQuery
 from quorate.transactions.coordinator.machine import stamped
 from quorate.transactions.coordinator.service import TAKES_PART
 from quorate.transactions.records import GROUP as COORDINATOR
-from quorate.transactions.records import Answer, State
-from quorate.transactions.records import Query as TransactionsQuery
+from quorate.transactions.records import State
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.broker import needs
 from quorate.transactions.topics.broker.delivery import Consumer, Delivery, Process

@@ -6,14 +6,12 @@ the topic, or in the group as one to be delivered again, or as a dead letter.
 
 from collections.abc import Iterable
 
-from quorate.transactions.topics.records import Failed, Message
+from quorate.transactions.topics.records import FAILURES_MAX, Failed, Message
 
 MESSAGE_BYTES = 500
 """What a message takes in memory beside its texts and its body."""
 KEPT_MS, KEPT_COUNT, KEPT_BYTES = 24 * 3_600_000, 100_000, 32 << 20
 """Of what every group is done with, for replays: a day's, as long as the topic holds no more than this."""
-FAILURES_MAX = 16
-"""Then a message is a dead letter: after some 45 minutes, by the times below."""
 DELAY_MS, DELAY_MS_MAX = 500, 300_000
 """Between two deliveries of a message that failed: doubled each time, up to five minutes."""
 DEAD_MAX = 10_000

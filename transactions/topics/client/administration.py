@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 from msgpack import packb, unpackb
 
 from quorate.errors import BadRequest
-from quorate.transactions.records import Answer, State
+from quorate.transactions.commands import Answer
+from quorate.transactions.records import State
 from quorate.transactions.topics.client.topics import CALL_S, Topics
 from quorate.transactions.topics.records import Failed, Message, Operation, Query
 

@@ -10,7 +10,8 @@ import asyncio
 from collections.abc import Mapping
 
 from quorate.errors import Refused, Unavailable, Uncertain
-from quorate.transactions.records import Answer, State
+from quorate.transactions.commands import Answer
+from quorate.transactions.records import State
 from quorate.transactions.resources import TOPICS, BranchId, Finished, ResourceManager, Work
 from quorate.transactions.topics.client.topics import Topics
 from quorate.transactions.topics.records import Operation

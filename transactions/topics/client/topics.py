@@ -18,12 +18,10 @@ from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.logs import program_logger
 from quorate.protocols.shared.sessions import Status
-from quorate.transactions.records import Answer, State
+from quorate.transactions.commands import Answer
+from quorate.transactions.records import State
 from quorate.transactions.resources import TOPICS
-from quorate.transactions.topics.broker.delivery import GONE
-from quorate.transactions.topics.broker.machine import BODY_BYTES_MAX
-from quorate.transactions.topics.broker.topic import FAILURES_MAX
-from quorate.transactions.topics.records import ADDING, Operation, Query
+from quorate.transactions.topics.records import ADDING, BODY_BYTES_MAX, FAILURES_MAX, GONE, Operation, Query
 
 CALL_S = 5.0
 PAUSE_S = 0.2

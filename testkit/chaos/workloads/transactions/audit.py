@@ -17,7 +17,8 @@ from quorate.testkit.chaos.workloads.transactions.accounts import ACCOUNT_COUNT,
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess
 from quorate.transactions.administration import Administration
-from quorate.transactions.records import GROUP, Query
+from quorate.transactions.commands import Query
+from quorate.transactions.records import GROUP
 
 LOOK_S = 0.2
 SHOWN_MAX = 5

@@ -13,8 +13,8 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.client.coordinator import Coordinator
-from quorate.transactions.coordinator.service import GROUP
 from quorate.transactions.errors import NoTransaction, Outcome, RolledBack
+from quorate.transactions.records import GROUP
 
 T = TypeVar("T")
 

@@ -1,7 +1,8 @@
 """What the coordinator's leader does about transactions that nobody finishes, at chosen times and without I/O."""
 
+from quorate.transactions.commands import Command
 from quorate.transactions.coordinator.driver import EXPIRED_MAX, GRACE_MS, LOOKED_AT_MAX, LOST_MS, RETRY_MS, SILENT_MS
-from quorate.transactions.records import BranchState, Command, Mode
+from quorate.transactions.records import BranchState, Mode
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
 
 

@@ -9,10 +9,10 @@ import pytest
 from msgpack import packb, unpackb
 
 from quorate.protocols.core import Entry, Kind
+from quorate.transactions.commands import Answer, Command, Query
 from quorate.transactions.coordinator.machine import BRANCHES_MAX, CoordinatorMachine, Rules, stamped
 from quorate.transactions.coordinator.outcomes import REMEMBERED_MAX, REMEMBERED_MS
-from quorate.transactions.coordinator.row_locks import KEYS_MAX
-from quorate.transactions.records import Answer, BranchState, Command, Mode, Query, State
+from quorate.transactions.records import KEYS_MAX, BranchState, Mode, State
 
 NOW_MS = 1_700_000_000_000
 SEEDS = range(300)

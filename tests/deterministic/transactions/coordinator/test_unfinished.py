@@ -8,9 +8,11 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions.administration import Administration
 from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.commands import Command
 from quorate.transactions.coordinator.metrics import samples
-from quorate.transactions.coordinator.unfinished import EXAMINED_MAX, Survey, survey
-from quorate.transactions.records import Branch, BranchState, Command, Mode, State
+from quorate.transactions.coordinator.unfinished import EXAMINED_MAX, survey
+from quorate.transactions.records import Branch, BranchState, Mode, State
+from quorate.transactions.survey import Survey
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
 from tests.support.transactions.memory_database import MemoryDatabase, Server
 

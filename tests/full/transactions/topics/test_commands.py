@@ -9,9 +9,8 @@ from msgpack import packb
 
 from quorate import connect
 from quorate.transactions import Coordinator
-from quorate.transactions.topics.broker.topic import FAILURES_MAX
 from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.records import FAILURES_MAX, Operation
 from tests.full.transactions.live_cluster import World
 from tests.support.cli.command import Command
 from tests.support.transactions.topics.topic_log import gid

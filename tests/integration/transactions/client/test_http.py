@@ -18,7 +18,8 @@ from starlette.routing import Route
 from quorate.cluster.embedded import embedded
 from quorate.errors import QuorateError
 from quorate.transactions import Coordinator, Join, NotJoined, Outcome, RolledBack
-from quorate.transactions.client.joining import HEADER, invite, take_answer
+from quorate.transactions.client.joining import invite, take_answer
+from quorate.transactions.header import HEADER
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 from tests.support.waiting import PATIENCE_S, until
 

@@ -6,10 +6,9 @@ from random import Random
 import pytest
 from msgpack import packb
 
-from quorate.transactions.topics.broker.delivery import GONE, LOST_MS, SILENT_MS, Consumer, Delivery, Process
+from quorate.transactions.topics.broker.delivery import LOST_MS, SILENT_MS, Consumer, Delivery, Process
 from quorate.transactions.topics.broker.machine import Rules
-from quorate.transactions.topics.broker.topic import FAILURES_MAX
-from quorate.transactions.topics.records import Held, Message, Operation
+from quorate.transactions.topics.records import FAILURES_MAX, GONE, Held, Message, Operation
 from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 
 SEEDS = range(100)

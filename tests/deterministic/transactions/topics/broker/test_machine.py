@@ -8,11 +8,12 @@ from random import Random
 import pytest
 from msgpack import packb
 
+from quorate.transactions.commands import Answer
 from quorate.transactions.coordinator.outcomes import REMEMBERED_MS
-from quorate.transactions.records import Answer, State
-from quorate.transactions.topics.broker.machine import BODY_BYTES_MAX, BYTES_MAX, Rules, TopicsMachine
-from quorate.transactions.topics.broker.topic import FAILURES_MAX, Topic
-from quorate.transactions.topics.records import Operation, Query
+from quorate.transactions.records import State
+from quorate.transactions.topics.broker.machine import BYTES_MAX, Rules, TopicsMachine
+from quorate.transactions.topics.broker.topic import Topic
+from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, Operation, Query
 from tests.support.transactions.topics.topic_log import GROUP, NOW_MS, TOPIC, Log, gid, row
 
 SEEDS = range(100)

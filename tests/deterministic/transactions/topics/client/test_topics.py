@@ -10,7 +10,7 @@ from msgpack import packb, unpackb
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared.sessions import Status
-from quorate.transactions.records import Answer
+from quorate.transactions.commands import Answer
 from quorate.transactions.topics.client.topics import COMMAND_BYTES, COMMANDS_MAX, Consuming, Message, Topics
 from quorate.transactions.topics.records import Operation
 from tests.support.waiting import until
