@@ -22,6 +22,7 @@ from quorate.cli.cluster.node_start import parse_settings
 from quorate.cli.exits import UsageError
 from quorate.cli.options import DataOption, JsonOption
 from quorate.cli.output import Json
+from quorate.cluster.overview.asking import view_local, view_started
 from quorate.inputs.values import LENGTH_MAX
 
 if TYPE_CHECKING:
@@ -104,7 +105,7 @@ def up(
         output.document(_started_json(cluster))
     elif detach:
         _start(cluster)
-        overview.show(overview.view_started(cluster.record))
+        overview.show(view_started(cluster.record))
         output.line(_next_steps(path, cluster, context))
     else:
         _run(cluster, _next_steps(path, cluster, context))
@@ -210,7 +211,7 @@ def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
         "endpoints": cluster.endpoints,
         "proxy": cluster.record.proxy.control if cluster.record.proxy is not None else None,
         "started": started,
-        **overview.as_json(overview.view_started(cluster.record)),
+        **overview.as_json(view_started(cluster.record)),
     }
 
 
@@ -284,7 +285,7 @@ def _show_live(cluster: "LocalCluster", hint: str) -> None:
     record = cluster.record
     heading = f"{record.cluster}: {output.count(len(record.remaining), 'node')}, {record.engine}, in {cluster.directory.path}"
     if not sys.stdout.isatty():
-        overview.show(overview.view_started(record))
+        overview.show(view_started(record))
         output.line(hint)
         while True:
             _reap(cluster)
@@ -292,10 +293,10 @@ def _show_live(cluster: "LocalCluster", hint: str) -> None:
     from rich.live import Live
 
     footer = f"{hint}\nCtrl-C stops the cluster."
-    with Live(overview.renderable(overview.view_local(record), heading, footer), auto_refresh=False) as live:
+    with Live(overview.renderable(view_local(record), heading, footer), auto_refresh=False) as live:
         while True:
             _reap(cluster)
-            live.update(overview.renderable(overview.view_local(cluster.record), heading, footer), refresh=True)
+            live.update(overview.renderable(view_local(cluster.record), heading, footer), refresh=True)
             time.sleep(overview.REFRESH_S)
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from quorate.cli import output
 from quorate.cli.output import Column
 from quorate.testkit.reports import formatting
+from quorate.text import counted, visible
 
 if TYPE_CHECKING:
     from quorate.testkit.checkers.histories.history import History
@@ -23,8 +24,8 @@ STYLES = {"valid": "bold green", "invalid": "bold red", "unknown": "bold yellow"
 
 def show(history: "History", verdict: "Verdict") -> None:
     """All of it on standard output."""
-    _headline(verdict.answer.value, formatting.visible(f"{history.source or 'history'} ({verdict.model})"))
-    output.line(formatting.visible(verdict.reason))
+    _headline(verdict.answer.value, visible(f"{history.source or 'history'} ({verdict.model})"))
+    output.line(visible(verdict.reason))
     named = formatting.transaction_names(history)
     for finding in verdict.findings[:FINDINGS_MAX]:
         output.line()
@@ -47,12 +48,12 @@ def _headline(answer: str, rest: str) -> None:
 
 
 def _finding(finding: "Finding", named: Mapping[int, str]) -> None:
-    output.line(formatting.visible(finding.name) + (f", key {formatting.key(finding.key)}" if finding.key is not None else ""))
+    output.line(visible(finding.name) + (f", key {formatting.key(finding.key)}" if finding.key is not None else ""))
     for line in finding.why.splitlines():
-        output.line(f"  {formatting.visible(line)}")
+        output.line(f"  {visible(line)}")
     for edge in finding.cycle[:OPERATIONS_MAX]:
         ends = f"{named.get(edge.source.called, '?')} -> {named.get(edge.target.called, '?')}"
-        output.line(f"  {ends} {edge.kind}: {formatting.visible(edge.reason)}")
+        output.line(f"  {ends} {edge.kind}: {visible(edge.reason)}")
     _hidden(len(finding.cycle) - OPERATIONS_MAX, "more dependency of the cycle", "more dependencies of the cycle")
     if finding.order or finding.stuck:
         _order(finding)
@@ -90,7 +91,7 @@ def _table(finding: "Finding", rows: Sequence[tuple[str, int, str]], first: str)
                 said,
                 str(each.process),
                 str(each.line or ""),
-                *([formatting.visible(state)] if with_states else []),
+                *([visible(state)] if with_states else []),
             ]
         )
     output.table(columns, cells)
@@ -99,5 +100,5 @@ def _table(finding: "Finding", rows: Sequence[tuple[str, int, str]], first: str)
 def _hidden(number: int, noun: str, plural: str = "") -> None:
     """Prints how many are not shown, if any."""
     if number > 0:
-        said = f"{number:,} {plural}" if plural and number > 1 else formatting.counted(number, noun)
+        said = f"{number:,} {plural}" if plural and number > 1 else counted(number, noun)
         output.line(f"... {said} not shown; --html and --json have more.")

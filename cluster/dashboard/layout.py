@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from aiohttp import web
 
+from quorate import text
 from quorate.cluster.http.application import status_of
 from quorate.cluster.http.caller import CALLER
 from quorate.cluster.wire.needs import OPERATOR
@@ -95,11 +96,9 @@ def link(path: str, **parameters: str | bytes | int | None) -> str:
     return f"{path}?{query}" if query else path
 
 
-def visible(text: str | bytes) -> str:
+def visible(name: str | bytes) -> str:
     """Escapes invalid UTF-8, control characters and those that change the direction of text."""
-    from quorate.testkit.reports import formatting
-
-    return formatting.visible(text.decode("utf-8", "backslashreplace") if isinstance(text, bytes) else text)
+    return text.visible(name.decode("utf-8", "backslashreplace") if isinstance(name, bytes) else name)
 
 
 def size(byte_count: int) -> str:

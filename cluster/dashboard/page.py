@@ -10,14 +10,16 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import NamedTuple
 
-from quorate.cli.cluster.overview import NodeView, View, sentence, spare, view_endpoints
 from quorate.cli.output import duration
+from quorate.cluster.client.probe import call
 from quorate.cluster.dashboard import alarms, layout
 from quorate.cluster.dashboard.alarms import Alarm, Group
 from quorate.cluster.dashboard.charts import Histories
-from quorate.cluster.local.probe import call
 from quorate.cluster.node.monitoring.activity import METHOD, Activity
 from quorate.cluster.node.services import Fact
+from quorate.cluster.overview.asking import view_endpoints
+from quorate.cluster.overview.diagnosis import sentence, spare
+from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import QuorateError

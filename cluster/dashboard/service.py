@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from aiohttp.web import Response, RouteDef
     from pydantic import BaseModel
 
-    from quorate.cli.cluster.overview import View
     from quorate.cluster.dashboard.charts import Histories
     from quorate.cluster.dashboard.layout import Query
     from quorate.cluster.dashboard.page import Details
+    from quorate.cluster.overview.view import View
 
 KEPT_S, KEPT_S_PER_GROUP = 1.0, 0.005
 """How long the nodes' answers are reused, however many users look at them. The cost of a status grows with the number of groups."""

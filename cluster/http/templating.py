@@ -6,9 +6,9 @@ from hashlib import sha256
 
 from jinja2 import ChoiceLoader, Environment, PackageLoader, StrictUndefined
 
-from quorate.testkit.reports import formatting
+from quorate.text import capitalized, counted
 
-PACKAGE = "quorate.testkit.reports"
+PACKAGE = "quorate.cluster.http"
 
 
 @cache
@@ -21,12 +21,7 @@ def environment(*packages: str) -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    jinja.filters |= {
-        "counted": formatting.counted,
-        "left_out": formatting.left_out,
-        "sentence": formatting.sentence,
-        "fact": formatting.fact,
-    }
+    jinja.filters |= {"counted": counted, "sentence": capitalized}
     return jinja
 
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 from quorate.cluster.local.directory import LocalError, NodeRecord, NoLocalCluster, NotReady
 
 if TYPE_CHECKING:
+    from quorate.cluster.client.probe import call, identity, status
     from quorate.cluster.local.cluster import LocalCluster
-    from quorate.cluster.local.probe import call, identity, status
 
 __all__ = [
     "LocalCluster",
@@ -31,10 +31,10 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:  # To a type checker, a module with __getattr__ has every name, even a mistyped one.
-    _MODULES = {"LocalCluster": "cluster", "call": "probe", "identity": "probe", "status": "probe"}
+    _MODULES = {"LocalCluster": "local.cluster", "call": "client.probe", "identity": "client.probe", "status": "client.probe"}
 
     def __getattr__(name: str) -> object:
         """Imports a name on first use: most commands only read cluster.json."""
         if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+        return getattr(import_module(f"quorate.cluster.{_MODULES[name]}"), name)

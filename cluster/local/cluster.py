@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
 
+from quorate.cluster.client.probe import TIMEOUT_S, Silent, call, has_stopped, status
 from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.local.directory import (
     ADMINISTRATOR,
@@ -33,7 +34,6 @@ from quorate.cluster.local.directory import (
 from quorate.cluster.local.endings import Endings
 from quorate.cluster.local.logs import readable, tail
 from quorate.cluster.local.ports import free_ports
-from quorate.cluster.local.probe import TIMEOUT_S, Silent, call, has_stopped, status
 from quorate.cluster.local.process import identity_of, leave_to_parent, node_command, send, spawn, wait_gone
 from quorate.cluster.local.proxy import LocalProxy, new_proxy, ports_needed
 from quorate.cluster.replicated_log import DEFAULT_GROUP

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 import aiohttp
 
 from quorate.cluster.client.connection import Connection
+from quorate.cluster.client.probe import has_stopped
 from quorate.cluster.client.status import GroupStatus, NodeStatus, decode_status
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.probe import has_stopped
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.wire.tcp import connect, resolve, split_address

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import count
 from random import Random
 
-from quorate.cluster.local.probe import status
+from quorate.cluster.client.probe import status
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.testkit.engine_simulator.faults import shapes

@@ -12,6 +12,7 @@ from quorate.testkit.checkers.histories.history import Operation
 from quorate.testkit.checkers.verdict import Edge
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import group, text_width
+from quorate.text import counted
 
 DRAWN_MAX = 24
 """Longer cycles are described in sentences only, and the page says so."""
@@ -67,7 +68,7 @@ def draw(cycle: Sequence[Edge], names: Mapping[int, str], anchor: str) -> Markup
     return svg.figure(
         round(width),
         round(height),
-        f"Cycle of {formatting.counted(len(boxes), 'transaction')}",
+        f"Cycle of {counted(len(boxes), 'transaction')}",
         svg.element("defs", svg.arrow_head(head)),
         *(_box_drawn(box) for box in boxes),
         *(_arrow(placed[edge.source.called], placed[edge.target.called], edge.kind, head, pair=len(boxes) == 2) for edge in cycle),
@@ -77,7 +78,7 @@ def draw(cycle: Sequence[Edge], names: Mapping[int, str], anchor: str) -> Markup
 def _box(tag: str, each: Operation) -> Box:
     steps = [formatting.shorten(step, STEP_COLUMNS) for step in formatting.operation_lines(each)]
     if len(steps) > STEPS_MAX:
-        steps = [*steps[: STEPS_MAX - 1], f"… {formatting.counted(len(steps) - STEPS_MAX + 1, 'more step')}, see the table"]
+        steps = [*steps[: STEPS_MAX - 1], f"… {counted(len(steps) - STEPS_MAX + 1, 'more step')}, see the table"]
     return Box(tag, each, steps)
 
 

@@ -10,6 +10,7 @@ from unicodedata import east_asian_width
 
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome
 from quorate.testkit.checkers.verdict import Finding
+from quorate.text import counted, visible
 
 UNQUOTED = re.compile(r"[^\W\d][\w./:@+-]*")
 """Strings that cannot be mistaken for another type are shown without quotes."""
@@ -215,11 +216,6 @@ def _joined(parts: tuple[object, ...], separator: str) -> str:
 # Text
 
 
-def visible(text: str) -> str:
-    """The text with control characters and line breaks escaped."""
-    return "".join(letter if letter.isprintable() else letter.encode("unicode_escape", "backslashreplace").decode() for letter in text)
-
-
 def display_width(text: str) -> int:
     """How many columns the text takes in a monospaced font."""
     return sum(2 if east_asian_width(letter) in "WF" else 1 for letter in text)
@@ -240,16 +236,6 @@ def _truncated(text: str, columns_max: int) -> str:
         if columns > columns_max:
             return text[:index]
     return text
-
-
-def sentence(text: str) -> str:
-    """With a capital first letter; a quoted name at the beginning stays as it is."""
-    return text[:1].upper() + text[1:]
-
-
-def counted(number: int, noun: str) -> str:
-    """ "1 operation", "2,000 operations"."""
-    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def duration(ns: int) -> str:

@@ -10,6 +10,7 @@ from markupsafe import Markup
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import element, group
+from quorate.text import counted
 
 WIDTH = 1150.0
 HEIGHT = 64.0
@@ -54,7 +55,7 @@ def overview(history: History, failures: Sequence[tuple[str, Operation]]) -> Mar
     return svg.figure(
         WIDTH,
         base + 26,
-        f"All {formatting.counted(len(operations), 'operation')} of the history",
+        f"All {counted(len(operations), 'operation')} of the history",
         svg.axis(base, marks, LEFT, WIDTH, HEAD),
         svg.text(LEFT - 10, HEAD + 9, f"{highest:,}", "tick", "end"),
         svg.text(LEFT - 10, base, "0", "tick", "end"),

@@ -14,7 +14,9 @@ from quorate.cluster.http import templating
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome
 from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
 from quorate.testkit.reports import cycle, formatting, overview, timeline
+from quorate.text import capitalized, counted, visible
 
+PACKAGE = "quorate.testkit.reports"
 DRAWN_MAX = 12
 """Findings that are drawn; the others stand in a table."""
 ROWS_MAX = 500
@@ -107,7 +109,7 @@ class Shown:
             return ""
         parts = ((line.earlier, "earlier"), (line.between, "in between"), (line.later, "later"))
         left = ", ".join(f"{number:,} {where}" for number, where in parts if number)
-        all_of_them = formatting.counted(len(self.finding.operations), "operation")
+        all_of_them = counted(len(self.finding.operations), "operation")
         return f"Drawn: {line.drawn:,} of {all_of_them}, those nearest to the failure. Not drawn: {left}."
 
     @property
@@ -155,9 +157,9 @@ class Section:
 def render(checked: Sequence[Checked]) -> str:
     """The whole page, as text."""
     sections = [_section(each, f"h{number}") for number, each in enumerate(checked, 1)]
-    style, script = templating.source("style.css"), templating.source("page.js")
+    style, script = templating.source("style.css"), templating.source("page.js", PACKAGE)
     return (
-        templating.environment()
+        templating.environment(PACKAGE)
         .get_template("page.html")
         .render(
             sections=sections,
@@ -165,6 +167,7 @@ def render(checked: Sequence[Checked]) -> str:
             script=Markup(script),
             policy=templating.policy(style, script),
             kinds=KINDS,
+            left_out=formatting.left_out,
             outcomes=formatting.OUTCOMES.values(),
         )
     )
@@ -181,7 +184,7 @@ def _section(checked: Checked, anchor: str) -> Section:
         checked=checked,
         overview=overview.overview(history, failures) if len(history.operations) >= OVERVIEW_MIN else Markup(""),
         shown=shown,
-        others=[(each.name, formatting.key(each.key), formatting.sentence(each.why)) for each in others[:ROWS_MAX]],
+        others=[(each.name, formatting.key(each.key), capitalized(each.why)) for each in others[:ROWS_MAX]],
         others_missing=max(len(others) - ROWS_MAX, 0),
         counts=_counts(history),
         functions=_functions(history),
@@ -212,7 +215,7 @@ def shown_of(finding: Finding, names: Mapping[int, str], anchor: str) -> Shown:
         said = [
             formatting.shorten(part, formatting.CELL_COLUMNS) for part in formatting.operation_lines(each, with_key=each.key != finding.key)
         ]
-        after = formatting.shorten(formatting.visible(state), formatting.CELL_COLUMNS)
+        after = formatting.shorten(visible(state), formatting.CELL_COLUMNS)
         return Row(f"{anchor}-{index}", each, said, names.get(each.called, ""), step, after, index in stuck)
 
     line = timeline.timeline(finding, names, anchor) if finding.operations else None
@@ -220,7 +223,7 @@ def shown_of(finding: Finding, names: Mapping[int, str], anchor: str) -> Shown:
         anchor=anchor,
         finding=finding,
         key=formatting.key(finding.key),
-        why=formatting.sentence(finding.why).splitlines(),
+        why=capitalized(finding.why).splitlines(),
         timeline=line,
         cycle=cycle.draw(finding.cycle, names, anchor),
         edges=[(names.get(edge.source.called, ""), edge.kind, names.get(edge.target.called, ""), edge.reason) for edge in finding.cycle],

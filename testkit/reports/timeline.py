@@ -14,6 +14,7 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.verdict import Finding
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import Lane, element, group, text_width
+from quorate.text import counted, visible
 
 WIDTH = 1150
 """What a page of 1280 px has room for."""
@@ -164,7 +165,7 @@ def _bars(finding: Finding, shown: Sequence[int], names: Mapping[int, str], colu
         said = "" if name and finding.cycle else formatting.operation(each, with_key=each.key != finding.key)
         label = formatting.shorten((name + said).strip(), columns)
         state = finding.states[step - 1] if 0 < step <= len(finding.states) else ""
-        bars.append(Bar(index, each, role, label, formatting.shorten(formatting.visible(state), columns), step))
+        bars.append(Bar(index, each, role, label, formatting.shorten(visible(state), columns), step))
     return bars
 
 
@@ -242,7 +243,7 @@ def _draw(finding: Finding, layout: Layout, anchor: str) -> Markup:
     return svg.figure(
         round(layout.width),
         bottom + 28,
-        f"Time line of {formatting.counted(len(layout.bars), 'operation')}",
+        f"Time line of {counted(len(layout.bars), 'operation')}",
         svg.axis(bottom + 4, _times(layout), layout.left, layout.width, layout.head),
         *(lane.draw(layout.left, layout.width) for lane in lanes.values()),
         _frontier(finding, layout, bottom),
@@ -271,7 +272,7 @@ def _frontier(finding: Finding, layout: Layout, bottom: float) -> Markup:
         return Markup("")
     state = finding.states[len(finding.order) - 1] if finding.order and len(finding.states) >= len(finding.order) else ""
     subject = formatting.key(finding.key) or "it"
-    said = formatting.shorten(f"{subject} {formatting.visible(state)}; nothing fits" if state else "nothing fits", 2 * LABEL_COLUMNS)
+    said = formatting.shorten(f"{subject} {visible(state)}; nothing fits" if state else "nothing fits", 2 * LABEL_COLUMNS)
     half = text_width(said) / 2
     x = min(max(layout.frontier, half + 4), layout.width - half - 4)
     return svg.line(layout.frontier, HEAD - 8, layout.frontier, bottom, "frontier") + svg.text(

@@ -12,8 +12,8 @@ from errno import EIO, ENOSPC
 from pathlib import Path
 from random import Random
 
+from quorate.cluster.client.probe import has_stopped
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.probe import has_stopped
 from quorate.cluster.local.process import Identity
 from quorate.cluster.storage.segments import HEADER_BYTES, PREFIX, SUFFIX, SegmentHeader
 from quorate.cluster.storage.wal import BATCH_HEADER, MARKER, aligned

@@ -6,8 +6,9 @@ from markupsafe import Markup
 
 from quorate.testkit.chaos.record import CLIENT, FaultBand, RunRecord
 from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale, fitting, row_name, span, title
-from quorate.testkit.reports import formatting, svg
+from quorate.testkit.reports import svg
 from quorate.testkit.reports.svg import element
+from quorate.text import counted, visible
 
 ROW = 17.0
 GAP = 3.0
@@ -85,7 +86,7 @@ def _links_name(links: Sequence[str], node_count: int) -> str:
         if len(shared) == 2:
             return "<>".join(links[0].split(">"))
         return f"{len(links)} links of {min(shared)}"
-    return formatting.counted(len(links), "link")
+    return counted(len(links), "link")
 
 
 def _lines(bands: Sequence[FaultBand], duration_ms: float) -> list[list[FaultBand]]:
@@ -110,7 +111,7 @@ def _band(band: FaultBand, scale: Scale, y: float, duration_ms: float) -> Markup
 
 def _stretch(scale: Scale, y: float, start_ms: float, end_ms: float, class_: str, label: str, whole: str = "") -> Markup:
     x, width = scale.x(start_ms), scale.width(start_ms, end_ms)
-    shown = fitting(formatting.visible(label), width)
+    shown = fitting(visible(label), width)
     return element(
         "g",
         element("title", whole or f"{label}\nfrom {span(start_ms)} to {span(end_ms)}"),

@@ -17,6 +17,7 @@ from quorate.testkit.chaos.report.scale import NS_PER_MS, WIDTH, span
 from quorate.testkit.checkers.histories.history import Operation
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import element
+from quorate.text import counted, visible
 
 FRAMES_MAX = 60
 """The maximum number of arrows: more are unreadable."""
@@ -111,11 +112,9 @@ class Lamport:
         if self.earlier or self.later:
             total = self.drawn + self.earlier + self.later
             left = ", ".join(f"{number:,} {where}" for number, where in ((self.earlier, "earlier"), (self.later, "later")) if number)
-            text.append(
-                f"Drawn: {self.drawn:,} of {formatting.counted(total, 'frame')}, those nearest to the violation. Not drawn: {left}."
-            )
+            text.append(f"Drawn: {self.drawn:,} of {counted(total, 'frame')}, those nearest to the violation. Not drawn: {left}.")
         if self.hidden_processes:
-            text.append(f"{formatting.counted(self.hidden_processes, 'more client')} in this time not drawn.")
+            text.append(f"{counted(self.hidden_processes, 'more client')} in this time not drawn.")
         return " ".join(text)
 
 
@@ -186,7 +185,7 @@ def _arrow_rows(chart: Chart, shown: Iterable[Flight]) -> Iterator[tuple[Flight,
         key = flight.link, flight.number
         source, _, destination = flight.link.partition(">")
         if key not in sent:
-            text = formatting.visible(f"{flight.type} {flight.term}" if flight.term else flight.type)
+            text = visible(f"{flight.type} {flight.term}" if flight.term else flight.type)
             rightward = chart.lanes.index(source) < chart.lanes.index(destination)
             sent[key] = chart.add(Row(flight.sent_ms, 0, source, formatting.shorten(text, COLUMNS), rightward))
         yield flight, sent[key], None if flight.arrived_ms is None else chart.add(Row(flight.arrived_ms, 1, destination))
@@ -208,7 +207,7 @@ def _draw(
     drawn += [_arrow(chart, *arrow) for arrow in arrows]
     drawn += [_label(chart, row) for row in chart.rows if row.text]
     tips = [svg.arrow_head(f"frame-{fate}") for fate in ("delivered", "duplicated", "held", "corrupted")]
-    return svg.figure(WIDTH, chart.bottom + 10, f"{formatting.counted(len(arrows), 'frame')} between nodes", element("defs", *tips), *drawn)
+    return svg.figure(WIDTH, chart.bottom + 10, f"{counted(len(arrows), 'frame')} between nodes", element("defs", *tips), *drawn)
 
 
 def _first_of_each_time(rows: Sequence[Row]) -> Iterator[Row]:

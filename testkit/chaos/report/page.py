@@ -20,7 +20,9 @@ from quorate.testkit.chaos.report.scale import LEFT, WIDTH, Panel, Scale, span
 from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.page import KINDS, Shown, shown_of
+from quorate.testkit.reports.page import PACKAGE as REPORTS
 from quorate.testkit.reports.page import SYMBOLS as ANSWER_SYMBOLS
+from quorate.text import capitalized, counted
 
 PACKAGE = "quorate.testkit.chaos.report"
 DRAWN_MAX = 3
@@ -62,11 +64,13 @@ class Overview:
 
 def render(record: RunRecord) -> str:
     """The whole page, as text."""
-    environment = templating.environment(PACKAGE)
+    environment = templating.environment(PACKAGE, REPORTS)
     style = templating.source("style.css") + templating.source("run.css", PACKAGE)
-    script = templating.source("page.js") + templating.source("run.js", PACKAGE)
+    script = templating.source("page.js", REPORTS) + templating.source("run.js", PACKAGE)
     return environment.get_template("run.html").render(
         record=record,
+        left_out=formatting.left_out,
+        fact_text=formatting.fact,
         symbol=SYMBOLS[record.verdict],
         badge=BADGES.get(record.verdict, "unknown"),
         style=Markup(style),
@@ -143,7 +147,7 @@ def _violation(record: RunRecord, scale: Scale, bottom: float) -> Markup:
 def _checked(check: Verdict, names: Mapping[int, str], anchor: str) -> Checked:
     shown = [shown_of(finding, names, f"{anchor}-f{number}") for number, finding in enumerate(check.findings[:DRAWN_MAX], 1)]
     others = [
-        (each.name, formatting.key(each.key), " ".join(filter(None, (formatting.sentence(each.why), formatting.left_out(each)))))
+        (each.name, formatting.key(each.key), " ".join(filter(None, (capitalized(each.why), formatting.left_out(each)))))
         for each in check.findings[DRAWN_MAX:][:ROWS_MAX]
     ]
     return Checked(anchor, check, shown, others)
@@ -172,7 +176,7 @@ def _counts(record: RunRecord) -> list[tuple[str, str]]:
 
 
 def _number(count: int, noun: str) -> tuple[str, str]:
-    number, _, words_ = formatting.counted(count, noun).partition(" ")
+    number, _, words_ = counted(count, noun).partition(" ")
     return number, words_
 
 

@@ -8,6 +8,7 @@ from markupsafe import Markup
 from quorate.testkit.chaos.record import Ms
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import element, text_width
+from quorate.text import visible
 
 WIDTH = 1150.0
 """What a page of 1280 px, or of 1200 with little margins, has room for."""
@@ -57,7 +58,7 @@ def title(top: float, name: str, aside: str = "") -> Markup:
 
 def row_name(top: float, height: float, name: str, whole: str = "") -> Markup:
     """In the margin; `whole` is what a pointer shows, where the name says less."""
-    shown = formatting.shorten(formatting.visible(name), NAME_COLUMNS)
+    shown = formatting.shorten(visible(name), NAME_COLUMNS)
     heading = whole or (name if shown != name else "")
     label = svg.text(LEFT - 10, top + height / 2 + 4, shown, "lane-name", "end")
     return element("g", element("title", heading), label) if heading else label

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from quorate import Lock, connect
-from quorate.cli.cluster.overview import NodeView, View
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 from quorate.cluster.dashboard.page import render
 from quorate.cluster.node.services import Fact
+from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.secrets import password_digest
 from tests.full.browser.chromium import Phone, missing, opened, phone

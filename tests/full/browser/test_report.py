@@ -8,8 +8,8 @@ from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.files import read
 from quorate.testkit.checkers.histories.history import History
 from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
-from quorate.testkit.reports.formatting import sentence
 from quorate.testkit.reports.page import Checked, render
+from quorate.text import capitalized
 from tests.full.browser.chromium import fits, missing, opened
 from tests.support.paths import ROOT
 from tests.support.testkit.checkers.made import history, operation, stale_read, write_skew
@@ -66,7 +66,7 @@ def test_the_samples_of_the_documentation_fit_one_page_together(tmp_path: Path) 
     assert {"valid", "invalid"} == {verdict.answer.value for _, verdict in samples}
     for recorded, verdict in samples:
         assert recorded.source in found.text
-        assert all(line in found.text for finding in verdict.findings for line in sentence(finding.why).splitlines())
+        assert all(line in found.text for finding in verdict.findings for line in capitalized(finding.why).splitlines())
 
 
 def test_an_operation_lights_up_wherever_it_stands_and_a_link_opens_its_table(tmp_path: Path) -> None:

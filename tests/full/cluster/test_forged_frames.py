@@ -4,7 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from quorate import connect
-from quorate.cluster.local.probe import has_stopped
+from quorate.cluster.client.probe import has_stopped
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.faults.injector import ClusterView, FaultInjector
 from quorate.testkit.chaos.faults.vocabulary import parse

@@ -5,8 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.cli.cluster.overview import NodeView, View, as_json, other_groups, rows, sentence, view_endpoints
+from quorate.cli.cluster.overview import as_json, rows
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
+from quorate.cluster.overview.asking import view_endpoints
+from quorate.cluster.overview.diagnosis import other_groups, sentence
+from quorate.cluster.overview.view import NodeView, View
 from tests.support.cli.command import Command, Served
 
 MEMBERS = tuple(MemberStatus(name=f"n{number}", number=number, storage=f"disk-n{number}") for number in (1, 2, 3))

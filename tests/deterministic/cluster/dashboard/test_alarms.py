@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from quorate.cli.cluster.overview import NodeView, View
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeFact, NodeStatus
 from quorate.cluster.dashboard import page, runbooks
 from quorate.cluster.dashboard.alarms import Runbook, of_nodes
 from quorate.cluster.dashboard.charts import Histories
 from quorate.cluster.node.monitoring.activity import SLOT_MS, Activity, Point, Totals
+from quorate.cluster.overview.view import NodeView, View
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import QUIET, RunSettings

@@ -1,8 +1,9 @@
 """How many more may fail, while all machines of a cluster are exchanged."""
 
-from quorate.cli.cluster.overview import NodeView, View, sentence
 from quorate.cluster.client.status import decode_status
 from quorate.cluster.node.monitoring.metrics import spare_voters
+from quorate.cluster.overview.diagnosis import sentence
+from quorate.cluster.overview.view import NodeView, View
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings

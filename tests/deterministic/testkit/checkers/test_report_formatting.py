@@ -5,6 +5,7 @@ import pytest
 from quorate.testkit.checkers.histories.history import Operation
 from quorate.testkit.checkers.verdict import Finding
 from quorate.testkit.reports import formatting
+from quorate.text import capitalized
 from tests.support.testkit.checkers.made import history, operation, transactions
 
 
@@ -125,6 +126,4 @@ def test_times_are_read_at_a_glance(ns: int, said: str) -> None:
 
 
 def test_a_sentence_begins_with_a_capital_letter_and_names_stay_as_they_are() -> None:
-    assert ["Process 1 read", "'x' was set", "", "G2"] == [
-        formatting.sentence(text) for text in ("process 1 read", "'x' was set", "", "G2")
-    ]
+    assert ["Process 1 read", "'x' was set", "", "G2"] == [capitalized(text) for text in ("process 1 read", "'x' was set", "", "G2")]

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from quorate.cluster.client.probe import Silent
 from quorate.cluster.config.loading import load
 from quorate.cluster.local import LocalCluster, LocalError, NoLocalCluster
-from quorate.cluster.local.probe import Silent
 from quorate.cluster.local.process import Identity, _identity_by_ps, identity_of, is_running
 from quorate.errors import Unavailable
 from tests.integration.cluster.local.scripted import scripted, wait_ended

@@ -15,8 +15,8 @@ import pytest
 import uvloop
 
 from quorate import BadRequest, Credentials, Unavailable, Uncertain
+from quorate.cluster.client import probe
 from quorate.cluster.config.settings import ConfigError
-from quorate.cluster.local import probe
 from quorate.cluster.node.security import check_start, exposure
 from quorate.cluster.peers.dialling import say_hello
 from quorate.cluster.peers.handshake import PeerIdentity

@@ -1,0 +1,81 @@
+"""Builds a view by asking all nodes for their status at once. The functions block until each node has answered or timed out."""
+
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import TYPE_CHECKING
+
+from quorate.cluster.overview.view import NodeView, View
+from quorate.errors import BadRequest, Forbidden, QuorateError
+
+if TYPE_CHECKING:
+    from quorate.cluster.local.directory import ClusterRecord
+    from quorate.cluster.security.tls.credentials import Credentials
+
+ASK_S = 1.0
+"""The timeout of each node; all are asked at once."""
+SETTLED_WITHIN_S, SETTLING_POLL_S = 2.0, 0.02
+ENDPOINTS_MAX = 64
+
+
+def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" = None) -> View:
+    """Ask the nodes at these addresses, and the members that they name."""
+    asked: dict[str, NodeView] = {}
+    names: dict[str, str] = {}
+    waiting = list(dict.fromkeys(endpoints))
+    while waiting and len(asked) < ENDPOINTS_MAX:
+        with ThreadPoolExecutor(max_workers=len(waiting)) as asking:
+            for view in asking.map(partial(_ask, credentials), waiting):
+                asked[view.client] = view
+        known = {view.reported.client_address for view in asked.values() if view.reported}
+        members = [member for view in asked.values() if view.group for member in view.group.members]
+        names.update({member.client_address: member.name for member in members})
+        waiting = [address for address in names if address and address not in asked and address not in known]
+    for view in asked.values():
+        view.name = view.reported.node if view.reported else names.get(view.client, "?")
+    # A node may appear under two addresses: the one it was asked at, and the one it advertises.
+    by_name = {
+        view.name if view.name != "?" else view.client: view for view in sorted(asked.values(), key=lambda view: view.reported is not None)
+    }
+    return View(sorted(by_name.values(), key=lambda view: view.name), is_local=False)
+
+
+def _ask(credentials: "Credentials | None", address: str) -> NodeView:
+    from quorate.cluster.client.probe import status
+
+    try:
+        return NodeView("?", address, status(address, timeout_s=ASK_S, credentials=credentials))
+    except (Forbidden, BadRequest) as error:
+        return NodeView("?", address, None, "refuses this user", refusal=error)
+    except QuorateError as error:
+        return NodeView("?", address, None, _short(error.message, address))
+
+
+def _short(message: str, address: str) -> str:
+    for words, short in (("refuses", "down"), ("no answer", "no answer"), ("closed the connection without", "closes the connection")):
+        if words in message:
+            return short
+    return message.replace(address, "").strip(": ")
+
+
+def view_local(record: "ClusterRecord", credentials: "Credentials | None" = None) -> View:
+    """Ask the nodes of a local cluster, and look at their processes. A node that was taken out is shown while it runs."""
+    nodes = {name: node for name, node in record.nodes.items() if node.running or not node.removed}
+    with ThreadPoolExecutor(max_workers=max(1, len(nodes))) as asking:
+        views = list(asking.map(partial(_ask, credentials or record.credentials), [node.client for node in nodes.values()]))
+    for view, (name, node) in zip(views, nodes.items()):
+        view.name = name
+        if view.reported is None:
+            view.problem = "paused" if node.paused else ("starting" if view.problem == "down" else view.problem) if node.running else "down"
+        elif view.reported.node != name:
+            view.reported, view.problem = None, "port taken by another process"
+    return View(views, is_local=True)
+
+
+def view_started(record: "ClusterRecord") -> View:
+    """The same of a cluster that has just become ready: its leader's first entries may still be on their way to the others."""
+    deadline = time.monotonic() + SETTLED_WITHIN_S
+    while (view := view_local(record)).behind and time.monotonic() < deadline:
+        time.sleep(SETTLING_POLL_S)
+    return view

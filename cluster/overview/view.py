@@ -1,0 +1,125 @@
+"""The status of all nodes at one moment.
+
+Everything in a view was just reported by the node itself, or is known of its process; nothing is guessed. The leader is the node that says
+so in the highest term.
+"""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.errors import QuorateError
+
+if TYPE_CHECKING:
+    from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
+
+LAG_MAX = 1_000
+"""A voter that does not report whether it has caught up counts unless it is further behind the leader than this."""
+
+
+@dataclass(slots=True)
+class NodeView:
+    """One node's answer, or the reason why it gave none."""
+
+    name: str
+    client: str
+    reported: "NodeStatus | None"
+    problem: str = ""
+    """Why it did not answer: down, paused, no answer ..."""
+    group_name: str = DEFAULT_GROUP
+    """The group that is shown."""
+    refusal: QuorateError | None = None
+
+    @property
+    def group(self) -> "GroupStatus | None":
+        return self.reported.groups.get(self.group_name) if self.reported else None
+
+    @property
+    def role(self) -> str:
+        if self.reported is None:
+            return self.problem
+        return self.group.role if self.group and self.group.role else "starting"
+
+    @property
+    def leads(self) -> bool:
+        return self.group is not None and self.group.role == "leader"
+
+
+@dataclass(slots=True)
+class View:
+    """All nodes at one moment."""
+
+    nodes: list[NodeView]
+    is_local: bool
+
+    @property
+    def leader(self) -> NodeView | None:
+        leading = [node for node in self.nodes if node.leads]
+        return max(leading, key=lambda node: node.group.term if node.group else 0, default=None)
+
+    @property
+    def answering(self) -> int:
+        return sum(node.reported is not None for node in self.nodes)
+
+    @property
+    def commit(self) -> int:
+        return max((node.group.commit for node in self.nodes if node.group), default=0)
+
+    @property
+    def members(self) -> "dict[str, MemberStatus]":
+        """As the leader knows them; none without a leader."""
+        leader = self.leader
+        return {member.name: member for member in leader.group.members} if leader and leader.group else {}
+
+    @property
+    def refuses_writes(self) -> bool:
+        leader = self.leader
+        return bool(leader and leader.group and leader.group.refuses_writes)
+
+    @property
+    def last_backup_unix_ms(self) -> int:
+        return max((node.reported.last_backup_unix_ms for node in self.nodes if node.reported), default=0)
+
+    def lag(self, node: NodeView) -> int:
+        """Entries that are committed and not yet applied there."""
+        return max(0, self.commit - node.group.applied) if node.group else 0
+
+    @property
+    def behind(self) -> dict[str, int]:
+        """Voters that answer but do not count because they have not caught up, with the entries that they lack in those groups."""
+        voters = {name: member for name, member in self.members.items() if member.voter}
+        behind: dict[str, int] = {}
+        for node in self.nodes:
+            if node.name not in voters or node.reported is None or node.role == "failed" or self.lost_disk(node):
+                continue
+            groups = node.reported.groups
+            if lagging := [name for name, group in groups.items() if group.caught_up is False and self._is_led(name)]:
+                behind[node.name] = sum(self._commit_of(name) - groups[name].applied for name in lagging)
+            elif not node.leads and (lag := self.lag(node)):
+                is_unreported = node.group is not None and node.group.caught_up is None
+                if voters[node.name].caught_up is False or (is_unreported and lag > LAG_MAX):
+                    behind[node.name] = lag
+        return {name: lag for name, lag in behind.items() if lag > 0}
+
+    def _copies(self, group: str) -> "list[GroupStatus]":
+        return [node.reported.groups[group] for node in self.nodes if node.reported and group in node.reported.groups]
+
+    def _is_led(self, group: str) -> bool:
+        return any(copy.role == "leader" for copy in self._copies(group))
+
+    def _commit_of(self, group: str) -> int:
+        return max(copy.commit for copy in self._copies(group))
+
+    def role(self, node: NodeView) -> str:
+        """A node that the leader does not count reports itself as `learner`: the leader's view decides."""
+        members = self.members
+        if node.reported is None or not members:
+            return node.role
+        if node.name not in members:
+            return "no member"
+        return "other disk" if self.lost_disk(node) else node.role
+
+    def lost_disk(self, node: NodeView) -> bool:
+        """It runs with another disk than the cluster knows, so it must not vote."""
+        member = self.members.get(node.name)
+        return bool(node.reported and member and member.storage and node.reported.storage and member.storage != node.reported.storage)
