@@ -55,9 +55,3 @@ class PrimitivesService(Service):
 
         for part in (commands, discovery, gossip, limit, queue_commands, ring):
             part.add_to(app)
-
-    @classmethod
-    def workloads(cls) -> Mapping[str, type]:
-        from quorate.testkit.chaos.workloads.primitives import LocksWorkload, QueuesWorkload, SemaphoresWorkload
-
-        return {"locks": LocksWorkload, "semaphores": SemaphoresWorkload, "queues": QueuesWorkload}

@@ -96,7 +96,7 @@ def run(
 
 
 def _workload(name: str | None) -> "type[Workload]":
-    from quorate.testkit.chaos.workloads.load import KEYS, named
+    from quorate.testkit.chaos.workloads import KEYS, named
 
     try:
         return named(name or KEYS)
@@ -137,7 +137,7 @@ def _run_options(
 ) -> "RunOptions":
     from quorate.testkit.chaos.run import HISTORY, STATES_MAX, RunOptions
     from quorate.testkit.chaos.schedule import Unplannable, schedule
-    from quorate.testkit.chaos.workloads.load import KEYS
+    from quorate.testkit.chaos.workloads import KEYS
     from quorate.testkit.checkers.verdict import Budget
 
     chosen = secrets.randbits(SEED_BITS) if seed is None else seed

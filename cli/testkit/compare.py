@@ -117,7 +117,7 @@ def compare(
     - `quorate compare --live-only --workload orders`
     """
     from quorate.protocols.engines import ENGINES
-    from quorate.testkit.chaos.workloads.load import named
+    from quorate.testkit.chaos.workloads import named
     from quorate.testkit.comparison import engines as known_engines
     from quorate.testkit.comparison.live import Plan
     from quorate.testkit.comparison.machine_facts import facts

@@ -16,7 +16,7 @@ from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from quorate.testkit.chaos.record import RunRecord
 from quorate.testkit.chaos.report.page import write_report
 from quorate.testkit.chaos.run import RECORD, REPORT, ChaosRun, RunOptions
-from quorate.testkit.chaos.workloads.load import named
+from quorate.testkit.chaos.workloads import named
 
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 

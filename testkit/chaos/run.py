@@ -29,7 +29,7 @@ from quorate.testkit.chaos.record import Ending, Fact, FaultBand, Flight, Phase,
 from quorate.testkit.chaos.scenario import Scenario
 from quorate.testkit.chaos.schedule import schedule
 from quorate.testkit.chaos.source_facts import command, source
-from quorate.testkit.chaos.workloads.load import KEYS, named
+from quorate.testkit.chaos.workloads import KEYS, named
 from quorate.testkit.chaos.workloads.workload import Workload
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import Recorder

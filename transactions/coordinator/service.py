@@ -64,13 +64,6 @@ class TransactionsService(Service):
 
         add_to(app)
 
-    @classmethod
-    def workloads(cls) -> Mapping[str, type]:
-        from quorate.testkit.chaos.workloads.transactions.bank import BankWorkload
-        from quorate.testkit.chaos.workloads.transactions.lists import ListsWorkload
-
-        return {cls.name: BankWorkload, f"{cls.name}-lists": ListsWorkload}
-
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
         assert isinstance(settings, TransactionsSettings), settings

@@ -20,21 +20,18 @@ from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequenc
 from random import Random
 
 from quorate.cluster.client import Client
-from quorate.cluster.node.services import installed
 from quorate.cluster.replicated_log import Consistency
-from quorate.errors import BadRequest, QuorateError
+from quorate.errors import QuorateError
 from quorate.testkit.chaos.checks.compaction import Compactor
 from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.meter import Meter
 from quorate.testkit.chaos.workloads.naive import NaiveClient
-from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock, Workload
+from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Verdict
 
-KEYS = "keys"
-"""The workload that runs where no other is named."""
 HOT = "hot"
 PREFIX = "chaos/"
 """Of the keys of all runs."""
@@ -179,18 +176,6 @@ class _Worker:
     def _value(self) -> str:
         self._written += 1
         return f"{self._number}-{self._written}".ljust(self._load.value_bytes, ".")
-
-
-def named(name: str) -> type[Workload]:
-    """The workload of this name. BadRequest lists the known names."""
-    found: dict[str, type] = {KEYS: Workers}
-    for service in installed().values():
-        found |= service.workloads()
-    if name not in found:
-        raise BadRequest(f"no workload {name!r}; known: {', '.join(sorted(found))}")
-    if not issubclass(found[name], Workload):
-        raise BadRequest(f"workload {name!r} is no subclass of quorate.testkit.chaos.workloads.workload.Workload")
-    return found[name]
 
 
 def round_at(clock: Clock) -> int:

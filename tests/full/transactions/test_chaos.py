@@ -16,7 +16,7 @@ from quorate.testkit.chaos import scenario_files
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from quorate.testkit.chaos.run import ChaosRun, RunOptions
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.load import named
+from quorate.testkit.chaos.workloads import named
 from quorate.testkit.chaos.workloads.transactions.bank import ADDRESSES, BankWorkload
 from quorate.testkit.chaos.workloads.transactions.lists import ListsWorkload
 from quorate.testkit.chaos.workloads.transactions.workload import TransactionsWorkload

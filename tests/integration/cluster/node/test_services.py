@@ -13,7 +13,8 @@ from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
 from quorate.cluster.node.services import groups_of_services, installed, make_machine, settings_of_services
 from quorate.errors import BadRequest, Unavailable
-from quorate.testkit.chaos.workloads.load import Workers, named
+from quorate.testkit.chaos.workloads import named
+from quorate.testkit.chaos.workloads.load import Workers
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.packages import install
 from tests.support.waiting import PATIENCE_S, until
