@@ -4,19 +4,17 @@ A cached definition is never trusted by its age. The first use of a table in a l
 reads the version of its definition, and the cache is keyed by that version.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
 from itertools import count
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from quorate.errors import BadRequest
 from quorate.transactions.at.sql import Sql
 from quorate.transactions.at.syntax.statement import Kind
-
-if TYPE_CHECKING:
-    from quorate.transactions.at.dialects.base import Images
 
 DEFINITIONS_MAX = 5_000
 """The number of table definitions that one database caches."""
@@ -145,13 +143,37 @@ class Version(NamedTuple):
     """The current values of the settings on which images depend."""
 
 
+class SchemaReader(ABC):
+    """The part of a dialect that reads the definitions of tables."""
+
+    def __init__(self) -> None:
+        self.definitions: dict[Hashable, Table] = {}
+        """Cached tables by the version of their definition."""
+
+    @abstractmethod
+    def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
+        """Blocks changes to the table's definition until the transaction ends, and returns its version."""
+
+    @abstractmethod
+    def describe(self, sql: Sql, place: Place) -> Table:
+        """Reads the definition of a locked table. Raises BadRequest if changes of the table cannot be undone."""
+
+    @abstractmethod
+    def references(self, sql: Sql, table: Table) -> list[Reference]:
+        """Reads the foreign keys with an action that refer to the table. Raises BadRequest if the user may not see all of them."""
+
+    def settings(self, sql: Sql, table: Table, custom: Iterable[str]) -> Settings:
+        """Returns the settings that an undo in this table needs, besides those of its `Version`. The session has set the `custom` ones."""
+        return {}
+
+
 class Catalogue:
     """The tables that one local transaction uses."""
 
-    def __init__(self, images: "Images", sql: Sql) -> None:
+    def __init__(self, reader: SchemaReader, sql: Sql) -> None:
         self.custom_settings: set[str] = set()
         """The names of the custom settings that the session has set."""
-        self._images = images
+        self._reader = reader
         self._sql = sql
         self._tables: dict[tuple[Place, bool], Table] = {}
         self._versions: dict[Table, Version] = {}
@@ -163,11 +185,11 @@ class Catalogue:
             return table
         if is_written and place[1].lower().startswith("quorate_"):
             raise refused(place[1], "an outbox would publish before the transaction is decided; send to a topic instead")
-        version, definitions = self._images.lock_table(self._sql, place, is_written=is_written), self._images.definitions
+        version, definitions = self._reader.lock_table(self._sql, place, is_written=is_written), self._reader.definitions
         if (table := definitions.get(version.definition)) is None:
             if len(definitions) >= DEFINITIONS_MAX:
                 definitions.clear()
-            table = definitions[version.definition] = self._images.describe(self._sql, place)
+            table = definitions[version.definition] = self._reader.describe(self._sql, place)
         self._tables[place, is_written] = self._tables[table.place, is_written] = table
         self._versions[table] = version
         return table
@@ -175,12 +197,12 @@ class Catalogue:
     def references(self, table: Table) -> list[Reference]:
         """Returns the foreign keys with an action that refer to the table. They belong to other tables, so no version covers them."""
         if table not in self._references:
-            self._references[table] = self._images.references(self._sql, table) if table.referenced else []
+            self._references[table] = self._reader.references(self._sql, table) if table.referenced else []
         return self._references[table]
 
     def settings(self, table: Table) -> Settings:
         """Returns the settings under which a change that is made now must be undone."""
-        return {**self._images.settings(self._sql, table, sorted(self.custom_settings)), **self._versions[table].settings}
+        return {**self._reader.settings(self._sql, table, sorted(self.custom_settings)), **self._versions[table].settings}
 
     def reset(self) -> None:
         """Forgets all tables, because locks were released or settings such as the search path may have changed."""

@@ -1,8 +1,8 @@
 """A database in AT mode: its local transactions commit at once, each with a record that undoes it."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from itertools import islice
 from typing import Protocol, TypeVar
 
@@ -25,6 +25,7 @@ from quorate.transactions.at.restoring.undo import Rules
 from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import Sql
 from quorate.transactions.at.undo_table import UndoTable
+from quorate.transactions.client.participation import Participation
 from quorate.transactions.records import row_key
 from quorate.transactions.resources import BranchId, UndoingResource
 from quorate.transactions.sql.database import RUN_S, SqlDatabase
@@ -67,6 +68,8 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         self.images = IMAGES[self.engine.dialect.name]()
         self._undo: UndoTable | None = None
         self._undo_isolation: str | None = None
+        self._open_blocks: dict[tuple[str, asyncio.Task[object] | None], LocalWork] = {}
+        """The open `session` blocks, by transaction and task."""
         self._forgotten: dict[BranchId, asyncio.Future[None]] = {}
         self._forgetting: asyncio.Task[None] | None = None
         if not only_finishes:
@@ -98,6 +101,37 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         return list(dict.fromkeys(row_key(self.name, table.name, [image for _, image in identity]) for table, identity in rows))
 
     # Phase one
+
+    @asynccontextmanager
+    async def session(self, transaction: Participation) -> AsyncIterator[AsyncSession]:
+        """Runs the block in a local transaction that commits at its end. A block inside another of the same task joins that one."""
+        key = transaction.gid, asyncio.current_task()
+        try:
+            if (around := self._open_blocks.get(key)) is not None:
+                yield around.session
+                return
+            await transaction.participants.open(self, transaction.log.id)
+            transaction.check_open()  # nothing is awaited between this and at_work, for which the end of the block waits
+            branch = transaction.next_branch(self.name)
+
+            async with transaction.at_work():
+                work = self._open_blocks[key] = await self.work(branch, timeout=transaction.left, check_free=transaction.check_free)
+                try:
+                    yield work.session
+                except GeneratorExit:  # a generator that was left early has not failed, unless it has written something
+                    await work.abandon()
+                    if not work.has_written:
+                        return
+                    raise
+                except BaseException:
+                    await work.abandon()
+                    raise
+                finally:
+                    del self._open_blocks[key]
+                await work.commit(lambda keys: transaction.lock(branch, self.name, keys, wait_s=self.images.wait_s))
+        except BaseException as error:
+            transaction.fail(error)
+            raise
 
     async def work(self, branch: BranchId, *, timeout: float, check_free: CheckFree) -> "LocalWork":
         """Begins a local transaction."""

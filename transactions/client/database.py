@@ -8,7 +8,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import BadRequest
-from quorate.transactions.actions.database_actions import PreparedAction, Reservation
+from quorate.transactions.actions.actions import PreparedAction, Reservation
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.participation import Participation
@@ -25,7 +25,7 @@ from quorate.transactions.sql.sessions import MAKERS, Sessions, engine_of
 if TYPE_CHECKING:
     import typing_extensions
 
-    from quorate.transactions.at.sessions import AutomaticSessions as _Sessions  # imported where it is wanted: it needs sqlglot
+    from quorate.transactions.at.database import AutomaticDatabase
 
     # The default keeps the annotation `Database` valid. The standard library has defaults from Python 3.13.
     S = typing_extensions.TypeVar("S", bound=AsyncSession, default=AsyncSession, covariant=True)
@@ -56,14 +56,12 @@ class Database(Generic[S]):
             sessionmaker = sessionmaker or url
         sessions = Sessions(sessionmaker) if sessionmaker is not None else None
         database = cast(str | URL | AsyncEngine, engine_of(url) if isinstance(url, MAKERS) else url)  # Connections checks the type.
-        self._sessions: _Sessions | None = None
+        self._at: AutomaticDatabase | None = None
+        self._resource: SqlDatabase
         if mode == "at":
-            from quorate.transactions.at.database import AutomaticDatabase
-            from quorate.transactions.at.sessions import AutomaticSessions
+            from quorate.transactions.at import database as at  # Only AT mode needs sqlglot.
 
-            automatic = AutomaticDatabase(name, database)
-            self._sessions = AutomaticSessions(automatic)
-            self._resource: SqlDatabase = automatic
+            self._resource = self._at = at.AutomaticDatabase(name, database)
         else:
             self._resource = SqlDatabase(name, database, mode=mode)
         self._resource.connections.sessions = sessions
@@ -91,8 +89,8 @@ class Database(Generic[S]):
 
     @asynccontextmanager
     async def _session(self) -> AsyncIterator[S]:
-        if self._sessions is not None:
-            async with self._sessions.session(self._current()) as session:
+        if self._at is not None:
+            async with self._at.session(self._current()) as session:
                 yield cast(S, session)
             return
         async with self._current().work_on(self._resource) as work:
@@ -111,7 +109,7 @@ class Database(Generic[S]):
         name = f"{self.name}.{check_name(name_of(function), 'action', 40)}"
         self._check_declaring(f"action {name!r}")
         if self.mode != "local":
-            return PreparedAction(name, function, self._current, self)
+            return PreparedAction(name, function, self._current, self.session, self.reading_session)
         reservation: Reservation[Any, T] = Reservation(name, function, self._current, self._resource)
         self._participants.add_action(reservation)
         return reservation

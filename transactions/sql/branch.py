@@ -1,37 +1,46 @@
 """A branch in the process that works on it, from its first statement until its decision is carried out."""
 
 import asyncio
+from collections.abc import Coroutine, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import QuorateError, Refused, Uncertain
-from quorate.transactions.resources import BranchId, Work
-from quorate.transactions.sql.dialect import Failure
-from quorate.transactions.sql.tables import is_tombstone
+from quorate.transactions.resources import BranchId, Finished, Work
+from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure
+from quorate.transactions.sql.tables import Mark, Tables, is_tombstone
 from quorate.transactions.sql.transaction import OpenTransaction, Stage, discard
-
-if TYPE_CHECKING:
-    from quorate.transactions.sql.database import SqlDatabase
 
 HELD_S = 5.0
 """A prepared branch keeps its connection for the decision, which then needs no other; if that takes longer, others may need it."""
 
 
-class SqlWork(Work):
-    """Its session is an AsyncSession. A branch that its database's `works` no longer lists is somebody else's to finish."""
+class Owner(Protocol):
+    """What a branch needs of its database. `SqlDatabase` implements and documents it."""
 
-    def __init__(self, database: "SqlDatabase", branch: BranchId, transaction: OpenTransaction) -> None:
-        self.details = transaction.details
+    connections: Connections
+    dialect: Dialect
+    works: "dict[BranchId, SqlWork]"
+
+    @property
+    def tables(self) -> Tables: ...
+    def in_own_role(self, statement: str) -> str: ...
+    def abandoned(self, branch: BranchId) -> None: ...
+    def spawn(self, work: Coroutine[object, object, None]) -> "asyncio.Task[None]": ...
+    async def prepare(self, transaction: OpenTransaction, branch: BranchId) -> None: ...
+    async def prepared(self) -> list[BranchId]: ...
+    async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished: ...
+    async def settle(self, branch: BranchId) -> bool: ...
+
+
+class _BranchWork(Work):
+    def __init__(self, database: Owner, branch: BranchId, transaction: OpenTransaction) -> None:
         self._database = database
         self._branch = branch
         self._transaction = transaction
-        self._preparing: asyncio.Task[None] | None = None
-        self._held: asyncio.TimerHandle | None = None
-
-    def __repr__(self) -> str:
-        return f"<SqlWork {self._branch} {self._transaction.stage.name}>"
 
     @property
     def session(self) -> AsyncSession:
@@ -40,6 +49,19 @@ class SqlWork(Work):
     @property
     def leftover(self) -> str:
         return self._transaction.leftover
+
+
+class SqlWork(_BranchWork):
+    """An XA branch. Once its database's `works` no longer lists it, another task or process finishes it."""
+
+    def __init__(self, database: Owner, branch: BranchId, transaction: OpenTransaction) -> None:
+        super().__init__(database, branch, transaction)
+        self.details = transaction.details
+        self._preparing: asyncio.Task[None] | None = None
+        self._held: asyncio.TimerHandle | None = None
+
+    def __repr__(self) -> str:
+        return f"<SqlWork {self._branch} {self._transaction.stage.name}>"
 
     async def prepare(self) -> None:
         """Uncertain if the answer was lost and the database cannot be asked. To repeat it then asks again."""
@@ -139,3 +161,54 @@ class SqlWork(Work):
             await discard(self._transaction.connection)
         else:
             await self._transaction.release()
+
+
+class LocalWork(_BranchWork):
+    """A local transaction whose commit decides the whole transaction, because no other branch could vote no.
+
+    It writes a row in `quorate_branches`, which proves the commit for as long as it is kept. A process that asks for the outcome before the
+    commit puts a tombstone in that row's place, which makes the commit fail."""
+
+    async def prepare(self) -> None:
+        """Everything but the COMMIT."""
+        transaction, database = self._transaction, self._database
+        await transaction.flush()
+        try:
+            await transaction.send(database.in_own_role(database.tables.marker(self._branch, Mark.COMMIT)))
+        except asyncio.CancelledError:
+            await transaction.revoke()  # The reply is still due, so the connection cannot be used again.
+            raise
+        except Exception as error:
+            if is_tombstone(error, self._branch):
+                raise Refused(f"branch {self._branch} was taken for left and rolled back, before it could commit") from None
+            raise database.connections.explained(error) from None
+
+    async def commit(self) -> None:
+        # Half-way through, a cancellation would leave the outcome unknown.
+        await asyncio.shield(self._database.spawn(self._commit()))
+
+    async def _commit(self) -> None:
+        transaction, database = self._transaction, self._database
+        try:
+            async with asyncio.timeout(transaction.timeout):
+                await database.dialect.commit(transaction.send)
+        except Exception as error:
+            explained = database.connections.explained(error)
+            if database.dialect.failure(error) is not Failure.LOST:
+                await transaction.rollback()
+                if explained.message == ENDED_UNSEEN:
+                    transaction.leftover = ENDED_UNSEEN
+                raise explained from None
+            await transaction.lose()
+            try:
+                has_committed = await database.settle(self._branch)
+            except QuorateError as unknown:
+                raise Uncertain(f"the answer to COMMIT was lost, and the database cannot be asked: {unknown}") from None
+            if not has_committed:
+                raise explained from None
+        else:
+            transaction.stage = Stage.ENDED
+            await transaction.release()
+
+    async def abandon(self) -> None:
+        await asyncio.shield(self._database.spawn(self._transaction.rollback()))

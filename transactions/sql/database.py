@@ -13,14 +13,12 @@ from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.clock import unix_ms
-from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
+from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, Uncertain
 from quorate.transactions.records import began_ms
 from quorate.transactions.resources import BranchId, DecidingResource, Finished, LocalResource, Operation, Work
-from quorate.transactions.sql.branch import SqlWork
+from quorate.transactions.sql.branch import LocalWork, SqlWork
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
-from quorate.transactions.sql.local_branch import LocalWork
-from quorate.transactions.sql.once import admit
 from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Mark, Tables, row
 from quorate.transactions.sql.transaction import OpenTransaction, Stage
 
@@ -230,7 +228,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         result = None
         try:
             try:
-                is_admitted = await admit(self.tables, transaction.connection, branch, operation)
+                is_admitted = await _admit(self.tables, transaction.connection, branch, operation)
             except Exception as error:
                 raise self.connections.explained(error) from None
             if is_admitted:
@@ -291,3 +289,23 @@ class SqlDatabase(DecidingResource, LocalResource):
         self._background.add(task)
         task.add_done_callback(self._background.discard)
         return task
+
+
+async def _admit(tables: Tables, connection: AsyncConnection, branch: BranchId, operation: Operation) -> bool:
+    """Records a TCC operation at the start of its local transaction, and returns whether its function has to run.
+
+    Raises Refused for a Try after its Cancel, and BadRequest for an order that no coordinator gives. It always inserts before it reads, so
+    one of two concurrent calls waits for the other, and neither locks a gap that the other needs."""
+    own, tried = row(branch, Mark(operation.value)), row(branch, Mark.TRY)
+    if not await tables.insert(connection, own):
+        before = await tables.written_by(connection, own)
+        if before == own.operation:
+            return False
+        if operation is Operation.TRY:
+            raise Refused(f"branch {branch} was cancelled before it was tried")
+        raise BadRequest(f"branch {branch}: {operation.value} after {before}")
+    if operation is Operation.CANCEL:
+        return not await tables.insert(connection, own._replace(phase=tried.phase))  # nothing was tried, and now never will be
+    if operation is Operation.CONFIRM and await tables.written_by(connection, tried) != Mark.TRY:
+        raise BadRequest(f"branch {branch}: nothing was tried, so there is nothing to confirm")
+    return True

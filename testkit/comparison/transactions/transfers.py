@@ -9,7 +9,7 @@ from typing import ClassVar, Literal
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
-from quorate.transactions.actions.database_actions import PreparedAction, Reservation
+from quorate.transactions.actions.actions import PreparedAction, Reservation
 from quorate.transactions.client.coordinator import Coordinator
 from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.topics.client.topics import Message

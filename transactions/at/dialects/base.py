@@ -1,12 +1,12 @@
 """What AT mode needs from each kind of database: definitions of tables, images of values, and counts of written rows."""
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from quorate.transactions.at.catalogue import Column, Place, Reference, Settings, Table, Version
+from quorate.transactions.at.catalogue import Column, SchemaReader, Settings, Table
 from quorate.transactions.at.sql import Sql
 
 
@@ -16,7 +16,7 @@ class Deleted(NamedTuple):
     counter: Hashable
 
 
-class Images(ABC):
+class Images(SchemaReader):
     """The dialect of one database. An *image* is a value in a form that can be stored, compared and written back without loss."""
 
     language: str
@@ -41,10 +41,6 @@ class Images(ABC):
     insert_override = ""
     """The clause before VALUES that allows writing identity columns."""
 
-    def __init__(self) -> None:
-        self.definitions: dict[Hashable, Table] = {}
-        """Cached tables by the version of their definition."""
-
     def quoted(self, *names: str) -> str:
         """Returns the names quoted and joined with dots, without empty ones."""
         return ".".join(f"{self.quote}{name.replace(self.quote, self.quote * 2)}{self.quote}" for name in names if name)
@@ -55,20 +51,6 @@ class Images(ABC):
     def undo_isolation(self, sql: Sql) -> str | None:
         """Returns the isolation level for an undo, which must see the latest rows and should not lock gaps."""
         return None
-
-    # Tables
-
-    @abstractmethod
-    def lock_table(self, sql: Sql, place: Place, *, is_written: bool) -> Version:
-        """Blocks changes to the table's definition until the transaction ends, and returns its version."""
-
-    @abstractmethod
-    def describe(self, sql: Sql, place: Place) -> Table:
-        """Reads the definition of a locked table. Raises BadRequest if changes of the table cannot be undone."""
-
-    @abstractmethod
-    def references(self, sql: Sql, table: Table) -> list[Reference]:
-        """Reads the foreign keys with an action that refer to the table. Raises BadRequest if the user may not see all of them."""
 
     # Values
 
@@ -98,10 +80,6 @@ class Images(ABC):
 
     # Settings
 
-    def settings(self, sql: Sql, table: Table, custom: Iterable[str]) -> Settings:
-        """Returns the settings that an undo in this table needs, besides those of its `Version`. The session has set the `custom` ones."""
-        return {}
-
     @contextmanager
     def using(self, sql: Sql, settings: Settings) -> Iterator[None]:
         """Applies settings for the duration of the block."""
@@ -121,7 +99,7 @@ class Images(ABC):
     def count_writes(self, sql: Sql) -> Counter[Hashable]:
         """Reads the database's own counters of this connection's writes. Only differences between two readings have a meaning."""
 
-    def defer_constraints(self, sql: Sql, *, deferred: bool) -> None:  # noqa: B027
+    def defer_constraints(self, sql: Sql, *, deferred: bool) -> None:
         """Defers all deferrable constraints and triggers, or runs those that are pending."""
 
     @abstractmethod

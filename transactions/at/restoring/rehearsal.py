@@ -5,8 +5,8 @@ from collections.abc import Collection, Hashable, Sequence
 from quorate.transactions.at.capturing.capture import Capture, Written
 from quorate.transactions.at.catalogue import Table, refused
 from quorate.transactions.at.record import Step, TableChanges
-from quorate.transactions.at.restoring.attempts import NotRestored, attempt
 from quorate.transactions.at.restoring.undo import Rules, undo_locked
+from quorate.transactions.at.restoring.writer import NotRestored, attempt
 from quorate.transactions.at.syntax.statement import Kind
 
 

@@ -4,12 +4,11 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import Unavailable
-from quorate.transactions.at import record_format_1
 from quorate.transactions.at.capturing.capture import Capture
 from quorate.transactions.at.dialects.base import Images
-from quorate.transactions.at.record import FORMAT, Step, decode, pack, steps_of
-from quorate.transactions.at.restoring.attempts import NotRestored, attempt
+from quorate.transactions.at.record import FORMAT, Step, decode, pack, steps_of, steps_of_format_1
 from quorate.transactions.at.restoring.undo import Rules, Undo, undo
+from quorate.transactions.at.restoring.writer import NotRestored, attempt
 from quorate.transactions.at.undo_table import PARKED, Found, UndoTable
 from quorate.transactions.resources import BranchId
 
@@ -91,4 +90,4 @@ def _steps(capture: Capture, found: Found) -> list[Step]:
     if format == FORMAT:
         return steps_of(first)
     with attempt(capture):
-        return record_format_1.converted(capture.catalogue, capture.rows, first, second, found.settings)
+        return steps_of_format_1(capture.catalogue, capture.rows, first, second, found.settings)

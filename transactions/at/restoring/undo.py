@@ -1,20 +1,19 @@
 """Undoes the steps of a local transaction that has committed, the latest first.
 
-A row is written only if it is as the transaction left it, and the write stands only if `restoring` has verified it. Every other row stays
+A row is written only if it is as the transaction left it, and the write stands only if writer.py has verified it. Every other row stays
 as it is and is reported, so that the outcome is `mixed`.
 """
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 
 from quorate.transactions.at.capturing.capture import Capture
 from quorate.transactions.at.capturing.dependents import by_identity
 from quorate.transactions.at.catalogue import Place, Table
 from quorate.transactions.at.record import Change, Step, TableChanges
-from quorate.transactions.at.restoring.attempts import NotRestored, attempt
 from quorate.transactions.at.restoring.differences import Difference, changed_by_others, described, not_restored
-from quorate.transactions.at.restoring.migrations import current_table, stored_changes
-from quorate.transactions.at.restoring.writer import Overridden, Restoration, restore
+from quorate.transactions.at.restoring.writer import NotRestored, Overridden, Restoration, attempt, restore
 from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 
 FAILED_ATTEMPTS_MAX = 5_000
@@ -41,7 +40,7 @@ def undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[
         with suppress(NotRestored), attempt(capture), capture.images.using(capture.sql, step.settings):
             for recorded in step.tables:
                 if recorded.key:
-                    _lock(capture, table := current_table(capture, recorded), stored_changes(table, recorded), recorded.written)
+                    _lock(capture, table := _current_table(capture, recorded), _stored_changes(table, recorded), recorded.written)
     return undo_locked(capture, steps, rules, later)
 
 
@@ -125,8 +124,8 @@ class Undo:
         for recorded, rest in zip(step.tables, kept):
             try:
                 with attempt(self._capture):
-                    table = current_table(self._capture, recorded)
-                    changes = stored_changes(table, recorded)
+                    table = _current_table(self._capture, recorded)
+                    changes = _stored_changes(table, recorded)
                     now = _lock(self._capture, table, changes, recorded.written)
             except NotRestored as reason:
                 rest.changes.extend(recorded.changes)
@@ -231,3 +230,27 @@ def _key(table: TableChanges, row: Row) -> Identity:
 
 def _keys(table: TableChanges) -> Iterator[tuple[Place, Identity]]:
     return ((table.place, _key(table, row)) for change in table.changes for row in change if row)
+
+
+def _current_table(capture: Capture, recorded: TableChanges) -> Table:
+    """Returns the table's definition, which a migration may have changed, limited to what the record knows.
+
+    Columns that were dropped since the record was written need no value."""
+    table = capture.catalogue.table(recorded.place)
+    if table.stored == recorded.columns and table.key == recorded.key:
+        return table
+    dropped, added = set(recorded.columns) - table.columns.keys(), set(table.stored) - set(recorded.columns)
+    needed = {name for change in recorded.changes for name in change.before or () if added}.union(recorded.key)
+    needed.update(name for _, after in recorded.changes if after and is_anonymous(recorded.key, after) for name in after)
+    if missing := dropped & needed:
+        raise NotRestored(f"the column {', '.join(sorted(missing))} was dropped or renamed")
+    required = sorted(name for name in added if table.columns[name].is_required)
+    if required and any(change.after is None for change in recorded.changes):
+        raise NotRestored(f"the new column {', '.join(required)} has no default")
+    columns = {name: column for name, column in table.columns.items() if name not in added or name in table.referenced}
+    return replace(table, key=recorded.key, columns=columns, foreign=table.foreign - added)
+
+
+def _stored_changes(table: Table, recorded: TableChanges) -> list[Change]:
+    """Returns the changes without the columns that the table no longer stores."""
+    return [Change(*(row and {name: row[name] for name in row if name in table.stored} for row in change)) for change in recorded.changes]

@@ -4,18 +4,57 @@ The verification has four parts: no row of another transaction depends on the ro
 rows read back with their old values, and the database has counted no other write.
 """
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from decimal import Decimal, InvalidOperation
 from typing import Any, NamedTuple
 
+from quorate.clock import unix_ms
+from quorate.errors import BadRequest
 from quorate.transactions.at.capturing.capture import Capture
 from quorate.transactions.at.capturing.dependents import Affected, children
 from quorate.transactions.at.catalogue import Place, Table
 from quorate.transactions.at.record import Change
-from quorate.transactions.at.restoring.attempts import NotRestored
 from quorate.transactions.at.restoring.differences import row_name, shown
-from quorate.transactions.at.restoring.trigger_columns import may_set
 from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
+
+NOW_TOLERANCE_S = 24 * 3600
+"""A time without a zone may be local time anywhere."""
+INCREMENTS = 1, 2
+"""The undo updates a row twice if a foreign key cascades to it."""
+_AUTHOR = re.compile(r"(by|_id)$", re.IGNORECASE)
+
+
+class NotRestored(Exception):
+    """Rows cannot be restored, now or later. The message is the reason."""
+
+
+@contextmanager
+def attempt(capture: Capture) -> Iterator[None]:
+    """Runs the block in a savepoint. Any failure that would recur on a retry is rolled back and raised as NotRestored."""
+    sql = capture.sql
+    sql.execute("SAVEPOINT quorate_attempt")
+    try:
+        yield
+    except (NotRestored, BadRequest, sql.connection.dialect.loaded_dbapi.Error) as error:
+        if not isinstance(error, NotRestored | BadRequest) and capture.images.is_transient(error):
+            raise
+        capture.audit.stop()
+        sql.execute("ROLLBACK TO SAVEPOINT quorate_attempt")
+        sql.execute("RELEASE SAVEPOINT quorate_attempt")
+        raise NotRestored(_message_of(error)) from None
+    finally:
+        sql.values = []
+    sql.execute("RELEASE SAVEPOINT quorate_attempt")
+
+
+def _message_of(error: Any) -> str:
+    """Returns the first line of a driver's error, without the error number."""
+    error = error.__cause__ or error
+    return str(error.args[1] if len(error.args) == 2 else error).strip().partition("\n")[0] or type(error).__name__
 
 
 class Restoration(NamedTuple):
@@ -119,6 +158,40 @@ def _verify(capture: Capture, table: Table, group: Sequence[Restoration]) -> Ite
             [actual], assigned = rows.read(table, [key], locks), assigned.intersection(wrong)
         for name in table.stored:
             if name in row and actual[name] != row[name]:
-                if not may_set(table, name, (each.now or row)[name], actual[name], is_assigned=name in assigned):
+                if not _trigger_may_set(table, name, (each.now or row)[name], actual[name], is_assigned=name in assigned):
                     raise NotRestored(f"the undo wrote {shown(row[name])} to {name}, and the database stored {shown(actual[name])}")
                 yield Overridden(table.place, key, name, row[name], actual[name])
+
+
+def _trigger_may_set(table: Table, name: str, previous: object, actual: object, *, is_assigned: bool) -> bool:
+    """Whether a trigger may have stored `actual` instead of the restored value, so that the undo still counts as complete.
+
+    `previous` is the value before the undo. docs/transactions-at.md lists the same cases."""
+    if not table.has_triggers:
+        return False
+    if _is_current_time(actual):
+        return True
+    if is_assigned:
+        return False
+    number, previous_number = _number(actual), _number(previous)
+    if number is None or name in table.foreign or _AUTHOR.search(name):
+        return True
+    return previous_number is not None and number - previous_number in INCREMENTS  # Any other number may be an amount.
+
+
+def _is_current_time(image: object) -> bool:
+    now_s = unix_ms() / 1000
+    if (number := _number(image)) is not None:  # A Unix time in seconds, milliseconds or microseconds.
+        return any(abs(float(number) / unit - now_s) < NOW_TOLERANCE_S for unit in (1, 1e3, 1e6))
+    with suppress(ValueError):
+        time = datetime.fromisoformat(str(image))
+        return abs(time.replace(tzinfo=time.tzinfo or UTC).timestamp() - now_s) < NOW_TOLERANCE_S
+    return False
+
+
+def _number(image: object) -> Decimal | None:
+    """On PostgreSQL every image is text, and an amount of type money has a currency symbol."""
+    with suppress(InvalidOperation):
+        if (number := Decimal(re.sub(r"[$€£,]", "", str(image)))).is_finite():
+            return number
+    return None
