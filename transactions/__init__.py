@@ -30,8 +30,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from quorate.errors import Refused as Refused
     from quorate.transactions.actions.actions import branch_key as branch_key
-    from quorate.transactions.client.coordinator import Coordinator as Coordinator
-    from quorate.transactions.client.database import Database as Database
+    from quorate.transactions.api.coordinator_client import Coordinator as Coordinator
+    from quorate.transactions.api.declared_database import Database as Database
     from quorate.transactions.client.http import Join as Join
     from quorate.transactions.client.joining import Joined as Joined
     from quorate.transactions.client.keys import Keys as Keys
@@ -56,8 +56,8 @@ if TYPE_CHECKING:
 _PLACES = {
     "quorate.errors": ("Refused",),
     "quorate.transactions.actions.actions": ("branch_key",),
-    "quorate.transactions.client.coordinator": ("Coordinator",),
-    "quorate.transactions.client.database": ("Database",),
+    "quorate.transactions.api.coordinator_client": ("Coordinator",),
+    "quorate.transactions.api.declared_database": ("Database",),
     "quorate.transactions.errors": ("Closed", "InDoubt", "Mixed", "NoTransaction", "NotJoined", "Outcome", "RolledBack", "RollingBack"),
     "quorate.transactions.client.http": ("Join",),
     "quorate.transactions.client.joining": ("Joined",),

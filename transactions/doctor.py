@@ -98,7 +98,7 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
 
 async def _rehearse_undo(database: SqlDatabase, tables: Tables, connection: AsyncConnection) -> None:
     """Raises BadRequest, with advice that covers every table, if the user may not create or use `quorate_undo`."""
-    from quorate.transactions.at.database import IMAGES  # Only AT mode needs sqlglot.
+    from quorate.transactions.at.resource_manager import IMAGES  # Only AT mode needs sqlglot.
     from quorate.transactions.at.undo_table import UndoTable
 
     undo = UndoTable(database.dialect, IMAGES[database.engine.dialect.name](), tables)

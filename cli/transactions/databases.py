@@ -110,7 +110,7 @@ def work(
     """
     import asyncio
 
-    from quorate.transactions.client.coordinator import Coordinator
+    from quorate.transactions.api.coordinator_client import Coordinator
 
     addresses = _addresses(context, databases)
 

@@ -9,7 +9,7 @@ from sqlalchemy.engine import Connection
 from quorate.transactions.at.capturing.capture import Capture
 from quorate.transactions.at.capturing.modifications import targets_of
 from quorate.transactions.at.catalogue import Action, Table
-from quorate.transactions.at.database import AutomaticDatabase
+from quorate.transactions.at.resource_manager import AutomaticDatabase
 from quorate.transactions.at.syntax.analysis import analyse
 from quorate.transactions.at.syntax.statement import Insert, Kind, LockingRead, Modification, OnConflict
 

@@ -14,7 +14,7 @@ from sqlalchemy.pool import PoolProxiedConnection
 
 from quorate.transactions.at.recorder import Recorder
 from quorate.transactions.at.sql import Result
-from quorate.transactions.sql.transaction import OpenTransaction, transaction_of
+from quorate.transactions.sql.open_transaction import OpenTransaction, transaction_of
 
 
 class FinishedCursor:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
     from aiohttp.web import Request, StreamResponse
 
-    from quorate.transactions.client.coordinator import Coordinator
+    from quorate.transactions.api.coordinator_client import Coordinator
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]

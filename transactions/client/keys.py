@@ -38,7 +38,7 @@ FINISHED = {
 class GroupKeys(ResourceManager):
     """One group of the cluster."""
 
-    asks_for_decisions = True  # see groups.py
+    asks_for_decisions = True  # see coordinator/groups.py
     has_details = True
 
     def __init__(self, group: str, client: Callable[[], Client]) -> None:

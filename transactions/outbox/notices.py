@@ -18,8 +18,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from quorate.errors import QuorateError
 from quorate.transactions.outbox.tables import OUTBOX
 from quorate.transactions.sql.connections import CONNECT_S, Connections
+from quorate.transactions.sql.open_transaction import discard
 from quorate.transactions.sql.postgresql import PostgreSQL
-from quorate.transactions.sql.transaction import discard
 
 CHANNEL = "quorate_outbox"
 PAUSE_S = 5.0

@@ -32,7 +32,7 @@ from quorate.transactions.outbox.tables import (
     update_by_key,
 )
 from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.transaction import Stage
+from quorate.transactions.sql.open_transaction import Stage
 
 TRANSACTION_S = 5.0
 """One of these takes milliseconds. The database ends that of a relay that stands still for longer, and others go on."""

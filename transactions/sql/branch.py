@@ -11,8 +11,8 @@ from quorate.errors import QuorateError, Refused, Uncertain
 from quorate.transactions.resources import BranchId, Finished, Work
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure
+from quorate.transactions.sql.open_transaction import OpenTransaction, Stage, discard
 from quorate.transactions.sql.tables import Mark, Tables, is_tombstone
-from quorate.transactions.sql.transaction import OpenTransaction, Stage, discard
 
 HELD_S = 5.0
 """A prepared branch keeps its connection for the decision, which then needs no other; if that takes longer, others may need it."""

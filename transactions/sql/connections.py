@@ -12,9 +12,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
+from quorate.transactions.sql.open_transaction import OpenTransaction, discard, install
 from quorate.transactions.sql.sessions import Sessions, plain_session
 from quorate.transactions.sql.tables import Tables
-from quorate.transactions.sql.transaction import OpenTransaction, discard, install
 from quorate.transactions.sql.urls import make_engine, supported
 
 CONNECT_S = 5.0

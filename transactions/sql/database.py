@@ -19,8 +19,8 @@ from quorate.transactions.resources import BranchId, DecidingResource, Finished,
 from quorate.transactions.sql.branch import LocalWork, SqlWork
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
+from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
 from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Mark, Tables, row
-from quorate.transactions.sql.transaction import OpenTransaction, Stage
 
 Mode = Literal["xa", "local", "at"]
 T = TypeVar("T")

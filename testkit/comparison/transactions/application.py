@@ -16,7 +16,7 @@ import uvloop
 
 from quorate.errors import QuorateError
 from quorate.testkit.comparison.transactions.transfers import KINDS
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 
 IN_FLIGHT = 8
 """So at each moment the process is killed in many steps at once."""

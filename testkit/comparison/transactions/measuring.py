@@ -19,7 +19,7 @@ from quorate.testkit.comparison.transactions.observations import ACCOUNTS, Obser
 from quorate.testkit.comparison.transactions.rows import ABOUT, IN_FLIGHT, claims, never
 from quorate.testkit.comparison.transactions.transfers import KINDS, Transfers
 from quorate.testkit.databases.servers import PostgreSQL, running
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 
 LOOKS = 10
 """Transfers of each kind that are looked at from outside."""

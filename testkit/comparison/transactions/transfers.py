@@ -10,7 +10,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
 from quorate.transactions.actions.actions import PreparedAction, Reservation
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.topics.client.topics import Message
 

@@ -8,7 +8,7 @@ from random import Random
 from quorate.errors import QuorateError
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.records import GROUP
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server

@@ -15,7 +15,7 @@ from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.client.keys import Keys
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.errors import Outcome

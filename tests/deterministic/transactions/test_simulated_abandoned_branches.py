@@ -9,13 +9,13 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.loop import Process
 from quorate.transactions import Coordinator
+from quorate.transactions.client.answering import Answering
 from quorate.transactions.client.participation import Participation
 from quorate.transactions.coordinator import groups
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.topics.broker.service import TopicsService
 from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.client.answering import Answering
 from quorate.transactions.topics.records import Operation
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import uvloop
 
 from quorate.testkit.chaos.workloads.transactions.application import Application, main
-from quorate.transactions.client.database import Database
+from quorate.transactions.api.declared_database import Database
 from quorate.transactions.resources import BranchId, Finished
 from quorate.transactions.sql.database import SqlDatabase
 

@@ -7,7 +7,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.errors import Outcome
 from tests.full.transactions.live_cluster import Node, World
 from tests.full.transactions.web_service import WebService, listening

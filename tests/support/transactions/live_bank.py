@@ -17,7 +17,7 @@ from quorate.transactions import Coordinator, InDoubt, Outcome
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import BranchId, Finished
 from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.transaction import OpenTransaction
+from quorate.transactions.sql.open_transaction import OpenTransaction
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.waiting import PATIENCE_S, TimedOut

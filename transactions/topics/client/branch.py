@@ -2,7 +2,7 @@
 
 Who decides:
 - the coordinator, like for every other branch, or
-- one database with `mode="local"`: its local commit, with a row that proves it (databases/local_branch.py), or
+- one database with `mode="local"`: its local commit, with a row that proves it (LocalWork in sql/branch.py), or
 - nobody else, if there are only messages: then they are published by one entry of the log.
 """
 

@@ -21,10 +21,10 @@ from quorate.cluster.client import Client
 from quorate.errors import BadRequest, QuorateError
 from quorate.testkit.chaos.workloads.transactions.accounts import Accounts, Bank
 from quorate.testkit.chaos.workloads.transactions.groups import GroupAccounts, GroupLists
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 
 if TYPE_CHECKING:
-    from quorate.transactions.client.database import Database
+    from quorate.transactions.api.declared_database import Database
 
 PAUSE_S = 0.2
 """Before it tries again to reach the coordinator."""

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import QuorateError, Refused
 from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Books, Overdrawn, account_names
-from quorate.transactions.client.database import Database
+from quorate.transactions.api.declared_database import Database
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.dialect import Failure
 

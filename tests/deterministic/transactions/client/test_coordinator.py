@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Outcome
 from tests.deterministic.transactions.simulated_bank import run_bank

@@ -2,7 +2,7 @@
 
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from quorate.transactions.at.database import AutomaticDatabase
+from quorate.transactions.at.resource_manager import AutomaticDatabase
 
 
 def test_a_second_database_on_an_engine_adds_no_listener() -> None:

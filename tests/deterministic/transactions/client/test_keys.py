@@ -12,7 +12,7 @@ from quorate.cluster.kv.commands import KeyChanged
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.errors import NoTransaction, Outcome, RolledBack
 from quorate.transactions.records import GROUP
 

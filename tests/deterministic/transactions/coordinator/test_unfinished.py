@@ -7,7 +7,7 @@ from msgpack import packb, unpackb
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions.administration import Administration
-from quorate.transactions.client.coordinator import Coordinator
+from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.commands import Command
 from quorate.transactions.coordinator.metrics import samples
 from quorate.transactions.coordinator.unfinished import EXAMINED_MAX, survey

@@ -10,7 +10,7 @@ from sqlalchemy.exc import DBAPIError
 from quorate.errors import BadRequest, Refused
 from quorate.transactions import Outcome, RolledBack
 from quorate.transactions.administration import Administration
-from quorate.transactions.at.database import AutomaticDatabase
+from quorate.transactions.at.resource_manager import AutomaticDatabase
 from quorate.transactions.at.restoring.undo import Rules
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Closed

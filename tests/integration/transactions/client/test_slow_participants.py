@@ -9,13 +9,13 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 
 from quorate.transactions import Coordinator
+from quorate.transactions.client.answering import Answering
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.worker import ORDERS_MAX, Worker
 from quorate.transactions.coordinator import callbacks
 from quorate.transactions.coordinator.callbacks import CALLS_MAX, Callbacks, Kind
 from quorate.transactions.records import Branch, Mode, pack
 from quorate.transactions.resources import DecidingResource
-from quorate.transactions.topics.client.answering import Answering
 from tests.support.transactions.memory_database import MemoryDatabase
 from tests.support.transactions.memory_database import Server as MemoryServer
 from tests.support.waiting import PATIENCE_S, until

@@ -159,7 +159,7 @@ async def test_a_decision_is_carried_out_though_a_connection_is_lost(lossy: tupl
 @pytest.fixture
 def gives_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shortens the wait for a server that will never answer."""
-    monkeypatch.setattr("quorate.transactions.sql.transaction.ANSWER_S", 0.1)
+    monkeypatch.setattr("quorate.transactions.sql.open_transaction.ANSWER_S", 0.1)
 
 
 @pytest.mark.usefixtures("gives_up_soon")

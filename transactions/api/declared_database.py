@@ -25,7 +25,7 @@ from quorate.transactions.sql.sessions import MAKERS, Sessions, engine_of
 if TYPE_CHECKING:
     import typing_extensions
 
-    from quorate.transactions.at.database import AutomaticDatabase
+    from quorate.transactions.at.resource_manager import AutomaticDatabase
 
     # The default keeps the annotation `Database` valid. The standard library has defaults from Python 3.13.
     S = typing_extensions.TypeVar("S", bound=AsyncSession, default=AsyncSession, covariant=True)
@@ -59,9 +59,9 @@ class Database(Generic[S]):
         self._at: AutomaticDatabase | None = None
         self._resource: SqlDatabase
         if mode == "at":
-            from quorate.transactions.at import database as at  # Only AT mode needs sqlglot.
+            from quorate.transactions.at import resource_manager  # Only AT mode needs sqlglot.
 
-            self._resource = self._at = at.AutomaticDatabase(name, database)
+            self._resource = self._at = resource_manager.AutomaticDatabase(name, database)
         else:
             self._resource = SqlDatabase(name, database, mode=mode)
         self._resource.connections.sessions = sessions

@@ -13,6 +13,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions.actions.actions import Step
 from quorate.transactions.actions.functions import name_of
+from quorate.transactions.client.answering import Answering
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import Joined
 from quorate.transactions.client.participants import Participants
@@ -25,7 +26,6 @@ from quorate.transactions.header import Invitation
 from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
-from quorate.transactions.topics.client.answering import Answering
 from quorate.transactions.topics.client.branch import TopicsResource
 from quorate.transactions.topics.client.topics import LEASE_S, WINDOW, Message, Topics
 from quorate.transactions.topics.records import Operation
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import URL
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
-    from quorate.transactions.client.database import Database
+    from quorate.transactions.api.declared_database import Database
     from quorate.transactions.client.keys import Keys
 
 P = ParamSpec("P")
@@ -98,14 +98,14 @@ class Coordinator:
         With `mode="xa"`, sessions and actions are prepared and wait for the decision (2PC). With `mode="at"`, sessions commit at once and
         are undone from row images. With `mode="local"`, actions commit at once and are confirmed or cancelled later (TCC), or a single
         session commits together with messages."""
-        from quorate.transactions.client.database import Database
+        from quorate.transactions.api.declared_database import Database
 
         self._check_declaring(f"database {name!r}")
         return Database(check_name(name, "database"), url, mode, self._participants, self._current, self._check_declaring, sessionmaker)
 
     def finish_branches_in(self, name: str, url: "str | AsyncEngine") -> None:
         """Declare a database, of whatever mode, in which this process only finishes what others have left."""
-        from quorate.transactions.at.database import AutomaticDatabase
+        from quorate.transactions.at.resource_manager import AutomaticDatabase
 
         self._check_declaring(f"database {name!r}")
         self._participants.add_resource(AutomaticDatabase(check_name(name, "database"), url, only_finishes=True))

@@ -29,8 +29,8 @@ from quorate.transactions.client.participation import Participation
 from quorate.transactions.records import row_key
 from quorate.transactions.resources import BranchId, UndoingResource
 from quorate.transactions.sql.database import RUN_S, SqlDatabase
+from quorate.transactions.sql.open_transaction import OpenTransaction
 from quorate.transactions.sql.tables import Mark, row
-from quorate.transactions.sql.transaction import OpenTransaction
 
 T = TypeVar("T")
 

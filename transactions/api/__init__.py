@@ -1,0 +1,1 @@
+"""The objects through which an application declares its databases and actions: `Coordinator` and `Database`."""
