@@ -18,7 +18,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from errno import ENOENT
 
-from quorate.cli.output import discard_output, error_line, text_of
+from quorate.cli.output import discard_output, error_line
 from quorate.errors import (
     BadRequest,
     ChangeRefused,
@@ -32,6 +32,7 @@ from quorate.errors import (
     TooLarge,
     Unavailable,
 )
+from quorate.text import visible
 
 
 class Exit(IntEnum):
@@ -170,7 +171,7 @@ def explain(error: QuorateError, hint: str = "") -> str:
     if not next_step and not error.definite:
         next_step = UNCERTAIN_NEXT
     # A message may quote text from a user or a database, whose control characters must not reach the terminal.
-    message = "\n".join(text_of(line.encode("utf-8", "surrogatepass")) for line in error.message.strip().rstrip(".").split("\n"))
+    message = "\n".join(visible(line.encode("utf-8", "surrogatepass")) for line in error.message.strip().rstrip(".").split("\n"))
     head = "uncertain" if not error.definite else "error"
     if next_step and next_step not in message:
         return f"{head}: {message}\n  next: {next_step}"

@@ -25,6 +25,7 @@ from typer.models import ParameterInfo
 
 from quorate.inputs import values
 from quorate.inputs.files import expand_path
+from quorate.units import parse_duration, parse_number, parse_size, parse_whole_duration, parse_whole_number
 
 Command = TypeVar("Command")
 Reader = Callable[[str], object]
@@ -81,11 +82,11 @@ def _reader_of(function: object, parameter: Any) -> Reader | None:
         kind = next(each for each in get_args(kind) if each is not NoneType)
     metavar = (parameter.metavar or "").strip("[].")
     if kind is float:
-        return values.duration if metavar == "SECONDS" else values.number
+        return parse_duration if metavar == "SECONDS" else parse_number
     if kind is int and metavar == "DAYS":
-        return partial(values.whole_duration, unit="d")
+        return partial(parse_whole_duration, unit="d")
     if kind is int:
-        return partial(values.size, unit=SIZE_UNITS[metavar]) if metavar in SIZE_UNITS else values.whole_number
+        return partial(parse_size, unit=SIZE_UNITS[metavar]) if metavar in SIZE_UNITS else parse_whole_number
     if kind is Path or metavar in ("FILE", "OUT"):
         return _path
     choices = [member.value for member in kind] if isinstance(kind, type) and issubclass(kind, Enum) else []

@@ -86,12 +86,6 @@ def document(value: Json) -> None:
     line(json_text(value))
 
 
-def text_of(data: bytes) -> str:
-    """For people: UTF-8 as text, other bytes with backslashes; never a control character that a terminal would interpret."""
-    text = data.decode("utf-8", "backslashreplace")
-    return "".join(letter if letter.isprintable() else letter.encode("unicode_escape").decode() for letter in text)
-
-
 def json_bytes(name: str, data: bytes) -> dict[str, Json]:
     """{"value": "text"}, or {"value_base64": "..."} for bytes that are not UTF-8."""
     try:
@@ -150,20 +144,3 @@ def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], styles: Sequ
         Console().print(rich_table(columns, rows, styles or [""] * len(rows)))
     else:
         line(plain_table(columns, rows))
-
-
-def count(number: int, noun: str) -> str:
-    """ "1 node", "3 nodes"."""
-    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
-
-
-def duration(ms: int) -> str:
-    """ "340 ms", "12 s", "3 min 4 s", "2 h 5 min", "4 d 3 h"."""
-    seconds = ms // 1000
-    if seconds < 1:
-        return f"{ms} ms"
-    for size, unit, below, small in ((86_400, "d", 3_600, "h"), (3_600, "h", 60, "min"), (60, "min", 1, "s")):
-        if seconds >= size:
-            rest = seconds % size // below
-            return f"{seconds // size} {unit} {rest} {small}" if rest else f"{seconds // size} {unit}"
-    return f"{seconds} s"

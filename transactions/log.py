@@ -13,13 +13,13 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.client.subscription import Subscription
 from quorate.errors import BadRequest, QuorateError
-from quorate.inputs.values import INTEGER_MAX
 from quorate.protocols.shared.sessions import Status
 from quorate.timing import TIMEOUT_S_MAX
 from quorate.transactions.commands import Answer, Command, Query, Taken
 from quorate.transactions.errors import Closed, Outcome
 from quorate.transactions.gathering import Gathering
 from quorate.transactions.records import GID_LENGTH, GROUP, Branch, BranchState, State, Transaction, is_gid, pack
+from quorate.units import INTEGER_MAX
 
 REPORT_S = 0.1
 """How long what was finished waits for more, to share one entry of the log: well below driver.GRACE_MS, after which others do it too."""

@@ -17,6 +17,7 @@ from quorate.cli.invocation import with_client
 from quorate.cli.options import EndpointsOption, JsonOption
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.text import counted
 
 if TYPE_CHECKING:
     from typer._click import Context
@@ -179,7 +180,7 @@ def _contents_json(contents: "Contents") -> dict[str, Json]:
 
 
 def _accounts(contents: "Contents") -> str:
-    return f"{output.count(contents.user_count, 'user')} and {output.count(contents.role_count, 'role')}"
+    return f"{counted(contents.user_count, 'user')} and {counted(contents.role_count, 'role')}"
 
 
 def _report_done(context: typer.Context, node: str | None, endpoints: str | None, timeout: float) -> None:
@@ -208,7 +209,7 @@ def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_use
         "Acknowledged writes that only the lost nodes had are missing, and writes that were never acknowledged may be included."
     )
     for group, left in taken.left_out.items():
-        output.error_line(f"Group {group}: {output.count(left, 'vote')} after the first gap in its log left out.")
+        output.error_line(f"Group {group}: {counted(left, 'vote')} after the first gap in its log left out.")
     return taken.contents
 
 

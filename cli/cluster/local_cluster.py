@@ -23,7 +23,8 @@ from quorate.cli.exits import UsageError
 from quorate.cli.options import DataOption, JsonOption
 from quorate.cli.output import Json
 from quorate.cluster.overview.asking import view_local, view_started
-from quorate.inputs.values import LENGTH_MAX
+from quorate.text import counted
+from quorate.units import LENGTH_MAX
 
 if TYPE_CHECKING:
     from quorate.cluster.local import LocalCluster
@@ -151,7 +152,7 @@ def _open_or_create(
     record = cluster.record
     if nodes is not None and nodes != len(record.remaining):
         raise UsageError(
-            f"the cluster in {path} has {output.count(len(record.remaining), 'node')}, not {nodes}: grow it with `quorate start --new`, "
+            f"the cluster in {path} has {counted(len(record.remaining), 'node')}, not {nodes}: grow it with `quorate start --new`, "
             "begin anew with `quorate down --wipe`, or give another directory with --data"
         )
     if engine is not None and engine != record.engine:
@@ -194,7 +195,7 @@ def _start(cluster: "LocalCluster") -> None:
     began = time.monotonic()
     started = cluster.bring_back()
     if not started:
-        output.line(f"All {output.count(len(cluster.record.remaining), 'node')} run already.")
+        output.line(f"All {counted(len(cluster.record.remaining), 'node')} run already.")
         return
     output.line(f"Starting {', '.join(started)} in {cluster.directory.path} ...")
     _wait_ready(cluster, started)
@@ -283,7 +284,7 @@ def _stop(cluster: "LocalCluster") -> None:
 
 def _show_live(cluster: "LocalCluster", hint: str) -> None:
     record = cluster.record
-    heading = f"{record.cluster}: {output.count(len(record.remaining), 'node')}, {record.engine}, in {cluster.directory.path}"
+    heading = f"{record.cluster}: {counted(len(record.remaining), 'node')}, {record.engine}, in {cluster.directory.path}"
     if not sys.stdout.isatty():
         overview.show(view_started(record))
         output.line(hint)

@@ -9,6 +9,7 @@ import typer
 from quorate.cli import invocation, output
 from quorate.cli.exits import HintedError, UsageError
 from quorate.cli.options import DataOption, JsonOption, TimeoutOption
+from quorate.text import counted
 
 if TYPE_CHECKING:
     from quorate.cluster.local import LocalCluster
@@ -53,7 +54,7 @@ def start(
     elif started:
         output.line(f"Started {', '.join(started)}.")
     else:
-        output.line("They run already." if nodes else f"All {output.count(len(cluster.record.remaining), 'node')} run already.")
+        output.line("They run already." if nodes else f"All {counted(len(cluster.record.remaining), 'node')} run already.")
 
 
 def _wait(cluster: "LocalCluster", node: str, timeout_s: float) -> None:

@@ -17,6 +17,7 @@ from quorate.cluster.overview.diagnosis import low_disks, other_groups, sentence
 from quorate.cluster.overview.view import View
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.tcp import join_address
+from quorate.units import format_duration
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -47,7 +48,7 @@ def rows(view: View) -> tuple[list[list[str]], list[str]]:
         if node.reported and group:
             numbers = [
                 *map(str, (group.term, group.commit, group.applied, view.lag(node), group.keys)),
-                output.duration(node.reported.uptime_ms),
+                format_duration(node.reported.uptime_ms),
             ]
         role = view.role(node)
         cells.append([node.name, role, *numbers, node.client])
@@ -87,7 +88,7 @@ def _lines(view: View) -> Iterator[str]:
     yield from low_disks(view)
     yield from store_size(view)
     if view.last_backup_unix_ms:
-        yield f"Last backup: {output.duration(max(0, int(time.time() * 1000) - view.last_backup_unix_ms))} ago."
+        yield f"Last backup: {format_duration(max(0, int(time.time() * 1000) - view.last_backup_unix_ms))} ago."
 
 
 def status(

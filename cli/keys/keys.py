@@ -19,10 +19,11 @@ from quorate.cli.options import (
     TimeoutOption,
     consistency,
 )
-from quorate.cli.output import Json, bytes_of, item_json, text_of
+from quorate.cli.output import Json, bytes_of, item_json
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError, TooLarge
 from quorate.inputs.files import InputTooLarge, read_bytes
+from quorate.text import counted, visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -67,7 +68,7 @@ def put(
         output.document(shown)
         return
     if result.previous:
-        output.line(f"was {text_of(result.previous.value)}")
+        output.line(f"was {visible(result.previous.value)}")
     output.line(f"revision {result.revision}")
 
 
@@ -185,12 +186,12 @@ async def _delete_prefix(client: "Client", prefix: bytes) -> "DeleteResult":
             result = await client.delete_prefix(prefix, limit=DELETED_KEYS_MAX)
             deleted, more = deleted + result.deleted, result.more
     except asyncio.CancelledError:
-        output.error_line(f"interrupted: {output.count(deleted, 'key')} or more deleted; the same command deletes the rest")
+        output.error_line(f"interrupted: {counted(deleted, 'key')} or more deleted; the same command deletes the rest")
         raise
     except QuorateError as error:
         if not deleted:
             raise
-        message = f"{output.count(deleted, 'key')} or more deleted, but not all: {error.message}"
+        message = f"{counted(deleted, 'key')} or more deleted, but not all: {error.message}"
         raise HintedError(Unfinished(message), "the same command deletes the rest") from None
     return result._replace(deleted=deleted)
 
@@ -247,7 +248,7 @@ def cas(
         output.line(f"{'deleted' if remove else 'swapped'}, revision {result.revision}")
     else:
         stands = (
-            f"it holds {text_of(result.current.value)!r}, revision {result.current.mod_revision}" if result.current else "it does not exist"
+            f"it holds {visible(result.current.value)!r}, revision {result.current.mod_revision}" if result.current else "it does not exist"
         )
         output.line(f"not swapped: {stands}")
     if not result.succeeded:

@@ -9,7 +9,8 @@ import typer
 from quorate.cli import output
 from quorate.cli.invocation import with_client
 from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
-from quorate.cli.output import Column, Json, json_bytes, text_of
+from quorate.cli.output import Column, Json, json_bytes
+from quorate.text import counted, visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -119,7 +120,7 @@ def revoke(
     if json:
         output.document({"id": id, "deleted": result.deleted, "revision": result.revision})
     else:
-        output.line(f"lease {id} ended, {output.count(result.deleted, 'key')} deleted")
+        output.line(f"lease {id} ended, {counted(result.deleted, 'key')} deleted")
 
 
 @lease_app.command("list")
@@ -165,7 +166,7 @@ def _show_leases(found: "list[LeaseInfo]", *, keys: bool) -> None:
         return
     columns = [Column("LEASE", number=True), Column("TTL", number=True), Column("KEYS", number=not keys)]
     rows = [
-        [str(lease.id), f"{lease.ttl_ms / 1000:g} s", " ".join(map(text_of, lease.keys)) if keys else str(lease.key_count)]
+        [str(lease.id), f"{lease.ttl_ms / 1000:g} s", " ".join(map(visible, lease.keys)) if keys else str(lease.key_count)]
         for lease in found
     ]
     output.table(columns, rows)

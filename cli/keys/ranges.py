@@ -24,9 +24,10 @@ from quorate.cli.options import (
     TimeoutOption,
     consistency,
 )
-from quorate.cli.output import Column, Json, bytes_of, item_json, json_bytes, text_of
+from quorate.cli.output import Column, Json, bytes_of, item_json, json_bytes
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
+from quorate.text import visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -153,12 +154,12 @@ class Listing:
 
     def _print(self, items: "Sequence[KeyValue]", *, is_first: bool) -> None:
         if self.wanted.keys_only:
-            output.line("\n".join(text_of(item.key) for item in items))
+            output.line("\n".join(visible(item.key) for item in items))
         elif sys.stdout.isatty():
-            rows = [[str(item.mod_revision), text_of(item.key), text_of(item.value)] for item in items]
+            rows = [[str(item.mod_revision), visible(item.key), visible(item.value)] for item in items]
             output.line(output.plain_table([Column("REVISION", number=True), Column("KEY"), Column("VALUE")], rows, heading=is_first))
         else:
-            output.line("\n".join(f"{text_of(item.key)}\t{text_of(item.value)}" for item in items))
+            output.line("\n".join(f"{visible(item.key)}\t{visible(item.value)}" for item in items))
 
     def end(self) -> None:
         if not self.item_count:

@@ -27,7 +27,7 @@ from quorate.cluster.kv import commands
 from quorate.cluster.kv.commands import Comparison, Operation, Relation, Target
 from quorate.cluster.kv.limits import TXN_OPERATIONS_MAX
 from quorate.errors import TooLarge
-from quorate.inputs.values import whole_number
+from quorate.units import parse_whole_number
 
 RELATIONS = {"=": Relation.EQUAL, "==": Relation.EQUAL, "!=": Relation.NOT_EQUAL, "<": Relation.LESS, ">": Relation.GREATER}
 TARGETS = {
@@ -152,7 +152,7 @@ def _words(phrase: str) -> list[str]:
 
 def _number(text: str, phrase: str) -> int:
     try:
-        if (number := whole_number(text)) >= 0:
+        if (number := parse_whole_number(text)) >= 0:
             return number
     except ValueError as error:
         raise UsageError(f"{text!r:.40} in {phrase!r:.80} is not a number: {error}") from None

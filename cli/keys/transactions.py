@@ -10,9 +10,10 @@ from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.invocation import with_client
 from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
-from quorate.cli.output import Json, item_json, text_of
+from quorate.cli.output import Json, item_json
 from quorate.errors import TooLarge
 from quorate.inputs.files import InputTooLarge, read_bytes, read_lines
+from quorate.text import visible
 
 if TYPE_CHECKING:
     from quorate.cli.keys.transaction_syntax import ParsedTransaction, Span
@@ -112,9 +113,9 @@ def _words(result: "PutResult | DeleteResult | GetResult | RangeResult") -> str:
             return "no such key"
         case GetResult(item=item):
             assert item is not None
-            return text_of(item.value)
+            return visible(item.value)
         case _:
-            pairs = ", ".join(f"{text_of(item.key)}={text_of(item.value)}" for item in result.items)
+            pairs = ", ".join(f"{visible(item.key)}={visible(item.value)}" for item in result.items)
             return (pairs or "no keys") + (f" and {result.total - len(result.items)} more" if result.more else "")
 
 

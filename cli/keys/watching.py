@@ -9,7 +9,8 @@ from quorate.cli import output
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import with_client
 from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
-from quorate.cli.output import Json, bytes_of, json_bytes, text_of
+from quorate.cli.output import Json, bytes_of, json_bytes
+from quorate.text import visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -63,7 +64,7 @@ def watch(
 
 def _show(event: "WatchEvent", *, json: bool) -> None:
     if not json:
-        change = f"put  {text_of(event.key)}\t{text_of(event.current.value)}" if event.current else f"del  {text_of(event.key)}"
+        change = f"put  {visible(event.key)}\t{visible(event.current.value)}" if event.current else f"del  {visible(event.key)}"
         output.line(f"{event.revision:>8}  {change}")
         return
     shown: dict[str, Json] = {"revision": event.revision, "change": "put" if event.current else "delete", **json_bytes("key", event.key)}

@@ -10,11 +10,12 @@ from quorate.cli import output
 from quorate.cli.exits import ExitWith, HintedError, UsageError, explain, system_error
 from quorate.cli.invocation import with_client
 from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
-from quorate.cli.output import Column, Json, text_of
+from quorate.cli.output import Column, Json
 from quorate.cli.primitives.locks import Ran
 from quorate.cluster.node.process.hangup import surviving_hangup
 from quorate.errors import BadRequest, QuorateError
-from quorate.inputs.values import whole_duration
+from quorate.text import visible
+from quorate.units import parse_whole_duration
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -186,7 +187,7 @@ def dns(
     for each in ttl or ():
         name, _, seconds = each.rpartition("=")
         try:
-            ttls[name.strip()] = whole_duration(seconds, "s")
+            ttls[name.strip()] = parse_whole_duration(seconds, "s")
         except ValueError as error:
             raise UsageError(f"--ttl takes SECONDS or SERVICE=SECONDS: {error}") from None
     usual = ttls.pop("", 5)
@@ -251,7 +252,7 @@ def _state(record: "Record") -> str:
 
 def _shown(text: str) -> str:
     """Without control characters that a terminal would interpret."""
-    return text_of(text.encode("utf-8", "surrogatepass"))
+    return visible(text.encode("utf-8", "surrogatepass"))
 
 
 def add_to(app: typer.Typer) -> None:

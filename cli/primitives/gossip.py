@@ -11,9 +11,10 @@ import typer
 from quorate.cli import output
 from quorate.cli.exits import UsageError
 from quorate.cli.options import JsonOption
-from quorate.cli.output import Column, Json, text_of
+from quorate.cli.output import Column, Json
 from quorate.inputs.addresses import address
 from quorate.inputs.values import split_list
+from quorate.text import counted, visible
 
 if TYPE_CHECKING:
     from quorate.primitives.gossip.observer import Observer
@@ -79,7 +80,7 @@ async def _watch(observer: "Observer") -> None:
     def shown(claims: "Sequence[Claim]") -> Group:
         rows = _rows(claims)
         count = sum(claim.is_live for claim in claims)
-        heading = Text(f"{output.count(count, 'member')}, as {observer.asked} sees them; Ctrl-C ends this view")
+        heading = Text(f"{counted(count, 'member')}, as {observer.asked} sees them; Ctrl-C ends this view")
         return Group(heading, output.rich_table(COLUMNS, rows, [STYLES[row[2]] for row in rows]))
 
     with Live(shown(await observer.look()), auto_refresh=False) as live:
@@ -116,7 +117,7 @@ def _event_json(event: "Event") -> dict[str, Json]:
 
 def _shown(text: str) -> str:
     """Without control characters that a terminal would interpret."""
-    return text_of(text.encode("utf-8", "surrogatepass"))
+    return visible(text.encode("utf-8", "surrogatepass"))
 
 
 def add_to(app: typer.Typer) -> None:

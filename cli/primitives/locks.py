@@ -15,10 +15,12 @@ from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain, system_error
 from quorate.cli.invocation import with_client
 from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
-from quorate.cli.output import Column, Json, text_of
+from quorate.cli.output import Column, Json
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.errors import Busy
+from quorate.text import visible
+from quorate.units import format_duration
 
 if TYPE_CHECKING:
     from quorate.cli.primitives.held_command import Signals
@@ -290,7 +292,7 @@ def _show(lines: "list[Line]") -> None:
     for line in lines:
         for place, holder in enumerate(line.holders):
             who = f"{_shown(holder.who)}{', shared' if holder.is_shared else ''}"
-            row = [line.kind, _shown(line.name), who, str(holder.token), output.duration(max(0, unix_ms() - holder.since_ms))]
+            row = [line.kind, _shown(line.name), who, str(holder.token), format_duration(max(0, unix_ms() - holder.since_ms))]
             waiting = [_shown(each.who) for each in line.waiting]
             named = ", ".join(waiting[:NAMED_MAX]) + (", ..." if len(waiting) > NAMED_MAX else "")
             rows.append([*row, *((str(len(waiting)), named) if not place else ("", ""))])
@@ -326,7 +328,7 @@ def _wait_text(wait: "Wait") -> str:
 
 def _shown(text: str) -> str:
     """Without control characters that a terminal would interpret."""
-    return text_of(text.encode("utf-8", "surrogatepass"))
+    return visible(text.encode("utf-8", "surrogatepass"))
 
 
 def add_to(app: typer.Typer) -> None:

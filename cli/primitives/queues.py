@@ -10,8 +10,10 @@ from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith
 from quorate.cli.invocation import with_client
 from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
-from quorate.cli.output import Column, Json, text_of
+from quorate.cli.output import Column, Json
 from quorate.clock import unix_ms
+from quorate.text import counted, visible
+from quorate.units import format_duration
 
 if TYPE_CHECKING:
     from quorate.primitives.coordination.queue import DeadLetter, Queue
@@ -140,15 +142,15 @@ def _report(count: int, numbers: list[int] | None, verb: str, *, json: bool) -> 
     if json:
         output.document({"count": count})
     else:
-        output.line(f"{output.count(count, 'dead letter')} {verb}")
+        output.line(f"{counted(count, 'dead letter')} {verb}")
     if count < len(set(numbers or ())):
         raise ExitWith(Exit.NO)
 
 
 def _letter_row(letter: "DeadLetter") -> list[str]:
-    texts = [text_of(letter.error.encode()), text_of(letter.value)]
+    texts = [visible(letter.error.encode()), visible(letter.value)]
     shown = [text if len(text) <= SHOWN_LENGTH else f"{text[:SHOWN_LENGTH]}..." for text in texts]
-    return [str(letter.number), str(letter.attempts), output.duration(max(0, unix_ms() - letter.died_ms)), *shown]
+    return [str(letter.number), str(letter.attempts), format_duration(max(0, unix_ms() - letter.died_ms)), *shown]
 
 
 def _letter_json(letter: "DeadLetter") -> dict[str, Json]:

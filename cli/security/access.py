@@ -22,6 +22,8 @@ from quorate.cluster.wire.needs import Need, Verb
 from quorate.errors import Forbidden
 from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, read_lines
 from quorate.inputs.values import split_list
+from quorate.text import visible
+from quorate.units import format_duration
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -500,7 +502,7 @@ def refused(
                 each.address,
                 each.method,
                 str(each.times),
-                output.duration(max(0, now_ms - each.last_unix_ms)),
+                format_duration(max(0, now_ms - each.last_unix_ms)),
                 each.reason,
             ]
             for node, each in found
@@ -508,7 +510,7 @@ def refused(
         titles = ("NODE", "USER", "FROM", "REQUEST", "TIMES", "AGO", "WHY")
         output.table(
             [Column(title, number=title in ("TIMES", "AGO")) for title in titles],
-            [[output.text_of(cell.encode()) for cell in row] for row in rows],
+            [[visible(cell.encode()) for cell in row] for row in rows],
         )
     else:
         output.line("Nothing was refused.")

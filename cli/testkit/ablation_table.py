@@ -11,6 +11,7 @@ from quorate.cli.output import Column, Json
 from quorate.cli.progress import progress
 from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, Row, rows_of
 from quorate.testkit.engine_simulator.campaign import Result
+from quorate.text import counted
 
 COLUMNS = (Column("safeguard"), Column("taken out"), Column("source"), Column("seed", True), Column("events", True), Column("invariant"))
 
@@ -68,14 +69,14 @@ def run_table(engine: str, seeds_max: int | None, *, json: bool) -> None:
 def cells(one: RowResult) -> list[str]:
     row, result = one.row, one.result
     if result is None or result.violation is None:
-        return [row.name, row.safeguard, row.source, "-", "-", f"held for {output.count(one.tried, 'seed')}"]
+        return [row.name, row.safeguard, row.source, "-", "-", f"held for {counted(one.tried, 'seed')}"]
     return [row.name, row.safeguard, row.source, str(result.seed), f"{result.events:,}", result.violation.invariant]
 
 
 def summary(engine: str, missed: list[RowResult]) -> str:
     found = sum(one.result is not None for one in missed)
     moved = sum(one.result is not None and one.tried > 1 for one in missed)
-    summary = f"{engine}: {found} of {output.count(len(missed), 'safeguard')} missed"
+    summary = f"{engine}: {found} of {counted(len(missed), 'safeguard')} missed"
     return summary + (f"; {moved} not by the seed of the table" if moved else "")
 
 

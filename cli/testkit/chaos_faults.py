@@ -22,6 +22,7 @@ from quorate.inputs.values import folded
 from quorate.testkit.chaos.faults import units
 from quorate.testkit.chaos.faults.kinds import Fault, LinkFault, NodeFault
 from quorate.testkit.chaos.faults.vocabulary import SYNONYMS, VERBS, parse, usage
+from quorate.units import format_duration
 
 if TYPE_CHECKING:
     from typer._click import Command
@@ -107,7 +108,7 @@ async def _hold(injector: "FaultInjector", injection: "Injection", *, json: bool
     """Wait until its time is over or the command is interrupted."""
     try:
         if not json:
-            output.line(f"{injection.text}: for {units.format_ms(injection.ttl_s * 1000)}; Ctrl-C ends it at once.")
+            output.line(f"{injection.text}: for {format_duration(injection.ttl_s * 1000, 'parseable')}; Ctrl-C ends it at once.")
         await asyncio.sleep(injection.ttl_s)
     except asyncio.CancelledError:
         pass  # an early end is no error
@@ -130,7 +131,7 @@ async def _signals_cancel() -> AsyncIterator[None]:
 
 
 def _began(injection: "Injection") -> str:
-    words = f"{injection.text}: for {units.format_ms(injection.ttl_s * 1000)}"
+    words = f"{injection.text}: for {format_duration(injection.ttl_s * 1000, 'parseable')}"
     if isinstance(injection.fault, LinkFault):
         words += f", on {', '.join(injection.links)}. `quorate chaos heal {injection.id}` ends it."
         for id, links in injection.took_over.items():

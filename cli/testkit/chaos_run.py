@@ -20,6 +20,7 @@ from quorate.cli.options import JsonOption
 from quorate.cli.output import Column
 from quorate.cli.testkit.verification import VerifyCommand
 from quorate.errors import BadRequest, QuorateError
+from quorate.testkit.chaos.faults.kinds import NotAFault
 
 if TYPE_CHECKING:
     from quorate.testkit.chaos.record import RunRecord
@@ -105,7 +106,7 @@ def _workload(name: str | None) -> "type[Workload]":
 
 
 def _seconds(text: str) -> float:
-    from quorate.testkit.chaos.faults.units import NotAFault, long_duration_ms
+    from quorate.testkit.chaos.faults.units import long_duration_ms
 
     try:
         return long_duration_ms("--duration", text) / 1_000

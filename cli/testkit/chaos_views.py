@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from quorate.cli import output
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.testkit.chaos.faults.units import format_number, format_rate
+from quorate.units import format_duration, format_number, format_size
 
 if TYPE_CHECKING:
     from quorate.testkit.chaos.faults.devices import DeviceState
@@ -47,7 +47,7 @@ def link_words(link: "LinkView") -> str:
         said.append(f"{format_number(delay / NS_PER_MS)}ms")
     said += [f"{words} {format_number(share / PPM_PER_PERCENT)}%" for name, words in SHARES.items() if (share := _number(link.fault, name))]
     if rate := _number(link.fault, "bytes_per_s"):
-        said.append(format_rate(int(rate)))
+        said.append(format_size(int(rate), "parseable") + "/s")
     if "reset_after_ns" in link.fault:
         said.append("reset")
     return ", ".join(said) or (OPEN if link.state == OPEN else link.state)
@@ -74,7 +74,7 @@ def show(view: "ClusterView") -> None:
     for id, left_s in view.transactions.items():
         links = [name for name, link in view.links.items() if link.by == id]
         rules = f"rules {', '.join(links)}" if links else "rules no link now"
-        output.line(f"{id}: {rules}, for another {output.duration(round(left_s * 1000))}; `quorate chaos heal {id}` ends it.")
+        output.line(f"{id}: {rules}, for another {format_duration(round(left_s * 1000))}; `quorate chaos heal {id}` ends it.")
     if not view.transactions:
         output.line("No fault of links lives.")
 
@@ -113,7 +113,7 @@ def _clock_words(devices: "DeviceState | None") -> str:
 
 
 def _left(ms: int) -> str:
-    return f" ({output.duration(ms)} left)" if ms else ""
+    return f" ({format_duration(ms)} left)" if ms else ""
 
 
 def as_json(view: "ClusterView") -> dict[str, Json]:

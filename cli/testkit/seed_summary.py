@@ -10,6 +10,7 @@ from quorate.cli.output import Column, Json
 from quorate.cli.testkit.seeds import Job, Outcome
 from quorate.testkit.engine_simulator.coverage import PHASES, ROLES
 from quorate.testkit.engine_simulator.swarm import FAULTS
+from quorate.text import counted
 
 FAILURES_SHOWN = 20
 """Of more failures only the count is shown, and --json has them all: a broken engine fails on nearly every seed."""
@@ -85,7 +86,7 @@ def never_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
     return lines
 
 
-def counted(counts: dict[str, int]) -> list[str]:
+def count_lines(counts: dict[str, int]) -> list[str]:
     return wrapped("Also seen: " + ", ".join(f"{name} {counts[name]:,}" for name in sorted(counts) if name not in FAULTS) + ".")
 
 
@@ -99,7 +100,7 @@ def failure_lines(tally: Tally) -> list[str]:
     for seed, events, invariant, detail, command in failed[:FAILURES_SHOWN]:
         lines += [f"seed {seed} broke after {events:,} events: {invariant}", f"  {detail}", f"  replay: {command}"]
     if len(failed) > FAILURES_SHOWN:
-        lines.append(f"... and {output.count(len(failed) - FAILURES_SHOWN, 'seed')} more; --json lists all")
+        lines.append(f"... and {counted(len(failed) - FAILURES_SHOWN, 'seed')} more; --json lists all")
     return lines
 
 

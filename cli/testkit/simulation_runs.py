@@ -21,6 +21,7 @@ from quorate.testkit.engine_simulator.shrink import RUNS_MAX, Shrunk, shrink
 from quorate.testkit.engine_simulator.trace import describe_settings
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.worker_pool import WorkerDied, WorkerPool
+from quorate.text import counted
 
 TRACE_LINES_SHOWN = 400
 """The end of a trace is where the violation is."""
@@ -89,7 +90,7 @@ def many(job: Job, first: int, seeds: int | None, workers: int | None, seconds: 
 
 def show_rate(show: Show, sums: Tally, took: float, *, by_time: bool) -> None:
     rate = sums.events / took if took else 0.0
-    show(took if by_time else sums.seeds, f"{output.count(sums.seeds, 'seed')}, {len(sums.failures)} broke; {rate:,.0f} events a second")
+    show(took if by_time else sums.seeds, f"{counted(sums.seeds, 'seed')}, {len(sums.failures)} broke; {rate:,.0f} events a second")
 
 
 def report(sums: Tally, first: int, took: float, workers: int, *, interrupted: bool, json: bool) -> None:
@@ -100,9 +101,9 @@ def report(sums: Tally, first: int, took: float, workers: int, *, interrupted: b
         return
     for text in (*seed_summary.failure_lines(sums), *seed_summary.coverage_lines(sums.coverage), *seed_summary.never_lines(sums.coverage)):
         output.line(text)
-    for text in seed_summary.counted(sums.counts):
+    for text in seed_summary.count_lines(sums.counts):
         output.line(text)
-    which = f"{output.count(sums.seeds, 'seed')} from {first}" + (", then interrupted" if interrupted else "")
+    which = f"{counted(sums.seeds, 'seed')} from {first}" + (", then interrupted" if interrupted else "")
     fate = f"{len(sums.failures):,} broke" if sums.failures else "all held"
     output.line(f"{sums.job.what()}: {which}: {fate}; {sums.events:,} events in {took:.1f} s, {rate:,.0f} a second")
 
@@ -172,12 +173,12 @@ def size(result: Result) -> str:
         (result.settings.nodes, "node"),
         (result.settings.clients, "client"),
     )
-    return ", ".join(output.count(number, noun) for number, noun in parts)
+    return ", ".join(counted(number, noun) for number, noun in parts)
 
 
 def shrink_summary(before: Result, small: Shrunk) -> str:
     fate = "nothing can be left out" if small.minimal else "perhaps more can be left out"
-    lines = [f"seed {before.seed}: {size(before)}", f"shrunk in {output.count(small.runs, 'run')}: {size(small.result)}; {fate}"]
+    lines = [f"seed {before.seed}: {size(before)}", f"shrunk in {counted(small.runs, 'run')}: {size(small.result)}; {fate}"]
     lines += [f"{strike.at_ns / MILLISECOND:>12.3f} ms  {strike.number} {strike.fault} {strike.hit}" for strike in small.result.strikes]
     return "\n".join(lines)
 

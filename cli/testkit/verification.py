@@ -20,7 +20,7 @@ from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, Misused
 from quorate.cli.options import JsonOption
 from quorate.errors import BadRequest, QuorateError
-from quorate.inputs import values
+from quorate.units import parse_size
 
 if TYPE_CHECKING:
     from quorate.testkit.checkers.verdict import Budget
@@ -137,7 +137,7 @@ def _check_names(model: str | None, level: str | None) -> None:
 
 def _bytes_of(size: str) -> int:
     try:
-        return values.size(re.sub(r"(?i)(?<=[kmg])b\s*$", "", size))  # In this option, 2GB is 2 GiB.
+        return parse_size(re.sub(r"(?i)(?<=[kmg])b\s*$", "", size))  # In this option, 2GB is 2 GiB.
     except ValueError as error:
         raise Misused(f"--memory-limit: {error}") from None
 

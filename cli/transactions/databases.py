@@ -17,6 +17,7 @@ from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOpti
 from quorate.cli.output import Column
 from quorate.cluster.node.process.hangup import surviving_hangup
 from quorate.inputs.files import SECRET_BYTES_MAX, expand_path, read_text
+from quorate.text import counted
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -234,7 +235,7 @@ def outbox(
         output.document([survey.as_json() for _, survey in found])
     else:
         if chosen:
-            output.line(f"{output.count(count, 'dead letter')} {'will be published again' if retry else 'removed'}")
+            output.line(f"{counted(count, 'dead letter')} {'will be published again' if retry else 'removed'}")
         show_outboxes([survey for _, survey in found])
     if chosen and not count:
         raise ExitWith(Exit.NO)

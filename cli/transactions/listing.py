@@ -8,9 +8,11 @@ from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cli import output
-from quorate.cli.output import Column, text_of
+from quorate.cli.output import Column
+from quorate.text import visible
 from quorate.transactions.records import BranchState, Mode, State
 from quorate.transactions.survey import BRANCH_STATES, STATES, Survey, Unfinished, participant
+from quorate.units import format_duration
 
 if TYPE_CHECKING:
     from quorate.transactions.outbox.administration import Survey as OutboxSurvey
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
 
 def printable(text: str) -> str:
     """Without control characters that a terminal would interpret."""
-    return text_of(text.encode("utf-8", "surrogatepass"))
+    return visible(text.encode("utf-8", "surrogatepass"))
 
 
 def show_all(found: Survey) -> None:
@@ -112,7 +114,7 @@ def show_locks(locks: list[Lock], now_ms: int) -> None:
 
 def _duration(from_ms: int, to_ms: int) -> str:
     """The two may be of different clocks."""
-    return output.duration(max(0, to_ms - from_ms))
+    return format_duration(max(0, to_ms - from_ms))
 
 
 def _clock(ms: int) -> str:
@@ -125,7 +127,7 @@ def show_outboxes(surveys: "Sequence[OutboxSurvey]") -> None:
     rows = []
     for each in surveys:
         claimed = ", ".join(f"{printable(relay)} ({count:,})" for relay, count in each.claimed.items())
-        oldest = output.duration(each.oldest_ms) if each.waiting else ""
+        oldest = format_duration(each.oldest_ms) if each.waiting else ""
         rows.append([each.database, f"{each.waiting:,}", oldest, claimed, printable(each.error or "")])
     output.table([Column("DATABASE"), *counts, Column("CLAIMED BY"), Column("LAST ERROR")], rows)
     letters = [(each.database, letter) for each in surveys for letter in each.dead_letters]
@@ -139,7 +141,7 @@ def show_outboxes(surveys: "Sequence[OutboxSurvey]") -> None:
             [
                 *(printable(text) for text in (letter.id, database, letter.topic, letter.key or "")),
                 f"{letter.attempts:,}",
-                output.duration(letter.died_before_ms),
+                format_duration(letter.died_before_ms),
                 printable(letter.error or ""),
             ]
             for database, letter in letters

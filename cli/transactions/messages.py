@@ -10,7 +10,8 @@ from quorate.cli import output
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import pass_on, with_client
 from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
-from quorate.inputs.values import duration
+from quorate.text import counted
+from quorate.units import format_duration, parse_duration
 
 if TYPE_CHECKING:
     from quorate.transactions.topics.client.administration import Survey, TopicsAdministration
@@ -208,7 +209,7 @@ def keep(
     if json:
         output.document({"topic": topic, "ms": ms, "count": count, "bytes": mib << 20})
     else:
-        output.line(f"kept for {output.duration(ms)}, while there are at most {count:,}, of {mib} MiB")
+        output.line(f"kept for {format_duration(ms)}, while there are at most {count:,}, of {mib} MiB")
 
 
 @messages_app.command("forget")
@@ -246,7 +247,7 @@ def _with_topics(
 
 def _parsed_ms(option: str, text: str) -> int:
     try:
-        return round(duration(text, years_max=PERIOD_YEARS_MAX) * 1000)
+        return round(parse_duration(text, years_max=PERIOD_YEARS_MAX) * 1000)
     except ValueError as error:
         raise UsageError(f"{option}: {error}") from None
 
@@ -255,7 +256,7 @@ def _tell_count(count: int, done: str, *, json: bool) -> None:
     if json:
         output.document({"count": count})
     else:
-        output.line(f"{output.count(count, 'message')} {done}")
+        output.line(f"{counted(count, 'message')} {done}")
 
 
 def _show(found: "Survey", now_ms: int) -> None:
@@ -272,7 +273,7 @@ def _show(found: "Survey", now_ms: int) -> None:
     rows = []
     for topic in found.topics:
         for group in topic.groups:
-            oldest = output.duration(max(0, now_ms - group.oldest_ms)) if group.oldest_ms else ""
+            oldest = format_duration(max(0, now_ms - group.oldest_ms)) if group.oldest_ms else ""
             counts = f"{group.backlog:,}", oldest, f"{group.failed_count:,}", f"{group.dead_count:,}"
             rows.append([printable(topic.name), printable(group.name), *counts])
         if not topic.groups:
@@ -285,7 +286,7 @@ def _show(found: "Survey", now_ms: int) -> None:
             [
                 printable(each.id),
                 printable(", ".join(sorted(set(each.topics)))),
-                output.duration(max(0, now_ms - each.held_ms)),
+                format_duration(max(0, now_ms - each.held_ms)),
                 found.why(each),
             ]
             for each in found.held

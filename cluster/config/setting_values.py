@@ -19,6 +19,7 @@ from pydantic_core import ErrorDetails
 
 from quorate.inputs import values
 from quorate.inputs.files import expand_path, read_text
+from quorate.units import BYTES, INTEGER_MAX, parse_duration, parse_number, parse_size, parse_whole_duration, parse_whole_number
 
 TIME_UNITS = {"us": "us", "ms": "ms", "s": "s", "seconds": "s", "minutes": "min", "hours": "h", "days": "d"}
 SIZE_UNITS = {"bytes": "B", "kib": "KiB", "mib": "MiB", "gib": "GiB"}
@@ -121,9 +122,9 @@ class Converter:
                 continue
             field = model.model_fields[fields[name]]
             has_lower_bound = any(hasattr(rule, "ge") or hasattr(rule, "gt") for rule in field.metadata)
-            lowest = -values.INTEGER_MAX if has_lower_bound else 0
+            lowest = -INTEGER_MAX if has_lower_bound else 0
             # The field's own bounds decide about a plain integer, which may be a -1 or a huge number that means "no limit".
-            is_plain = _bare(field.annotation) is int and type(value) is int and lowest <= value <= values.INTEGER_MAX
+            is_plain = _bare(field.annotation) is int and type(value) is int and lowest <= value <= INTEGER_MAX
             self._problems.pop((*place, name), None)
             result[name] = value if is_plain else self._value(field.annotation, value, (*place, name))
         return result
@@ -193,12 +194,12 @@ def trimmed_path(text: str) -> str:
 def _number(value: object, name: str, *, is_whole: bool) -> float:
     unit = "" if "_per_" in name else name.removesuffix("_max").removesuffix("_min").rpartition("_")[2]
     if unit in TIME_UNITS:
-        return values.whole_duration(value, TIME_UNITS[unit]) if is_whole else values.duration(value, TIME_UNITS[unit])
+        return parse_whole_duration(value, TIME_UNITS[unit]) if is_whole else parse_duration(value, TIME_UNITS[unit])
     if unit in SIZE_UNITS and is_whole:
-        return values.size(value, SIZE_UNITS[unit])
+        return parse_size(value, SIZE_UNITS[unit])
     if unit in SIZE_UNITS and isinstance(value, str) and value.rstrip()[-1:].isalpha():
-        return float(values.size(value) / values.BYTES[SIZE_UNITS[unit].lower()])
-    return values.whole_number(value) if is_whole else values.number(value)
+        return float(parse_size(value) / BYTES[SIZE_UNITS[unit].lower()])
+    return parse_whole_number(value) if is_whole else parse_number(value)
 
 
 def _choices(kind: object) -> list[str]:

@@ -5,9 +5,10 @@ from enum import Enum
 from typing import NamedTuple
 
 from quorate.cluster.client.status import NodeStatus
-from quorate.cluster.dashboard.layout import RUNBOOKS, size
+from quorate.cluster.dashboard.layout import RUNBOOKS
 from quorate.cluster.node.monitoring.activity import LEADER_CHANGES_COUNT, SLOT_MS, Activity, Totals
 from quorate.cluster.node.services import Fact
+from quorate.units import format_size
 
 DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN = 1 << 30, 0.2
 QUOTA_FRACTION_MAX = 0.8
@@ -136,7 +137,7 @@ def _of_node(status: NodeStatus) -> Iterator[Alarm]:
     if status.is_low_on_disk:
         yield Alarm(Runbook.LOW_DISK, f"{name} is low on disk: {free_bytes >> 20:,} MiB are free for {status.data_directory}.")
     elif 0 < free_bytes < max(DISK_FREE_BYTES_MIN, status.disk_size_bytes * DISK_FREE_FRACTION_MIN):
-        of_all = f" of {size(status.disk_size_bytes)}" if status.disk_size_bytes else ""
+        of_all = f" of {format_size(status.disk_size_bytes)}" if status.disk_size_bytes else ""
         yield Alarm(Runbook.LOW_DISK, f"{name} has {free_bytes >> 20:,} MiB left on its disk{of_all}.")
     if status.sync_p99_us > SYNC_US_MAX:
         text = f"The disk of {name} is slow: 1 % of its recent syncs took more than {SYNC_US_MAX // 1_000} ms."
@@ -144,7 +145,7 @@ def _of_node(status: NodeStatus) -> Iterator[Alarm]:
 
 
 def _of_quota(status: NodeStatus) -> Iterator[Alarm]:
-    usage = f"{size(status.store_bytes)} of {size(status.quota_bytes)}"
+    usage = f"{format_size(status.store_bytes)} of {format_size(status.quota_bytes)}"
     if status.is_over_quota:
         yield Alarm(Runbook.QUOTA, f"The storage quota is exceeded ({usage}): writes that add data are refused.", is_critical=True)
     elif status.store_bytes > status.quota_bytes * QUOTA_FRACTION_MAX:

@@ -11,11 +11,12 @@ from urllib.parse import parse_qsl, urlencode
 
 from aiohttp import web
 
-from quorate import text
 from quorate.cluster.http.application import status_of
 from quorate.cluster.http.caller import CALLER
 from quorate.cluster.wire.needs import OPERATOR
 from quorate.errors import QuorateError
+from quorate.text import visible
+from quorate.units import format_size
 
 PACKAGE = "quorate.cluster.dashboard"
 OVERVIEW = "/"
@@ -33,7 +34,6 @@ HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-UNITS = ("bytes", "KiB", "MiB", "GiB", "TiB")
 
 Query = dict[str, bytes]
 """The parameters of a request. They are bytes, because keys are."""
@@ -85,7 +85,7 @@ def render(template: str, *, tab: str, node: str, package: str = PACKAGE, proble
             switch_user=link(LOGIN, instead_of=caller.request.user) if caller is not None and caller.has_secret else "",
             link=link,
             visible=visible,
-            size=size,
+            size=format_size,
             **values,
         )
     )
@@ -94,15 +94,3 @@ def render(template: str, *, tab: str, node: str, package: str = PACKAGE, proble
 def link(path: str, **parameters: str | bytes | int | None) -> str:
     query = urlencode({name: value for name, value in parameters.items() if value is not None}, safe="/")
     return f"{path}?{query}" if query else path
-
-
-def visible(name: str | bytes) -> str:
-    """Escapes invalid UTF-8, control characters and those that change the direction of text."""
-    return text.visible(name.decode("utf-8", "backslashreplace") if isinstance(name, bytes) else name)
-
-
-def size(byte_count: int) -> str:
-    power = min(max(byte_count.bit_length() - 1, 0) // 10, len(UNITS) - 1)
-    if not power:
-        return f"{byte_count:,} {'byte' if byte_count == 1 else 'bytes'}"
-    return f"{byte_count / 1024**power:,.1f} {UNITS[power]}"

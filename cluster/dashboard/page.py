@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import NamedTuple
 
-from quorate.cli.output import duration
 from quorate.cluster.client.probe import call
 from quorate.cluster.dashboard import alarms, layout
 from quorate.cluster.dashboard.alarms import Alarm, Group
@@ -23,6 +22,7 @@ from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import QuorateError
+from quorate.units import format_duration, format_size
 
 BACKUP_AGE_MS_MAX = 26 * 3_600_000
 """A daily backup is overdue after this time."""
@@ -129,7 +129,7 @@ def render(view: View, facts: Iterable[Fact], *, node: str, unix_ms: int, notice
         can_write=left is not None and left >= 0 and not view.refuses_writes and not is_full,
         spare=left,
         leader=leader.name if leader is not None else "",
-        since=duration(leader.group.leadership_ms if leader is not None and leader.group is not None else 0),
+        since=format_duration(leader.group.leadership_ms if leader is not None and leader.group is not None else 0),
         state=sentence(view) if view.nodes else "",
         rows=[_row(view, each) for each in view.nodes],
         alarms=sorted([*details.alarms, *alarms.of_facts(facts)], key=lambda alarm: not alarm.is_critical),
@@ -164,7 +164,7 @@ def _last_backup(view: View, unix_ms: int) -> Fact:
         is_due = any(node.reported and node.reported.uptime_ms > FIRST_BACKUP_MS for node in view.nodes)
         return Fact("Last backup", "none is known", is_alarming=is_due)
     age_ms = max(0, unix_ms - view.last_backup_unix_ms)
-    return Fact("Last backup", f"{duration(age_ms)} ago", is_alarming=age_ms > BACKUP_AGE_MS_MAX)
+    return Fact("Last backup", f"{format_duration(age_ms)} ago", is_alarming=age_ms > BACKUP_AGE_MS_MAX)
 
 
 def _row(view: View, node: NodeView) -> Row:
@@ -178,9 +178,9 @@ def _row(view: View, node: NodeView) -> Row:
         "leader" if node is view.leader else "" if role in ("follower", "learner") else "wrong",
         node.client,
         lag=f"{view.lag(node):,}",
-        store=layout.size(status.store_bytes) + share if status.store_bytes or share else "",
-        disk=layout.size(status.disk_free_bytes) if status.disk_free_bytes else "",
+        store=format_size(status.store_bytes) + share if status.store_bytes or share else "",
+        disk=format_size(status.disk_free_bytes) if status.disk_free_bytes else "",
         sync=f"≤ {status.sync_p99_us / 1_000:g} ms" if status.sync_p99_us else "",
-        uptime=duration(status.uptime_ms),
+        uptime=format_duration(status.uptime_ms),
         release=status.version,
     )

@@ -2,7 +2,7 @@
 
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
-from quorate.inputs.values import format_size
+from quorate.units import format_size
 
 UNENCODABLE = (OverflowError, TypeError, ValueError)
 """What msgpack raises for an integer beyond 64 bits, an unknown type, invalid Unicode or too deep a nesting."""
@@ -29,7 +29,7 @@ def check_size(value: object, what: str, bytes_max: int = COMMAND_BYTES_MAX) -> 
 
 
 def too_large(what: str, bytes_max: int) -> TooLarge:
-    return TooLarge(f"{what} is larger than the limit of {format_size(bytes_max)} ({bytes_max} bytes)")
+    return TooLarge(f"{what} is larger than the limit of {format_size(bytes_max, 'precise')} ({bytes_max} bytes)")
 
 
 def unencodable(error: Exception) -> BadRequest:

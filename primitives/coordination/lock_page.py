@@ -20,6 +20,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.needs import Need, Verb
 from quorate.primitives.backends.interface import PREFIX
 from quorate.primitives.coordination.survey import KINDS, Line, lines_of
+from quorate.text import visible
 
 NAMES_MAX = 50
 CONTENDERS_MAX, BYTES_MAX = 5_000, 4 << 20
@@ -121,5 +122,5 @@ def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> Fact:
         how += f", {waiting_count:,}{or_more} waiting"
         if not found.more and caller is not None and caller.may(Need(Verb.READ, DEFAULT_GROUP, start, end)):
             longest = max(lines, key=lambda line: len(line.waiting))
-            how += layout.visible(f", most for {longest.name:.200}, held by {longest.holders[0].who:.200}")
+            how += visible(f", most for {longest.name:.200}, held by {longest.holders[0].who:.200}")
     return Fact("Locks", how, path=layout.LOCKS)

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from fractions import Fraction
 
 from quorate.errors import BadRequest
-from quorate.inputs.values import SECONDS
+from quorate.units import SECONDS
 
-PERIODS_S = {"day": 86_400, "h": 3_600, "min": 60, "s": 1}
+PERIODS_S = {unit: int(SECONDS[unit]) for unit in ("day", "h", "min", "s")}
 WORDS = {"h": "hour", "min": "minute", "s": "second"}
 CALENDAR_DAYS = {**dict.fromkeys(("mo", "mon", "month", "months"), 30), **dict.fromkeys(("y", "yr", "yrs", "year", "years"), 365)}
 """Units without a fixed length. Django REST framework even reads "month" as a minute."""

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from quorate.inputs.values import format_size
+from quorate.units import format_size
 
 TEXT_BYTES_MAX = 4 << 20
 """Of a configuration file. One with 10,000 groups takes about 1 MiB."""
@@ -55,7 +55,7 @@ def read_bytes(stream: IO[bytes], *, bytes_max: int) -> bytes:
     while chunk := stream.read(CHUNK_BYTES):
         data += chunk
         if len(data) > bytes_max:
-            raise InputTooLarge(f"it is larger than the limit of {format_size(bytes_max)}")
+            raise InputTooLarge(f"it is larger than the limit of {format_size(bytes_max, 'precise')}")
         if len(chunk) < CHUNK_BYTES and stream.isatty():  # Ctrl-D ends one read, not the terminal's input.
             break
     return bytes(data)
@@ -94,7 +94,7 @@ def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict
         for part in io.StringIO(newlines.decode(text, final=not chunk), newline="\n"):
             parts.append(part)
             if (length := length + len(part)) > line_length_max:
-                raise InputTooLarge(f"line {number} is longer than the limit of {format_size(line_length_max)}")
+                raise InputTooLarge(f"line {number} is longer than the limit of {format_size(line_length_max, 'precise')}")
             if part.endswith("\n"):
                 yield "".join(parts).lstrip(_MARK)  # Files that were concatenated have a mark on later lines too.
                 number, length, parts = number + 1, 0, []

@@ -18,8 +18,7 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import expand_path, read_text
 from quorate.protocols.engines import ENGINES
 from quorate.testkit.chaos.faults import units
-from quorate.testkit.chaos.faults.kinds import Fault, LinkFault, NodeFault, forges_frames
-from quorate.testkit.chaos.faults.units import NotAFault
+from quorate.testkit.chaos.faults.kinds import Fault, LinkFault, NodeFault, NotAFault, forges_frames
 from quorate.testkit.chaos.faults.vocabulary import check_nodes, parse
 from quorate.testkit.chaos.scenario import (
     BETWEEN_S_DEFAULT,

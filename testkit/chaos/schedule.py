@@ -14,8 +14,8 @@ from random import Random as Dice
 
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.faults.kinds import Fault
-from quorate.testkit.chaos.faults.units import format_ms
 from quorate.testkit.chaos.scenario import Random, Scenario, Step
+from quorate.units import format_duration
 
 FAULTS_MAX = 5_000
 """Of one run: hours of a fault a second."""
@@ -59,15 +59,14 @@ def schedule(scenario: Scenario, seed: int, duration_s: float) -> list[PlannedFa
     """In the order of their beginnings. Unplannable says which duration would do."""
     least_s = max([*ends_s(scenario.schedule), scenario.random.for_s[1] if scenario.random is not None else 0.0])
     if duration_s < least_s:
-        least, given = format_ms(least_s * 1_000), format_ms(duration_s * 1_000)
+        least, given = format_duration(least_s * 1_000, "parseable"), format_duration(duration_s * 1_000, "parseable")
         raise Unplannable(f"{scenario.name} takes {least} for each of its faults to have its time; {given} would leave some out")
     strikes = _told(scenario.schedule, duration_s)
     if scenario.random is not None:
         strikes += _drawn(scenario.random, Dice(f"{seed}/schedule"), duration_s)
     if len(strikes) > FAULTS_MAX:
-        raise Unplannable(
-            f"{scenario.name} has more than {FAULTS_MAX:,} faults in {format_ms(duration_s * 1_000)}; do several shorter runs"
-        )
+        given = format_duration(duration_s * 1_000, "parseable")
+        raise Unplannable(f"{scenario.name} has more than {FAULTS_MAX:,} faults in {given}; do several shorter runs")
     dice = Dice(f"{seed}/faults")
     strikes.sort(key=lambda each: each.at_s)
     plan = [replace(each, number=number, seed=dice.getrandbits(SEED_BITS)) for number, each in enumerate(strikes, 1)]

@@ -11,6 +11,7 @@ import yaml
 from quorate.cluster.config.setting_values import WrittenFloat
 from quorate.errors import QuorateError
 from quorate.inputs import values
+from quorate.units import Ambiguous, parse_number, parse_whole_number
 
 T = TypeVar("T")
 SIZE_MAX = 1 << 20
@@ -81,9 +82,9 @@ class Place:
 
     def number(self, low: float, high: float) -> float:
         try:
-            if low <= (found := values.number(self.plain())) <= high:
+            if low <= (found := parse_number(self.plain())) <= high:
                 return found
-        except values.Ambiguous as error:
+        except Ambiguous as error:
             raise self.wrong(str(error)) from None
         except ValueError:
             pass
@@ -92,8 +93,8 @@ class Place:
     def whole(self, low: int, high: int) -> int:
         self.number(low, high)
         try:
-            return values.whole_number(self.plain())
-        except values.Ambiguous as error:
+            return parse_whole_number(self.plain())
+        except Ambiguous as error:
             raise self.wrong(str(error)) from None
         except ValueError:
             raise self.wrong(f"a whole number from {low} to {high}, not {self._shown}") from None

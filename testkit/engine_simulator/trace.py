@@ -12,6 +12,7 @@ from quorate.testkit.engine_simulator.invariants.envelopes import describe as de
 from quorate.testkit.engine_simulator.swarm import FAULTS, Settings
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, Schedule
+from quorate.text import counted
 
 
 def describe_entry(entry: Entry) -> str:
@@ -60,7 +61,7 @@ def describe_settings(settings: Settings) -> str:
     snapshots = f"a snapshot every {settings.compact_every} entries" if settings.compact_every else "no snapshots"
     return "\n".join(
         (
-            f"{plural(settings.nodes, 'node')}, {plural(settings.clients, 'client')}, {percent(settings.read_ppm)} reads; {snapshots}",
+            f"{counted(settings.nodes, 'node')}, {counted(settings.clients, 'client')}, {percent(settings.read_ppm)} reads; {snapshots}",
             f"links: {describe_rule(settings.rule)}",
             f"disks: a sync takes up to {ms(settings.fsync_ns)}; {percent(settings.slow_fsync_ppm)} up to {ms(settings.slow_fsync_ns)}",
             f"faults: every {ms(settings.fault_ns)}, a repair after {ms(settings.repair_ns)}; odds: {', '.join(faults) or 'none'}",
@@ -84,10 +85,6 @@ def ms(ns: int) -> str:
 
 def percent(ppm: int) -> str:
     return f"{ppm / 10_000:g} %"
-
-
-def plural(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 class Trace:

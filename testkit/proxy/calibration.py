@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass
 import msgpack
 
 from quorate.errors import Unavailable
+from quorate.quantiles import quantile
 from quorate.testkit.proxy.events import Events
 from quorate.testkit.proxy.fault import Mode
 from quorate.testkit.proxy.framing import PeerFramer
@@ -112,7 +113,7 @@ def _measure(rounds: int, frame_bytes: int) -> Calibration:
     for _ in range(max(1, rounds // BLOCK)):
         for path, times in zip(paths, took_us, strict=True):
             times += [_round_us(path, frame) for _ in range(BLOCK)]
-    (direct_50, direct_99), (proxied_50, proxied_99) = ((_quantile(times, 50), _quantile(times, 99)) for times in took_us)
+    (direct_50, direct_99), (proxied_50, proxied_99) = ([round(quantile(times, part), 1) for part in (0.5, 0.99)] for times in took_us)
     return Calibration(
         rounds=len(took_us[0]),
         frame_bytes=len(frame),
@@ -123,10 +124,6 @@ def _measure(rounds: int, frame_bytes: int) -> Calibration:
         added_one_way_p50_us=round((proxied_50 - direct_50) / 2, 1),
         added_one_way_p99_us=round((proxied_99 - direct_99) / 2, 1),
     )
-
-
-def _quantile(times: list[float], percent: int) -> float:
-    return round(sorted(times)[len(times) * percent // 100], 1)
 
 
 if __name__ == "__main__":

@@ -238,16 +238,6 @@ def _truncated(text: str, columns_max: int) -> str:
     return text
 
 
-def duration(ns: int) -> str:
-    """ "0 s", "340 ns", "12.4 ms", "3.02 s"."""
-    if ns == 0:
-        return "0 s"
-    for size, unit in ((1_000_000_000, "s"), (1_000_000, "ms"), (1_000, "µs")):
-        if abs(ns) >= size:
-            return f"{ns / size:,.4g} {unit}" if abs(ns) < 10_000 * size else f"{ns / size:,.0f} {unit}"
-    return f"{ns} ns"
-
-
 def left_out(finding: Finding) -> str:
     """How much the checker omitted from a finding; empty if nothing."""
     number = finding.omitted

@@ -11,6 +11,7 @@ from quorate.testkit.checkers.histories.history import History, Operation, Outco
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import element, group
 from quorate.text import counted
+from quorate.units import format_duration
 
 WIDTH = 1150.0
 HEIGHT = 64.0
@@ -36,7 +37,7 @@ class Scale:
         return LEFT + (value - self.low) / (self.high - self.low) * (WIDTH - LEFT)
 
     def words(self, value: float) -> str:
-        return formatting.duration(round(value)) if self.by_time else f"event {round(value):,}"
+        return format_duration(value / 1e6, "precise") if self.by_time else f"event {round(value):,}"
 
 
 def overview(history: History, failures: Sequence[tuple[str, Operation]]) -> Markup:

@@ -15,6 +15,7 @@ from quorate.testkit.checkers.histories.history import History, Operation, Outco
 from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
 from quorate.testkit.reports import cycle, formatting, overview, timeline
 from quorate.text import capitalized, counted, visible
+from quorate.units import format_duration
 
 PACKAGE = "quorate.testkit.reports"
 DRAWN_MAX = 12
@@ -78,7 +79,7 @@ class Row:
 
 
 def _when(ns: int, position: int) -> str:
-    return formatting.duration(ns) if ns else f"event {position:,}"
+    return format_duration(ns / 1e6, "precise") if ns else f"event {position:,}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +249,7 @@ def _counts(history: History) -> list[tuple[str, str]]:
     operations = history.operations
     outcomes = Counter(each.outcome for each in operations)
     keys = {each.key for each in operations}
-    counted = [
+    counts = [
         (len(operations), "operation"),
         *((outcomes[outcome], f"with outcome {word}") for outcome, word in formatting.OUTCOMES.items()),
         (len({each.process for each in operations}), "process"),
@@ -257,12 +258,12 @@ def _counts(history: History) -> list[tuple[str, str]]:
     ]
     times = [ns for each in operations for ns in (each.called_ns, each.returned_ns) if ns]
     plural = {"operation": "operations", "process": "processes", "key": "keys"}
-    rows = [(f"{number:,}", noun if number == 1 else plural.get(noun, noun)) for number, noun in counted]
-    return rows + ([(formatting.duration(max(times) - min(times)), "from first to last")] if times else [])
+    rows = [(f"{number:,}", noun if number == 1 else plural.get(noun, noun)) for number, noun in counts]
+    return rows + ([(format_duration((max(times) - min(times)) / 1e6, "precise"), "from first to last")] if times else [])
 
 
 def _functions(history: History) -> list[tuple[str, list[str]]]:
     """(function, its number of operations for each outcome), the most frequent first."""
-    counted = Counter((each.function, each.outcome) for each in history.operations)
+    counts = Counter((each.function, each.outcome) for each in history.operations)
     functions = Counter(each.function for each in history.operations)
-    return [(name, [f"{counted[name, outcome]:,}" for outcome in Outcome]) for name, _ in functions.most_common()]
+    return [(name, [f"{counts[name, outcome]:,}" for outcome in Outcome]) for name, _ in functions.most_common()]

@@ -15,6 +15,7 @@ from quorate.testkit.checkers.verdict import Finding
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import Lane, element, group, text_width
 from quorate.text import counted, visible
+from quorate.units import format_duration
 
 WIDTH = 1150
 """What a page of 1280 px has room for."""
@@ -263,7 +264,7 @@ def _times(layout: Layout) -> list[tuple[float, str]]:
     known = [ns for _, ns in layout.marks if ns]
     if not known:
         return []
-    return [(x, formatting.duration(ns)) for x, ns in sorted(layout.marks) if ns or x == layout.left]
+    return [(x, format_duration(ns / 1e6, "precise")) for x, ns in sorted(layout.marks) if ns or x == layout.left]
 
 
 def _frontier(finding: Finding, layout: Layout, bottom: float) -> Markup:

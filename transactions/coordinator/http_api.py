@@ -24,7 +24,6 @@ from quorate.cluster.http.application import error_response
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import decode_text
-from quorate.inputs.values import duration
 from quorate.transactions.administration import Known
 from quorate.transactions.commands import Answer
 from quorate.transactions.coordinator.callbacks import ACTION, LEADER, Steps, Votes
@@ -35,6 +34,7 @@ from quorate.transactions.errors import Closed, Outcome
 from quorate.transactions.records import Branch, Mode, State, Transaction, is_gid
 from quorate.transactions.resources import BRANCH_LENGTH_MAX
 from quorate.transactions.survey import Survey
+from quorate.units import parse_duration
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 B = TypeVar("B", bound=BaseModel)
@@ -58,7 +58,7 @@ class Begin(BaseModel):
     @field_validator("timeout", mode="before")
     @classmethod
     def _read_duration(cls, value: object) -> float:
-        return duration(value)
+        return parse_duration(value)
 
 
 class Register(BaseModel):

@@ -4,13 +4,13 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from operator import attrgetter
 
-from quorate.cli.output import duration
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import Fact
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.coordinator.unfinished import decided
 from quorate.transactions.records import BranchState, State
 from quorate.transactions.survey import participant
+from quorate.units import format_duration
 
 LABELS = {State.ACTIVE: "undecided", State.COMMITTED: "committed", State.ROLLED_BACK: "rolled_back"}
 
@@ -48,7 +48,7 @@ def fact(machine: CoordinatorMachine, unix_ms: int) -> Fact:
     if first is None:
         return Fact("Transactions", "none is unfinished", path="/transactions")
     since_ms = max((unix_ms - transaction.decided_ms for transaction in decided(machine)), default=0)
-    how = f"{len(machine.unfinished):,} unfinished, the oldest since {duration(max(0, unix_ms - first.began_ms))}"
+    how = f"{len(machine.unfinished):,} unfinished, the oldest since {format_duration(max(0, unix_ms - first.began_ms))}"
     return Fact("Transactions", how, is_alarming=since_ms > ALARMING_MS, path="/transactions")
 
 

@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 from markupsafe import Markup
 
-from quorate.cli.output import duration
 from quorate.cluster.http import templating
 from quorate.transactions.records import State
 from quorate.transactions.survey import STATES, Survey, Unfinished
+from quorate.units import format_duration
 
 PACKAGE = "quorate.transactions"
 WHY_LENGTH_MAX = 300
@@ -54,10 +54,10 @@ def _row(each: Unfinished, now_ms: int) -> Row:
     else:
         kind = "heuristic" if any(awaited.is_heuristic for awaited in each.awaited) else "awaited"
         planned = f"tried again {_in(next_ms, now_ms)}" if next_ms else ""
-    since = duration(max(0, now_ms - each.since_ms))
+    since = format_duration(max(0, now_ms - each.since_ms))
     why = each.why if len(each.why) <= WHY_LENGTH_MAX else f"{each.why[:WHY_LENGTH_MAX]}..."
     return Row(transaction.gid, STATES[transaction.state], kind, each.waits_for, since, planned, why)
 
 
 def _in(at_ms: int, now_ms: int) -> str:
-    return f"in {duration(at_ms - now_ms)}" if at_ms > now_ms else "now"
+    return f"in {format_duration(at_ms - now_ms)}" if at_ms > now_ms else "now"

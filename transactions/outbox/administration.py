@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING
+from typing import Any
 
 from sqlalchemy import ColumnElement, delete, func, insert, literal, select, true
 
@@ -11,9 +11,6 @@ from quorate.errors import Refused
 from quorate.transactions.outbox.store import Store
 from quorate.transactions.outbox.tables import DEAD_LETTERS, OUTBOX, now_ms
 from quorate.transactions.sql.connections import Connections
-
-if TYPE_CHECKING:
-    from quorate.cli.output import Json
 
 SHOWN_MAX = 100
 """Dead letters, the latest first."""
@@ -45,7 +42,7 @@ class Survey:
     dead: int
     dead_letters: Collection[DeadLetter]
 
-    def as_json(self) -> "dict[str, Json]":
+    def as_json(self) -> dict[str, Any]:
         return asdict(self)
 
 

@@ -4,8 +4,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from quorate.testkit.chaos.faults.kinds import ALL_LINKS, Names
-from quorate.testkit.chaos.faults.units import NotAFault
+from quorate.testkit.chaos.faults.kinds import ALL_LINKS, Names, NotAFault
 
 T = TypeVar("T")
 Parser = Callable[[str, str], T]

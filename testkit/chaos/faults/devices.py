@@ -19,8 +19,7 @@ from quorate.cluster.storage.segments import HEADER_BYTES, PREFIX, SUFFIX, Segme
 from quorate.cluster.storage.wal import BATCH_HEADER, MARKER, aligned
 from quorate.errors import BadRequest, Unavailable, Uncertain
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
-from quorate.testkit.chaos.faults.kinds import Clock, FailDisk, Fault, FullDisk, LyingDisk, SlowDisk, StallDisk
-from quorate.testkit.chaos.faults.units import NotAFault
+from quorate.testkit.chaos.faults.kinds import Clock, FailDisk, Fault, FullDisk, LyingDisk, NotAFault, SlowDisk, StallDisk
 
 CALL_S = 5.0
 """A node answers in milliseconds, unless it is paused or its machine is busy."""

@@ -32,6 +32,7 @@ from quorate.testkit.chaos.faults.kinds import (
     LinkFault,
     Names,
     NodeFault,
+    NotAFault,
     ProcessFault,
     PromoteByHand,
     Restart,
@@ -40,7 +41,6 @@ from quorate.testkit.chaos.faults.kinds import (
 from quorate.testkit.chaos.faults.links import LinkInjector, LinkView, ProxyClient, control_address
 from quorate.testkit.chaos.faults.members import MemberInjector
 from quorate.testkit.chaos.faults.processes import ProcessInjector
-from quorate.testkit.chaos.faults.units import NotAFault
 from quorate.testkit.chaos.faults.vocabulary import check_nodes, nodes_in
 from quorate.testkit.proxy.api.payloads import TTL_S_MAX
 from quorate.testkit.proxy.selectors import Selection

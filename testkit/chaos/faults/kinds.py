@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
-from quorate.testkit.chaos.faults.units import NotAFault, format_ms, format_rate, format_share, format_size
+from quorate.errors import BadRequest
+from quorate.units import format_duration, format_number, format_size
 
 Names = tuple[str, ...]
 """Names of nodes, or words that select nodes; or links, as "n1>n2"."""
@@ -18,6 +19,14 @@ Settings = dict[str, object]
 DELIVERED: Names = ("delivered",)
 LOST: Names = ("dropped", "held")
 FORGED = "forged"
+
+
+class NotAFault(BadRequest):
+    """The text is not a fault, or this cluster cannot have it. Nothing was broken."""
+
+
+def format_share(value: float) -> str:
+    return f"{format_number(value * 100)}%"
 
 
 def format_nodes(nodes: Names) -> str:
@@ -164,7 +173,7 @@ class Flapping(LinkFault):
     verb: ClassVar[str] = "flapping"
 
     def arguments(self) -> str:
-        return format_ms(self.period_ms) + format_links(self.links)
+        return format_duration(self.period_ms, "parseable") + format_links(self.links)
 
     def settings(self) -> Settings:
         return {"links": [*self.links], "half_period_ms": self.period_ms}
@@ -179,7 +188,7 @@ class Swizzle(LinkFault):
     verb: ClassVar[str] = "swizzle"
 
     def arguments(self) -> str:
-        return format_ms(self.step_ms) + format_links(self.links)
+        return format_duration(self.step_ms, "parseable") + format_links(self.links)
 
     def settings(self) -> Settings:
         return {"links": [*self.links], "step_ms": self.step_ms}
@@ -217,7 +226,7 @@ class Delay(PerLinkFault):
     _counters: ClassVar[Names] = DELIVERED
 
     def arguments(self) -> str:
-        return format_ms(self.delay_ms)
+        return format_duration(self.delay_ms, "parseable")
 
     def settings(self) -> Settings:
         return {"delay_ms": self.delay_ms}
@@ -236,7 +245,7 @@ class Jitter(PerLinkFault):
 
     def arguments(self) -> str:
         distribution = "" if self.distribution == "uniform" else f" --dist {self.distribution}"
-        return f"{format_ms(self.delay_ms)}±{format_ms(self.jitter_ms)}{distribution}"
+        return f"{format_duration(self.delay_ms, 'parseable')}±{format_duration(self.jitter_ms, 'parseable')}{distribution}"
 
     def settings(self) -> Settings:
         minimum_ms, scale_ms = self.delay_ms, self.jitter_ms
@@ -287,7 +296,7 @@ class Reorder(PerLinkFault):
     _counters: ClassVar[Names] = ("inverted",)
 
     def arguments(self) -> str:
-        return f"{format_share(self.share)} {format_ms(self.by_ms)}"
+        return f"{format_share(self.share)} {format_duration(self.by_ms, 'parseable')}"
 
     def settings(self) -> Settings:
         return {"reorder": self.share, "reorder_ms": self.by_ms}
@@ -319,7 +328,7 @@ class Bandwidth(PerLinkFault):
     _counters: ClassVar[Names] = DELIVERED
 
     def arguments(self) -> str:
-        return format_rate(self.bytes_per_s)
+        return format_size(self.bytes_per_s, "parseable") + "/s"
 
     def settings(self) -> Settings:
         return {"bytes_per_s": self.bytes_per_s}
@@ -355,7 +364,7 @@ class Reset(PerLinkFault):
     _counters: ClassVar[Names] = ("resets",)
 
     def arguments(self) -> str:
-        return f"--after {format_ms(self.after_ms)}" if self.after_ms else ""
+        return f"--after {format_duration(self.after_ms, 'parseable')}" if self.after_ms else ""
 
     def settings(self) -> Settings:
         return {"reset_after_ms": self.after_ms}
@@ -396,7 +405,7 @@ class Slicer(PerLinkFault):
     _counters: ClassVar[Names] = ("sliced",)
 
     def arguments(self) -> str:
-        return format_size(self.piece_bytes) + (f" {format_ms(self.pause_ms)}" if self.pause_ms else "")
+        return format_size(self.piece_bytes, "parseable") + (f" {format_duration(self.pause_ms, 'parseable')}" if self.pause_ms else "")
 
     def settings(self) -> Settings:
         pieces = {"average_bytes": self.piece_bytes, "variation_bytes": self.piece_bytes // 2, "delay_us": round(self.pause_ms * 1_000)}
@@ -412,7 +421,7 @@ class SlowClose(PerLinkFault):
     _counters: ClassVar[Names] = ("closes",)
 
     def arguments(self) -> str:
-        return format_ms(self.delay_ms)
+        return format_duration(self.delay_ms, "parseable")
 
     def settings(self) -> Settings:
         return {"slow_close_ms": self.delay_ms}
@@ -427,7 +436,7 @@ class LimitData(PerLinkFault):
     _counters: ClassVar[Names] = ("closes",)
 
     def arguments(self) -> str:
-        return format_size(self.bytes)
+        return format_size(self.bytes, "parseable")
 
     def settings(self) -> Settings:
         return {"close_after_bytes": self.bytes}
@@ -566,7 +575,7 @@ class Clock(DeviceFault):
     ends_itself: ClassVar[bool] = True
 
     def arguments(self) -> str:
-        offset = f" {'+' if self.offset_ms > 0 else '-'}{format_ms(abs(self.offset_ms))}" if self.offset_ms else ""
+        offset = f" {'+' if self.offset_ms > 0 else '-'}{format_duration(abs(self.offset_ms), 'parseable')}" if self.offset_ms else ""
         return f"{format_nodes(self.nodes)}{offset}{f' drift {self.drift_ppm}ppm' if self.drift_ppm else ''}"
 
 
@@ -579,7 +588,7 @@ class SlowDisk(DeviceFault):
     ends_itself: ClassVar[bool] = True
 
     def arguments(self) -> str:
-        return f"{format_nodes(self.nodes)} {format_ms(self.delay_ms)}"
+        return f"{format_nodes(self.nodes)} {format_duration(self.delay_ms, 'parseable')}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,8 +20,7 @@ from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
 from quorate.protocols.core import PromoteByHand as Promotion
 from quorate.testkit.chaos.faults.devices import flip_bit
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
-from quorate.testkit.chaos.faults.kinds import FlipBit, Learner, PromoteByHand, Remove, Transfer, WipeDisk
-from quorate.testkit.chaos.faults.units import NotAFault
+from quorate.testkit.chaos.faults.kinds import FlipBit, Learner, NotAFault, PromoteByHand, Remove, Transfer, WipeDisk
 
 CHANGE_S = 30.0
 """A membership change waits for a majority, a promotion for the learner to catch up."""

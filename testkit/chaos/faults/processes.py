@@ -15,8 +15,7 @@ from quorate.cluster.local import LocalCluster, LocalError
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish, finish_in_thread
-from quorate.testkit.chaos.faults.kinds import Kill, Pause, Restart, Stop
-from quorate.testkit.chaos.faults.units import NotAFault
+from quorate.testkit.chaos.faults.kinds import Kill, NotAFault, Pause, Restart, Stop
 from quorate.testkit.chaos.faults.watchdogs import PauseWatchdog
 
 T = TypeVar("T")

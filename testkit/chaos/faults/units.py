@@ -1,16 +1,16 @@
-"""Units in the text of faults and scenarios: durations, shares, sizes, bandwidths, clock drifts.
+"""The values in the text of faults and scenarios, each with its bounds: durations, shares, sizes, bandwidths and clock drifts.
 
-Every parser takes (field, text), and its error names the field and what is accepted. What a `format_` function writes is parsed as the
-same value.
+Every parser takes (field, text), and raises NotAFault with the name of the field and what it accepts.
 """
 
 from collections.abc import Callable, Mapping
 from fractions import Fraction
 
-from quorate.errors import BadRequest
 from quorate.inputs import values
+from quorate.testkit.chaos.faults.kinds import NotAFault
+from quorate.units import BYTES, LENGTH_MAX, SECONDS, parse_duration, parse_quantity
 
-MS = {unit: float(seconds * 1_000) for unit, seconds in values.SECONDS.items()}
+MS = {unit: float(seconds * 1_000) for unit, seconds in SECONDS.items()}
 BITS = {f"{prefix}bit": Fraction(1_000**power, 8) for power, prefix in enumerate(("", "k", "m", "g"))}
 """The bytes in each unit that counts bits."""
 DELAY_MS_MAX = 600_000.0
@@ -31,10 +31,6 @@ OFFSET = f"a clock offset: +5s, -300ms, at most {OFFSET_MS_MAX / MS['h']:g}h"
 DRIFT = f"a drift: 200ppm or -200ppm, at most {DRIFT_PPM_MAX}ppm"
 
 
-class NotAFault(BadRequest):
-    """The text is not a fault, or this cluster cannot have it. Nothing was broken."""
-
-
 def invalid(field: str, accepted: str, text: str) -> NotAFault:
     return NotAFault(f"{field}: {accepted}; not {text!r:.100}")
 
@@ -42,7 +38,7 @@ def invalid(field: str, accepted: str, text: str) -> NotAFault:
 def _parse(text: str, units: Mapping[str, Fraction], *, signed: bool = False) -> float | None:
     """Returns the value in the base unit, or None if the text is not a number with one of the units."""
     try:
-        return float(values.quantity(text, units, expected="", signed=signed))
+        return float(parse_quantity(text, units, expected="", signed=signed))
     except (ValueError, OverflowError):
         return None
 
@@ -50,7 +46,7 @@ def _parse(text: str, units: Mapping[str, Fraction], *, signed: bool = False) ->
 def _parse_ms(text: str, *, signed: bool = False) -> float | None:
     """Returns a duration in milliseconds, or None if the text is none. A plain number counts seconds."""
     try:
-        return round(values.duration(text, signed=signed) * MS["s"], 9)
+        return round(parse_duration(text, signed=signed) * MS["s"], 9)
     except ValueError:
         return None
 
@@ -111,7 +107,7 @@ def delay_and_jitter_ms(field: str, text: str) -> tuple[float, float]:
 
 def bytes_per_s(field: str, text: str) -> int:
     size, slash, second = text.replace(" ", "").partition("/")
-    value = _parse(size, values.BYTES | BITS)
+    value = _parse(size, BYTES | BITS)
     # Network tools write Mb for megabits, and others for megabytes.
     if value is None or size.endswith("b") or second.lower() != "s" or not slash or not 1 <= value <= RATE_MAX:
         raise invalid(field, RATE, text)
@@ -119,7 +115,7 @@ def bytes_per_s(field: str, text: str) -> int:
 
 
 def size_bytes(field: str, text: str) -> int:
-    value = _parse(text, values.BYTES)
+    value = _parse(text, BYTES)
     if value is None or not 1 <= value <= RATE_MAX:
         raise invalid(field, SIZE, text)
     return round(value)
@@ -140,7 +136,7 @@ def drift_ppm(field: str, text: str) -> int:
 
 
 def count(field: str, text: str) -> int:
-    if not text.isdecimal() or len(text) > values.LENGTH_MAX or not 1 <= int(text) <= COUNT_MAX:
+    if not text.isdecimal() or len(text) > LENGTH_MAX or not 1 <= int(text) <= COUNT_MAX:
         raise invalid(field, f"a number from 1 to {COUNT_MAX}", text)
     return int(text)
 
@@ -155,28 +151,3 @@ def one_of(*words: str) -> Callable[[str, str], str]:
             raise invalid(field, f"one of {', '.join(words)}", text) from None
 
     return parse
-
-
-def format_ms(ms: float) -> str:
-    """ "50ms", "1.5s" """
-    return f"{format_number(ms / 1_000)}s" if ms and ms % 100 == 0 and abs(ms) >= 1_000 else f"{format_number(ms)}ms"
-
-
-def format_share(value: float) -> str:
-    return f"{format_number(value * 100)}%"
-
-
-def format_size(value: int) -> str:
-    for unit in ("GB", "MB", "kB"):
-        if value % values.BYTES[unit.lower()] == 0:
-            return f"{value // values.BYTES[unit.lower()]}{unit}"
-    return f"{value}B"
-
-
-def format_rate(value: int) -> str:
-    return f"{format_size(value)}/s"
-
-
-def format_number(value: float) -> str:
-    """Without an exponent or trailing zeros, exact to a millionth."""
-    return f"{value:.6f}".rstrip("0").rstrip(".")

@@ -18,8 +18,8 @@ from quorate.inputs.values import folded
 from quorate.testkit.chaos.faults import kinds as faults
 from quorate.testkit.chaos.faults import units
 from quorate.testkit.chaos.faults.arguments import Arguments
-from quorate.testkit.chaos.faults.kinds import FORGED, Fault, Mix, Names, NodeFault, PerLinkFault
-from quorate.testkit.chaos.faults.units import NotAFault, format_ms, format_share
+from quorate.testkit.chaos.faults.kinds import FORGED, Fault, Mix, Names, NodeFault, NotAFault, PerLinkFault, format_share
+from quorate.units import format_duration
 
 NODE_SELECTORS = ("leader", "follower", "one-follower", "random", "minority", "majority", "*")
 """Words that stand for nodes; `all` is parsed as *."""
@@ -136,7 +136,9 @@ VERBS: dict[str, Verb] = {
         lambda given: faults.Duplicate(given.value("share", units.positive_share, DUPLICATE), links=given.links()),
         "duplicate 5%",
     ),
-    "reorder": Verb(f"[SHARE={format_share(REORDER)}] [DURATION={format_ms(REORDER_MS)}] {LINK}", _reorder, "reorder 10% 20ms"),
+    "reorder": Verb(
+        f"[SHARE={format_share(REORDER)}] [DURATION={format_duration(REORDER_MS, 'parseable')}] {LINK}", _reorder, "reorder 10% 20ms"
+    ),
     "corrupt": Verb(f"[SHARE={format_share(CORRUPT)}] [--part payload|header|{FORGED}] {LINK}", _corrupt, "corrupt 1%"),
     "bandwidth": Verb(
         f"RATE {LINK}",

@@ -5,10 +5,11 @@ from collections.abc import Iterator, Sequence
 from markupsafe import Markup
 
 from quorate.testkit.chaos.record import CLIENT, FaultBand, RunRecord
-from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale, fitting, row_name, span, title
+from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale, fitting, row_name, title
 from quorate.testkit.reports import svg
 from quorate.testkit.reports.svg import element
 from quorate.text import counted, visible
+from quorate.units import format_duration
 
 ROW = 17.0
 GAP = 3.0
@@ -104,7 +105,9 @@ def _lines(bands: Sequence[FaultBand], duration_ms: float) -> list[list[FaultBan
 
 def _band(band: FaultBand, scale: Scale, y: float, duration_ms: float) -> Markup:
     end_ms = duration_ms if band.end_ms is None else band.end_ms
-    lasted = f"from {span(band.start_ms)} for {span(end_ms - band.start_ms)}" + ("" if band.end_ms is not None else ", to the end")
+    lasted = f"from {format_duration(band.start_ms, 'precise')} for {format_duration(end_ms - band.start_ms, 'precise')}" + (
+        "" if band.end_ms is not None else ", to the end"
+    )
     touched = ", ".join(f"{name}: {count:,}" for name, count in band.touched.items()) or "nothing is known to be touched"
     return _stretch(scale, y, band.start_ms, end_ms, f"band {family(band)}", band.text, f"{band.text}\n{lasted}\n{touched}")
 
@@ -114,7 +117,7 @@ def _stretch(scale: Scale, y: float, start_ms: float, end_ms: float, class_: str
     shown = fitting(visible(label), width)
     return element(
         "g",
-        element("title", whole or f"{label}\nfrom {span(start_ms)} to {span(end_ms)}"),
+        element("title", whole or f"{label}\nfrom {format_duration(start_ms, 'precise')} to {format_duration(end_ms, 'precise')}"),
         svg.box(x, y, max(width - 0.5, LEAST), ROW - 2, class_, 2),
         svg.text(x + 4, y + 11.5, shown, "in-band") if shown else "",
     )
@@ -128,7 +131,8 @@ def roles(record: RunRecord, scale: Scale, top: float) -> Panel:
         drawn.append(row_name(y, ROW, node))
         for each in record.roles.get(node, ()):
             label = f"term {each.term}" if each.state == "leader" else "" if each.state == "follower" else each.state
-            whole = f"{node}: {each.state}, term {each.term}\nfrom {span(each.start_ms)} to {span(each.end_ms)}"
+            start, end = format_duration(each.start_ms, "precise"), format_duration(each.end_ms, "precise")
+            whole = f"{node}: {each.state}, term {each.term}\nfrom {start} to {end}"
             drawn.append(_stretch(scale, y, each.start_ms, each.end_ms, f"role {each.state}", label, whole))
         y += ROW + GAP
     return Panel(svg.group(*drawn), y)

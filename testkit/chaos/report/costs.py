@@ -6,9 +6,10 @@ from itertools import zip_longest
 from markupsafe import Markup
 
 from quorate.testkit.chaos.record import FaultBand, Gap, RunRecord
-from quorate.testkit.chaos.report.scale import TITLE, WIDTH, Panel, Scale, row_name, span, title
+from quorate.testkit.chaos.report.scale import TITLE, WIDTH, Panel, Scale, row_name, title
 from quorate.testkit.reports import svg
 from quorate.testkit.reports.svg import element, text_width
+from quorate.units import format_duration
 
 ROW = 16.0
 LEAST = 2.5
@@ -27,7 +28,7 @@ def costs(record: RunRecord, scale: Scale, top: float) -> Panel:
         ]
         bars.sort(key=lambda bar: bar[0])
         for (x, width, lasted_ms, why), following in zip_longest(bars, bars[1:]):
-            label, room = span(lasted_ms), (WIDTH if following is None else following[0]) - x - width
+            label, room = format_duration(lasted_ms, "precise"), (WIDTH if following is None else following[0]) - x - width
             fits = room >= text_width(label, svg.SMALL_CHARACTER_WIDTH) + 8
             drawn.append(
                 element(

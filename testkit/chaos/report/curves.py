@@ -14,9 +14,10 @@ from math import ceil, log10
 from markupsafe import Markup
 
 from quorate.testkit.chaos.record import BUCKET_MS, PROXY, Bucket, Held, Ms, RunRecord
-from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale, line_through, span, title
+from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale, line_through, title
 from quorate.testkit.reports import svg
 from quorate.testkit.reports.svg import element
+from quorate.units import format_duration
 
 STRETCHES_MAX = 500
 """About two pixels each."""
@@ -70,7 +71,7 @@ class Stretches:
 
     @property
     def aside(self) -> str:
-        return "" if self.length_ms == BUCKET_MS else f"the worst of every {span(self.length_ms)}"
+        return "" if self.length_ms == BUCKET_MS else f"the worst of every {format_duration(self.length_ms, 'precise')}"
 
 
 def throughput(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -> Panel:
@@ -91,7 +92,7 @@ def throughput(record: RunRecord, stretches: Stretches, scale: Scale, top: float
         return element("path", d="".join(outline), class_=f"count {class_}")
 
     drawn = [
-        title(top, "Operations per second", f"in stretches of {span(stretches.length_ms)}"),
+        title(top, "Operations per second", f"in stretches of {format_duration(stretches.length_ms, 'precise')}"),
         _level(top + TITLE, f"{highest:,.0f}"),
         _level(base, "0"),
         area("ok", lambda each: each.acknowledged, lambda each: 0),
@@ -121,7 +122,10 @@ def latency(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -
         return element("path", d=line_through(points), class_=f"curve {class_}")
 
     drawn = [title(top, "Latency of what was acknowledged", ", ".join(filter(None, ("logarithmic", stretches.aside))))]
-    drawn += [_level(y(10.0**power), span(10.0**power)) for power in range(first, last + 1, ceil((last - first) / DECADES_MAX))]
+    drawn += [
+        _level(y(10.0**power), format_duration(10.0**power, "precise"))
+        for power in range(first, last + 1, ceil((last - first) / DECADES_MAX))
+    ]
     drawn += [
         curve("max", lambda each: each.max_ms),
         curve("p99", lambda each: each.p99_ms),
@@ -139,7 +143,9 @@ def lag(record: RunRecord, stretches: Stretches, scale: Scale, top: float) -> Pa
     thinned = sum(map(len, behind.values())) < sum(map(len, every.values()))
     highest = max((entries for steps in behind.values() for _, entries in steps), default=0)
     base = top + TITLE + HEIGHT * 0.75
-    aside = "entries behind the furthest node" + (f", the worst of every {span(stretches.length_ms)}" if thinned else "")
+    aside = "entries behind the furthest node" + (
+        f", the worst of every {format_duration(stretches.length_ms, 'precise')}" if thinned else ""
+    )
     drawn = [
         title(top, "Commit lag", aside),
         _level(top + TITLE, f"{highest:,}") if highest else Markup(""),

@@ -13,11 +13,12 @@ from math import inf
 from markupsafe import Markup
 
 from quorate.testkit.chaos.record import CLIENT, Flight, Ms, RunRecord
-from quorate.testkit.chaos.report.scale import NS_PER_MS, WIDTH, span
+from quorate.testkit.chaos.report.scale import NS_PER_MS, WIDTH
 from quorate.testkit.checkers.histories.history import Operation
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import element
 from quorate.text import counted, visible
+from quorate.units import format_duration
 
 FRAMES_MAX = 60
 """The maximum number of arrows: more are unreadable."""
@@ -258,7 +259,7 @@ def _arrow(chart: Chart, flight: Flight, sent: Row, arrived: Row | None) -> Mark
     x1, x2, y1 = chart.x(source), chart.x(destination), sent.y
     rightward = 1 if x2 > x1 else -1
     x1, x2 = x1 + 4 * rightward, x2 - 5 * rightward
-    took = "" if flight.arrived_ms is None else f", arrived after {span(flight.arrived_ms - flight.sent_ms)}"
+    took = "" if flight.arrived_ms is None else f", arrived after {format_duration(flight.arrived_ms - flight.sent_ms, 'precise')}"
     parts = [element("title", f"{flight.link}: {flight.type}, term {flight.term}, frame {flight.number}\n{flight.fate}{took}")]
     middle = x1 + (x2 - x1) * 0.55
     if arrived is None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from quorate.testkit.chaos.record import LinkState, Ms, Reachability, RunRecord
-from quorate.testkit.chaos.report.scale import span
+from quorate.units import format_duration
 
 HARM: dict[LinkState, int] = {"open": 0, "slow": 1, "lossy": 2, "cut": 3}
 MOMENTS_MAX = 4_000
@@ -65,7 +65,7 @@ def matrix(record: RunRecord) -> Matrix:
         ],
         ceil(shown_ms),
         ceil(record.duration_ms),
-        span(ceil(shown_ms)),
+        format_duration(ceil(shown_ms), "precise"),
         json.dumps(moments, separators=(",", ":")),
         len(kept),
         len(record.reachability) - len(kept),

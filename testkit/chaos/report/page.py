@@ -6,6 +6,7 @@ but text.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from markupsafe import Markup
@@ -16,13 +17,14 @@ from quorate.testkit.chaos.record import PROXY, Fact, Flight, Gap, Ms, RunRecord
 from quorate.testkit.chaos.report import bands, costs, curves
 from quorate.testkit.chaos.report.lamport import lamport
 from quorate.testkit.chaos.report.matrix import matrix
-from quorate.testkit.chaos.report.scale import LEFT, WIDTH, Panel, Scale, span
+from quorate.testkit.chaos.report.scale import LEFT, WIDTH, Panel, Scale
 from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.page import KINDS, Shown, shown_of
 from quorate.testkit.reports.page import PACKAGE as REPORTS
 from quorate.testkit.reports.page import SYMBOLS as ANSWER_SYMBOLS
 from quorate.text import capitalized, counted
+from quorate.units import format_duration
 
 PACKAGE = "quorate.testkit.chaos.report"
 DRAWN_MAX = 3
@@ -92,7 +94,7 @@ def render(record: RunRecord) -> str:
         frames=sorted(record.frames, key=lambda flight: flight.sent_ms)[:ROWS_MAX],
         rows_max=ROWS_MAX,
         kinds=KINDS,
-        span=span,
+        span=partial(format_duration, style="precise"),
         took=_took,
         states={each.state for spans in record.roles.values() for each in spans},
         families=sorted({bands.family(band) for band in record.faults}),
@@ -125,7 +127,7 @@ def overview(record: RunRecord) -> Overview:
     drawn = svg.figure(
         WIDTH,
         bottom + 24,
-        f"The run of {span(record.duration_ms)}",
+        f"The run of {format_duration(record.duration_ms, 'precise')}",
         svg.axis(bottom, scale.marks(), LEFT, WIDTH, HEAD),
         *(panel.drawn for panel in panels),
         _violation(record, scale, bottom),
@@ -162,7 +164,7 @@ def _counts(record: RunRecord) -> list[tuple[str, str]]:
         (f"{counts.failed:,}", "failed"),
         (f"{counts.unknown:,}", "of unknown outcome"),
         _number(sum(counts.faults.values()), "fault"),
-        (span(record.duration_ms), "in all"),
+        (format_duration(record.duration_ms, "precise"), "in all"),
     ]
     for name, label in (
         ("unavailable_ms", "longest without an answer"),
@@ -171,7 +173,7 @@ def _counts(record: RunRecord) -> list[tuple[str, str]]:
     ):
         known = [ms for gap in record.gaps if (ms := getattr(gap, name)) is not None]
         if known:
-            rows.append((span(max(known)), label))
+            rows.append((format_duration(max(known), "precise"), label))
     return rows
 
 
@@ -183,7 +185,8 @@ def _number(count: int, noun: str) -> tuple[str, str]:
 def _cost(gap: Gap, record: RunRecord) -> tuple[str, str, str, str, str]:
     """The words of its row; the last one is the unavailability in election timeouts."""
     counts = [
-        "-" if ms is None else span(ms) for ms in (gap.first_error_ms, gap.election_ms, gap.heal_to_first_success_ms, gap.unavailable_ms)
+        "-" if ms is None else format_duration(ms, "precise")
+        for ms in (gap.first_error_ms, gap.election_ms, gap.heal_to_first_success_ms, gap.unavailable_ms)
     ]
     timeouts = "-"
     if gap.unavailable_ms is not None and record.election_timeout_ms > 0:
@@ -216,4 +219,4 @@ def _listed(counts: Mapping[str, int]) -> str:
 def _took(flight: Flight) -> str:
     """How long it was under way."""
     arrived: Ms | None = flight.arrived_ms
-    return "-" if arrived is None else span(arrived - flight.sent_ms)
+    return "-" if arrived is None else format_duration(arrived - flight.sent_ms, "precise")

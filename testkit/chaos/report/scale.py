@@ -9,6 +9,7 @@ from quorate.testkit.chaos.record import Ms
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import element, text_width
 from quorate.text import visible
+from quorate.units import format_duration
 
 WIDTH = 1150.0
 """What a page of 1280 px, or of 1200 with little margins, has room for."""
@@ -34,7 +35,7 @@ class Scale:
 
     def marks(self) -> list[tuple[float, str]]:
         """For an axis: round times."""
-        return [(self.x(ms), span(ms)) for ms in svg.ticks(0.0, self.duration_ms, MARKS_MAX)]
+        return [(self.x(ms), format_duration(ms, "precise")) for ms in svg.ticks(0.0, self.duration_ms, MARKS_MAX)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,11 +44,6 @@ class Panel:
 
     drawn: Markup
     bottom: float
-
-
-def span(ms: Ms) -> str:
-    """A readable time: "431 ms", "7.41 s"."""
-    return formatting.duration(round(ms * NS_PER_MS))
 
 
 def title(top: float, name: str, aside: str = "") -> Markup:

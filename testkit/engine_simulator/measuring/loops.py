@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from quorate.quantiles import quantile
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.measuring.commits import REDIRECT_DELAYS
 from quorate.testkit.engine_simulator.measuring.rig import Physics, Request, Rig, Size
@@ -57,5 +58,5 @@ def everywhere(engine: Engine, options: object, size: Size, seed: int, nodes: in
         rig.step()
         for writer in writers:
             writer.look()
-    took_ns = sorted(took for writer in writers for took in writer.took_ns)
-    return len(took_ns) * SECOND / LASTS_NS, took_ns[len(took_ns) * 99 // 100] / MILLISECOND
+    took_ns = [took for writer in writers for took in writer.took_ns]
+    return len(took_ns) * SECOND / LASTS_NS, quantile(took_ns, 0.99) / MILLISECOND

@@ -12,7 +12,7 @@ from quorate.cli.application import app
 from quorate.cli.cluster.node_start import parse_settings
 from quorate.cli.exits import Exit, UsageError, exit_code, explain
 from quorate.cli.invocation import Invocation
-from quorate.cli.output import Column, duration, plain_table, text_of
+from quorate.cli.output import Column, plain_table
 from quorate.cluster.config.settings import ConfigError
 from quorate.cluster.local import NoLocalCluster, NotReady
 from quorate.errors import (
@@ -28,6 +28,7 @@ from quorate.errors import (
     Unavailable,
     Uncertain,
 )
+from quorate.text import visible
 from tests.support.cli.command import Command
 from tests.support.packages import install
 from tests.support.ports import reserved_address
@@ -169,14 +170,8 @@ def test_a_setting_that_is_none_is_refused(setting: str) -> None:
         parse_settings(["timing=1", "timing.lease_ms=2"])
 
 
-def test_durations_are_read_at_a_glance() -> None:
-    assert ["340 ms", "12 s", "3 min 4 s", "2 h", "4 d 3 h"] == [
-        duration(ms) for ms in (340, 12_345, 184_000, 7_200_000, (4 * 24 + 3) * 3_600_000)
-    ]
-
-
 def test_text_never_carries_what_a_terminal_would_obey() -> None:
-    assert "a\\x1b[31m\\n\\xff é" == text_of(b"a\x1b[31m\n" + b"\xff" + " é".encode())
+    assert "a\\x1b[31m\\n\\xff é" == visible(b"a\x1b[31m\n" + b"\xff" + " é".encode())
 
 
 def test_numbers_stand_to_the_right() -> None:

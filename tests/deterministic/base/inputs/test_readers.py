@@ -9,22 +9,23 @@ import pytest
 
 from quorate.inputs import addresses, files, values
 from quorate.inputs.addresses import Endpoint
+from quorate.units import parse_duration, parse_number, parse_size, parse_whole_duration, parse_whole_number
 
-MIB = partial(values.size, unit="MiB")
-MS = partial(values.whole_duration, unit="ms")
-NUMERIC = (values.number, values.whole_number, values.duration, values.size, MIB, MS)
+MIB = partial(parse_size, unit="MiB")
+MS = partial(parse_whole_duration, unit="ms")
+NUMERIC = (parse_number, parse_whole_number, parse_duration, parse_size, MIB, MS)
 
 
 @pytest.mark.parametrize(
     ("reader", "expected", "forms"),
     [
-        (values.duration, 30, ["30s", "30 s", " 30 S ", "30", 30, 30.0, "0.5min", "0,5 m", "30000ms", "30\u00a0seconds", "3e1", "30.000"]),
-        (values.duration, 5400, ["1.5h", "1h30m", "1 h 30 min", "1H30M"]),
-        (values.duration, 0.00025, ["250us", "250µs"]),
+        (parse_duration, 30, ["30s", "30 s", " 30 S ", "30", 30, 30.0, "0.5min", "0,5 m", "30000ms", "30\u00a0seconds", "3e1", "30.000"]),
+        (parse_duration, 5400, ["1.5h", "1h30m", "1 h 30 min", "1H30M"]),
+        (parse_duration, 0.00025, ["250us", "250µs"]),
         (MS, 1500, ["1.5s", "1.500s", "1s500ms", 1500, "1500", "1_500", 1500.0]),
         (MIB, 1024, ["1GiB", "1 gib", "1Gi", "1G", "1024", 1024, "1073741824B"]),
         (MIB, 488, ["512 MB", "512mb"]),
-        (values.whole_number, 1_000_000, ["1,000,000", "1.000.000", "1 000 000", "1_000_000", "1e6", "+1000000", 1e6]),
+        (parse_whole_number, 1_000_000, ["1,000,000", "1.000.000", "1 000 000", "1_000_000", "1e6", "+1000000", 1e6]),
         (values.boolean, True, [True, "TRUE", " Yes", "on", 1]),
         (values.boolean, False, [False, "False", "OFF", "0"]),
         (partial(values.choice, choices=["raft", "rolled-back"]), "rolled-back", ["Rolled_Back", " rolled-back "]),
@@ -63,11 +64,11 @@ def test_what_is_no_finite_number_of_64_bits_is_refused(reader) -> None:
         (MIB, "1.000", "can mean 1000 or 1;"),
         (MIB, "1.500 GB", "can mean 1500 or 1.5;"),
         (MS, "1.000", "can mean 1000 or 1;"),
-        (values.duration, "1,000s", "can mean 1000 or 1;"),
-        (values.duration, "1M", "minutes or months"),
-        (values.duration, "1m30", "expected a duration"),
-        (values.duration, "30s1m", "expected a duration"),
-        (values.duration, "-1s", "must not be negative"),
+        (parse_duration, "1,000s", "can mean 1000 or 1;"),
+        (parse_duration, "1M", "minutes or months"),
+        (parse_duration, "1m30", "expected a duration"),
+        (parse_duration, "30s1m", "expected a duration"),
+        (parse_duration, "-1s", "must not be negative"),
         (MS, "1GiB", "expected a duration"),
         (MS, "1.5", "expected a whole number"),
         (MIB, "30s", "expected a size"),

@@ -22,6 +22,7 @@ from quorate.testkit.chaos.faults.kinds import (
     LinkFault,
     Minority,
     Mix,
+    NotAFault,
     OneWay,
     Partition,
     Pause,
@@ -35,7 +36,6 @@ from quorate.testkit.chaos.faults.kinds import (
     Transfer,
     blocks_links,
 )
-from quorate.testkit.chaos.faults.units import NotAFault
 from quorate.testkit.chaos.faults.vocabulary import SYNONYMS, VERBS, check_nodes, nodes_in, parse
 from quorate.testkit.engine_simulator.swarm import FAULTS
 from quorate.testkit.proxy.api.payloads import TransactionPayload

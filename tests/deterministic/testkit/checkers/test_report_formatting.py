@@ -118,12 +118,5 @@ def test_what_the_checker_left_out_is_counted() -> None:
     assert "1 other operation of key x not shown: it fails without them." == said
 
 
-@pytest.mark.parametrize(
-    ("ns", "said"), [(0, "0 s"), (340, "340 ns"), (12_400_000, "12.4 ms"), (3_020_000_000, "3.02 s"), (5_000_000_000_000, "5,000 s")]
-)
-def test_times_are_read_at_a_glance(ns: int, said: str) -> None:
-    assert said == formatting.duration(ns)
-
-
 def test_a_sentence_begins_with_a_capital_letter_and_names_stay_as_they_are() -> None:
     assert ["Process 1 read", "'x' was set", "", "G2"] == [capitalized(text) for text in ("process 1 read", "'x' was set", "", "G2")]

@@ -10,7 +10,7 @@ from quorate import connect
 from quorate.cluster.local import LocalCluster
 from quorate.errors import BadRequest
 from quorate.testkit.chaos.faults.injector import FaultInjector
-from quorate.testkit.chaos.faults.units import NotAFault
+from quorate.testkit.chaos.faults.kinds import NotAFault
 from quorate.testkit.chaos.faults.vocabulary import parse
 from tests.support.chaos import quiet, until_touched, while_it_lasts, write
 from tests.support.cluster.processes import FAULTY, running_cluster
