@@ -36,14 +36,17 @@ PLAIN_PROBE = re.compile(rb"GET (?P<path>/health|/ready) HTTP/1\.[01]\r\n(?:[^\r
 PLAIN_PROBE_BYTES_MAX = 4_096
 """Several times what a load balancer sends. A longer request is left to aiohttp, which has limits of its own."""
 
+Probe = Callable[[], tuple[bool, str]]
+"""Returns the answer of /health or /ready and its reason, which is empty where there is nothing to say."""
+
 
 class AdminServer:
     """The HTTP listener of one node."""
 
     def __init__(
         self,
-        health: Callable[[], tuple[bool, str]],
-        ready: Callable[[], tuple[bool, str]],
+        health: Probe,
+        ready: Probe,
         samples: Callable[[], Iterable[Sample]],
         *,
         routes: "Callable[[], Iterable[RouteDef]]" = tuple,
@@ -51,8 +54,7 @@ class AdminServer:
         refusal: Callable[[int], str] = lambda descriptor: "",
         guard: HttpGuard | None = None,
     ) -> None:
-        """`health` and `ready` give the answer and its reason; an empty reason where there is nothing to say.
-        `routes` returns further routes, and is called after `modules` have been imported.
+        """`routes` returns further routes, and is called after `modules` have been imported.
         `refusal` says why the connection of this socket cannot be accepted; empty if it can."""
         self._refusal = refusal
         self._guard = guard or HttpGuard()

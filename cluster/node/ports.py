@@ -2,19 +2,21 @@
 
 import asyncio
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 from quorate import logs
 from quorate.clock import boot_ns
+from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.http.guard import HttpGuard
-from quorate.cluster.http.server import PATHS, AdminServer
+from quorate.cluster.http.samples import Sample
+from quorate.cluster.http.server import PATHS, AdminServer, Probe
 from quorate.cluster.node.capacity.open_files import ConnectionLimit
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.security import NodeSecurity, exposure
-from quorate.cluster.node.services import Service
+from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.security.tls.listening import Port, TlsListener
 from quorate.cluster.security.tls.node import Listening, listen
@@ -26,8 +28,6 @@ from quorate.errors import BadRequest, Forbidden, Unavailable
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
 
-    from quorate.cluster.node.node import Node
-
 CONNECTIONS_MAX = 10_000
 """Client connections at once, however many files may be open: each takes memory."""
 
@@ -35,15 +35,23 @@ CONNECTIONS_MAX = 10_000
 class Ports:
     """An embedded node listens at none, and serves the clients that are attached."""
 
-    def __init__(self, node: "Node", environment: Environment, security: NodeSecurity, services: Sequence[Service], outbox: Outbox) -> None:
+    def __init__(
+        self,
+        node: HostingNode,
+        config: NodeConfig,
+        environment: Environment,
+        security: NodeSecurity,
+        services: Sequence[Service],
+        outbox: Outbox,
+    ) -> None:
         self.methods: Mapping[str, Method] = {}
         """What clients may call; set before the first of them comes."""
         self.connections: dict[ServerConnection, None] = {}
-        self.limit = ConnectionLimit(group_count=1 + len(node.config.groups))
+        self.limit = ConnectionLimit(group_count=1 + len(config.groups))
         self.meters = RequestMeters(boot_ns)
         self.http_address = ""
         self._node = node
-        self._config = node.config
+        self._config = config
         self._resolve = environment.resolve
         self._security = security
         self._services = services
@@ -51,9 +59,9 @@ class Ports:
         self._clients: Listening | None = None
         self._admin: AdminServer | None = None
 
-    async def listen(self, network: PeerNetwork) -> None:
+    async def listen(self, network: PeerNetwork, health: Probe, ready: Probe, samples: Callable[[], Iterable[Sample]]) -> None:
         config = self._config
-        admin = self._admin = self._admin_server()
+        admin = self._admin = self._admin_server(health, ready, samples)
         # Routes that do not declare their imports are built now: later, these imports would block a serving node.
         if any(type(service).routes is not Service.routes and not service.http_modules for service in self._services):
             await admin.start_application()
@@ -83,7 +91,7 @@ class Ports:
         if self._admin is not None:
             await self._admin.close()
 
-    def _admin_server(self) -> AdminServer:
+    def _admin_server(self, health: Probe, ready: Probe, samples: Callable[[], Iterable[Sample]]) -> AdminServer:
         owners: dict[str, Service] = {}
 
         def routes() -> "Iterator[RouteDef]":
@@ -104,10 +112,9 @@ class Ports:
             self._config.http.show_keys,
             lambda: [each.getsockname()[0] for each in self._clients.sockets] if self._clients is not None else [],
         )
-        node = self._node
         modules = [module for service in self._services for module in service.http_modules]
         refusal = partial(self.limit.refusal, "http")
-        return AdminServer(node.health, node.ready, node.samples, routes=routes, modules=modules, refusal=refusal, guard=guard)
+        return AdminServer(health, ready, samples, routes=routes, modules=modules, refusal=refusal, guard=guard)
 
     async def _listen_to_clients(self) -> Listening:
         host, port = split_address(self._config.client.listen)

@@ -10,7 +10,9 @@ from dataclasses import asdict, fields
 from random import Random
 
 from quorate.clock import SkewedClock
+from quorate.cluster.config.settings import FaultConfig
 from quorate.cluster.node.process.first_process import kill_self
+from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.wire.needs import OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest
@@ -21,6 +23,13 @@ TTL_MS_MAX = 3_600_000
 STALL_MS_MAX = 10_000
 REPLY_S = 0.02
 """Between the reply of a crash and the crash: the loop has to write it."""
+
+
+def fault_injection(settings: FaultConfig, clock: SkewedClock) -> tuple[FaultyFiles | None, dict[str, Method]]:
+    """Returns the file layer and the methods that the `faults` section of a node's configuration switches on."""
+    # With the faulty layer, what is not synced stays in memory: kill -9 then loses what a power cut would.
+    files = FaultyFiles(RealFiles()) if settings.files else None
+    return files, FaultService(clock, files).methods() if settings.admin else {}
 
 
 class _Expiry:

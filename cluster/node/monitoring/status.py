@@ -1,10 +1,77 @@
-"""The status of a group, for clients."""
+"""What a node reports about itself: its identity and status for clients, in plain types, and its samples for /metrics."""
 
+from collections.abc import Iterator
+
+from quorate.cluster.http.samples import Sample
+from quorate.cluster.node.monitoring import metrics
+from quorate.cluster.node.monitoring.health import is_ignored, obstacle_of, ready
+from quorate.cluster.node.wiring import VERSION, WiredNode
+from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.replica.replica import Replica
 
 
+def identity(node: WiredNode) -> dict[str, object]:
+    return {
+        "node": node.config.node,
+        "cluster": node.config.cluster,
+        "cluster_id": node.cluster_id,
+        "storage": node.opened.directory.storage,
+        "protocol": PROTOCOL_VERSION,
+        "upgrade_finished": node.opened.directory.is_upgraded,
+        "engine": node.config.engine,
+        "version": VERSION,
+        "peer_address": node.config.peer_address,
+        "client_address": node.config.client_address,
+    }
+
+
+def status(node: WiredNode) -> dict[str, object]:
+    is_ready, detail = ready(node)
+    member = node.opened.hosting.configuration().get(node.config.node)
+    return identity(node) | {
+        "number": member.number if member is not None else 0,
+        "incarnation": node.opened.network.identity.incarnation,
+        "uptime_ms": node.environment.clock.now_ms() - node.started_ms,
+        "ready": is_ready,
+        "ready_detail": detail,
+        "http_address": node.ports.http_address,
+        "disk_free_bytes": node.environment.free_bytes(node.config.data),
+        "disk_size_bytes": metrics.disk_size_bytes(node.config.data),
+        "facts": [{"what": fact.what, "how": fact.how, "is_alarming": fact.is_alarming} for fact in node.security.facts()],
+        "data_directory": node.opened.directory.path,
+        "is_low_on_disk": node.reserve.is_low,
+        "last_backup_unix_ms": node.opened.directory.last_backup_unix_ms,
+        "sync_p99_us": node.opened.recent_syncs.p99_us(node.environment.clock.now_ms()),
+        "groups": {name: _group_status(node, replica) for name, replica in node.groups.items()},
+        "unknown_groups": list(node.opened.hosting.unknown),
+        **node.quota.status(),
+    }
+
+
+def status_of(node: WiredNode, group: str) -> dict[str, object]:
+    """What clients of one group need; no group where it is not hosted. The whole status of a thousand would hold up the others."""
+    replica = node.groups.get(group)
+    if replica is None:
+        return identity(node) | {"ready": False, "ready_detail": node.why_absent(group)}
+    obstacle = obstacle_of(node, group, replica)
+    return identity(node) | {
+        "ready": not obstacle,
+        "ready_detail": obstacle,
+        "groups": {group: _group_status(node, replica)},
+    }
+
+
+def _group_status(node: WiredNode, replica: Replica) -> dict[str, object]:
+    fields = group_status(replica)
+    if not is_ignored(node, replica):
+        fields["caught_up"] = node.readiness.is_caught_up(replica.group)
+    for service in node.services:
+        fields |= service.status(replica)
+    return fields
+
+
 def group_status(replica: Replica) -> dict[str, object]:
-    """One group, as the `status` method gives it: plain types only."""
+    """The fields of a group that its replica alone determines."""
     status = replica.core.status
     leader = status.configuration.get(status.leader) if status.leader else None
     members: list[dict[str, object]] = []
@@ -39,3 +106,25 @@ def group_status(replica: Replica) -> dict[str, object]:
         "members": members,
         "free_number": status.configuration.free_number,
     }
+
+
+def samples(node: WiredNode) -> Iterator[Sample]:
+    yield from metrics.samples(_readings(node))
+    for service in node.services:
+        yield from service.samples()
+
+
+def _readings(node: WiredNode) -> Iterator[metrics.Reading]:
+    yield "up", {"node": node.config.node, "version": VERSION}, 1
+    yield "client_connections", {}, len(node.ports.connections)
+    yield "connections_refused", {}, node.ports.limit.refused_count
+    yield from metrics.of_requests(node.ports.meters)
+    yield "last_backup_timestamp_seconds", {}, node.opened.directory.last_backup_unix_ms / 1000
+    yield "disk_low", {}, node.reserve.is_low
+    yield from node.quota.readings()
+    yield from metrics.of_disk(node.config.data)
+    yield from node.security.readings()
+    yield from metrics.of_peers(node.opened.network)
+    yield from metrics.of_log(node.opened.journal.counters)
+    for replica in node.groups.values():
+        yield from metrics.of_group(replica)

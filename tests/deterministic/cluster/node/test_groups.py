@@ -43,7 +43,7 @@ def hosted(cluster: SimulatedCluster) -> set[str]:
 
 
 def frames(cluster: SimulatedCluster) -> dict[NodeId, int]:
-    return {name: host.node._network.frame_count for name, host in cluster.hosts.items() if host.node is not None}
+    return {name: host.node.opened.network.frame_count for name, host in cluster.hosts.items() if host.node is not None}
 
 
 @pytest.mark.parametrize("groups", [0, 1, 30])

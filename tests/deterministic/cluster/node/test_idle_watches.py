@@ -51,7 +51,7 @@ def kill_its_node(cluster: SimulatedCluster) -> None:
 
 
 def _watch_count(node) -> float:
-    return sum(sample.value for service in node._services for sample in service.samples() if sample.name == "quorate_watches")
+    return sum(sample.value for service in node.services for sample in service.samples() if sample.name == "quorate_watches")
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

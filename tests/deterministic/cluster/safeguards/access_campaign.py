@@ -55,7 +55,7 @@ class RightsCampaign(UsersCampaign):
         if named.node is None or not named.node.groups:
             return
         try:
-            await say_hello(named.node._identity, asked.name, asked.config.peer_address, resolve=resolve)
+            await say_hello(named.node.opened.network.identity, asked.name, asked.config.peer_address, resolve=resolve)
         except (BadRequest, OSError):
             return
         self.violations.append(f"false peer: {asked.name} welcomed {machine} as {named.name}")

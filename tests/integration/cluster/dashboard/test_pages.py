@@ -147,7 +147,7 @@ async def test_an_open_cluster_shows_no_key_or_lock_through_a_reverse_proxy(tmp_
 async def test_the_guard_knows_the_setting_and_where_the_client_port_listens(tmp_path):
     async with open_node(tmp_path, http={"show_keys": "never"}) as (node, _, get):
         assert 403 == (await get("/dashboard/keys"))[0]
-        assert ["127.0.0.1"] == node._ports._admin._guard.client_hosts()
+        assert ["127.0.0.1"] == node.ports._admin._guard.client_hosts()
 
 
 async def test_each_user_sees_the_keys_and_locks_that_it_may_read_and_refusals_are_audited(tmp_path, capsys):

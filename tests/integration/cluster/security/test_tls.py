@@ -422,9 +422,9 @@ def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_traceback(tmp_pat
 
 async def test_a_client_that_is_closed_does_not_wait_for_a_node_that_stands_still(tmp_path):
     async with secured(tmp_path) as n1:
-        others = set(n1.node._ports.connections)
+        others = set(n1.node.ports.connections)
         client = await n1.client(n1.credentials("ada"))
-        [served] = set(n1.node._ports.connections) - others
+        [served] = set(n1.node.ports.connections) - others
         served.transport.pause_reading()
         asking = asyncio.create_task(client.call("ping"))
         await asyncio.sleep(0)

@@ -1,0 +1,60 @@
+"""The answers of /health, which says whether a node needs a restart, and of /ready, which says whether it may be sent clients."""
+
+from quorate.cluster.node.wiring import WiredNode
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replicated_log import BUILT_IN_GROUPS
+
+STOPPED_GROUPS_SHOWN = 10
+"""Groups that /health names; a broken machine may have stopped thousands."""
+
+
+def health(node: WiredNode) -> tuple[bool, str]:
+    """False once only a restart can help: the log failed, or every group stopped, those of services left aside. The reason names a
+    group that stopped alone too."""
+    if node.opened.journal.failed is not None:
+        return False, f"the log failed: {node.opened.journal.failed}"
+    stopped = [f"{name}: stopped: {replica.failure}" for name, replica in node.groups.items() if replica.failure]
+    works = not node.groups or any(not replica.failure for name, replica in node.groups.items() if name not in node.own_groups)
+    return works, "; ".join(stopped[:STOPPED_GROUPS_SHOWN])
+
+
+def ready(node: WiredNode) -> tuple[bool, str]:
+    """Whether the node has caught up with the leader of every group and is not about to stop; if not, the reason."""
+    if node.stopping.is_set():
+        return False, "stopping"
+    if node.opened.journal.failed is not None:
+        return False, f"the log failed: {node.opened.journal.failed}"
+    if not node.groups:
+        return False, node.waits_for
+    for name, replica in node.groups.items():
+        if not is_ignored(node, replica) and (obstacle := obstacle_of(node, name, replica)):
+            return False, obstacle
+    if absent := node.opened.hosting.absent:
+        return False, f"{absent[0]}: the group is not hosted here yet"
+    return True, ""
+
+
+def is_ignored(node: WiredNode, replica: Replica) -> bool:
+    """Whether this is the group of another package's service that has stopped, or that too few nodes host yet to elect a leader.
+
+    A broken service must not take all nodes out of service, and the rolling restart that installs one must be able to continue."""
+    if replica.group not in node.own_groups or replica.group in BUILT_IN_GROUPS:
+        return False
+    return bool(replica.failure) or (replica.core.leader is None and not replica.core.status.last)
+
+
+def obstacle_of(node: WiredNode, group: str, replica: Replica) -> str:
+    """Why this group is not ready; empty if it is."""
+    status = replica.core.status
+    if replica.failure:
+        return f"{group}: stopped: {replica.failure}"
+    mine = status.configuration.get(node.config.node)
+    if mine is None or mine.storage != node.opened.directory.storage:
+        return f"{group}: {'waiting for its leader to add this node' if group in node.own_groups else node.waits_for}"
+    if status.leader is None:
+        return f"{group}: no leader is known"
+    if not node.readiness.is_caught_up(group):
+        return f"{group}: catching up with the leader {status.leader}, applied up to index {replica.applier.index}"
+    if mine.promote and not mine.voter:
+        return f"{group}: waiting to be promoted to a voter"
+    return ""

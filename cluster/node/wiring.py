@@ -1,0 +1,237 @@
+"""The parts of a node and how they are connected, and the node as its services see it.
+
+Most parts exist from the construction on. Those that need the data directory are made together by `connect_parts`. node.py starts and
+stops them, and monitoring/ reports on them.
+"""
+
+import asyncio
+import importlib.metadata
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+
+from quorate import logs
+from quorate.clock import SkewedClock
+from quorate.cluster.config.settings import UNSAFE, GroupConfig, NodeConfig
+from quorate.cluster.node.addresses import AddressRecorder, announces_addresses
+from quorate.cluster.node.capacity.disk_reserve import DiskReserve
+from quorate.cluster.node.capacity.quota import Quota, own_limit, with_bounded_log
+from quorate.cluster.node.environment import Environment
+from quorate.cluster.node.hosting import Hosting
+from quorate.cluster.node.monitoring.activity import ActivityRecorder, Readings
+from quorate.cluster.node.monitoring.metrics import RecentSyncs
+from quorate.cluster.node.monitoring.readiness import Readiness
+from quorate.cluster.node.ports import CONNECTIONS_MAX, Ports
+from quorate.cluster.node.rpc.client_rpc import ServingNode, answering
+from quorate.cluster.node.security import NodeSecurity
+from quorate.cluster.node.services import Fact, Service, groups_of_services, installed
+from quorate.cluster.node.upgrade import Upgrade
+from quorate.cluster.peers.forming import Forming
+from quorate.cluster.peers.handshake import PeerIdentity
+from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.replica.group_machine import UNFINISHED
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replica.turns import TurnScheduler
+from quorate.cluster.replicated_log import OLDER_OWN_GROUPS
+from quorate.cluster.security.tls.credentials import Credentials
+from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.journal import Journal
+from quorate.cluster.wire.rpc import Outbox, ServerConnection
+from quorate.errors import BadRequest, Unavailable
+from quorate.protocols.core import Configuration
+
+VERSION = importlib.metadata.version("quorate")
+
+
+@dataclass(frozen=True, slots=True)
+class OpenParts:
+    """The parts of a node that exist once its data directory and its log are open."""
+
+    directory: DataDirectory
+    journal: Journal
+    recent_syncs: RecentSyncs
+    hosting: Hosting
+    network: PeerNetwork
+    addresses: AddressRecorder
+    upgrade: Upgrade
+
+
+class WiredNode(ServingNode):
+    """Everything that one node holds. `Node` adds the life cycle and the reports."""
+
+    def __init__(self, config: NodeConfig, environment: Environment) -> None:
+        self.own_groups = groups_of_services()
+        if config.engine not in UNSAFE:
+            own = {group: GroupConfig(machine=service) for group, service in self.own_groups.items()}
+            config = config.model_copy(update={"groups": {**config.groups, **own}})
+        self.environment = environment
+        limit = own_limit(config, environment.memory_limits())
+        self.config = config = with_bounded_log(config, limit)
+        self.quota = Quota(self, limit, lambda: self.opened.network.quotas())
+        self._clock = SkewedClock(environment.clock)
+        self.groups: dict[str, Replica] = {}
+        self._log = logs.logger()
+        self.started_ms = environment.clock.now_ms()
+        self.stopping = asyncio.Event()
+        self._outbox = Outbox()
+        self.security = NodeSecurity(self, config, CONNECTIONS_MAX)
+        self.services = [kind(self, getattr(config.services, name, None) or kind.Settings()) for name, kind in installed().items()]
+        self._started: set[asyncio.Task[None]] = set()
+        """What services have started and has not ended."""
+        self.ports = Ports(self, config, environment, self.security, self.services, self._outbox)
+        self.activity = ActivityRecorder(self, self.ports.meters, self._activity_readings)
+        self.reserve = DiskReserve(self, config, partial(environment.free_bytes, config.data))
+        self.readiness = Readiness(environment.clock, config.timing)
+        self._tasks = asyncio.TaskGroup()
+        self._detail = "starting"
+        self._forming: Forming | None = None
+        self._opened: OpenParts | None = None
+
+    @property
+    def opened(self) -> OpenParts:
+        assert self._opened is not None, "the node has not opened its data directory"
+        return self._opened
+
+    def connect_parts(
+        self, directory: DataDirectory, journal: Journal, on_hosted: Callable[[Replica], None], on_members: Callable[[Configuration], None]
+    ) -> None:
+        """Makes the parts that need the data directory. Nothing listens or runs yet."""
+        config, environment = self.config, self.environment
+        journal.on_answered = self._outbox.flush
+        scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks)
+        hosting = Hosting(config, environment, directory, journal, self.clock, scheduler, self._start_own, self.groups, on_members)
+        hosting.on_hosted = on_hosted
+        identity = PeerIdentity(
+            config.cluster,
+            config.node,
+            directory.storage,
+            directory.incarnation,
+            config.peer_address,
+            hosting.configuration,
+            engine=config.engine,
+            groups=hosting.further_configurations,
+        )
+        identity.tls = self.security.tls
+        identity.quota_bytes = self.quota.own.size_bytes
+        identity.record_cluster_id = directory.record_cluster_id
+        describe_cluster(identity, directory)
+        if environment.has_ports and announces_addresses(config, directory):
+            identity.client_address = config.client_address
+        network = PeerNetwork(
+            identity,
+            hosting.on_message,
+            hosting.on_lost,
+            self._outbox,
+            rng=environment.rng,
+            resolve=environment.resolve,
+            routes=config.routes,
+            coalesces=config.timing.coalesced,
+            refusal=partial(self.ports.limit.refusal, "peer"),
+        )
+        network.set_listed({name: member.peer for name, member in config.members.items()})
+        hosting.connect(network)
+        addresses, upgrade = AddressRecorder(self, network), Upgrade(self, directory, network)
+        hosting.on_upgraded = upgrade.on_finished
+        self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade)
+
+    def _activity_readings(self) -> Readings:
+        access = self.security.access
+        return Readings(
+            corrupt_frame_count=self.opened.network.corrupt_count,
+            failed_handshake_count=self.security.failed_handshakes.count,
+            refusal_count=access.audit.refusal_count if access is not None else 0,
+            store_bytes=self.quota.used_bytes,
+        )
+
+    # What services ask.
+
+    @property
+    def name(self) -> str:
+        return self.config.node
+
+    @property
+    def cluster_id(self) -> str:
+        """What tells the cluster from every other of the same name; empty while it is not known here."""
+        return self.opened.directory.cluster_id
+
+    @property
+    def clock(self) -> SkewedClock:
+        return self._clock
+
+    def unix_ms(self) -> int:
+        return self.environment.unix_ms()
+
+    @property
+    def credentials(self) -> Credentials:
+        return self.security.credentials
+
+    def service_of(self, group: str) -> Service:
+        machine = self.config.of_group(group).machine
+        return next((service for service in self.services if service.name == machine), None) or super().service_of(group)
+
+    @property
+    def replicas(self) -> Iterable[Replica]:
+        return self.groups.values()
+
+    def replica(self, group: str) -> Replica:
+        replica = self.groups.get(group)
+        if replica is not None:
+            return replica
+        if not self.groups:
+            raise Unavailable(f"{self.config.node} is not serving yet: {self.waits_for}")
+        if group in self.own_groups:
+            if self.config.engine in UNSAFE:
+                raise BadRequest(f"group {group!r} of a service needs another engine: {UNSAFE[self.config.engine]}")
+            if self._awaits_upgrade(group):
+                raise Unavailable(self.why_absent(group))
+            raise Unavailable(f"{self.config.node} does not host group {group!r} yet: the leader of the default group founds it")
+        raise BadRequest(f"no group {group!r} here; there are: {', '.join(self.groups)}")
+
+    def _awaits_upgrade(self, group: str) -> bool:
+        return group in self.own_groups and group not in OLDER_OWN_GROUPS and not self.opened.directory.is_upgraded
+
+    def why_absent(self, group: str) -> str:
+        if not self.groups:
+            return self.waits_for
+        return f"group {group!r} is new, and {UNFINISHED}" if self._awaits_upgrade(group) else f"no group {group!r} here"
+
+    def reload_certificates(self) -> str:
+        """Reads the TLS files again, and returns a description of the outcome."""
+        return self.security.reload_certificates()
+
+    def facts(self) -> Iterator[Fact]:
+        for service in self.services:
+            yield from service.facts()
+        yield from self.security.facts()
+        yield from self.opened.upgrade.facts()
+
+    def start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        task = self._tasks.create_task(self._guarded(work))
+        self._started.add(task)
+        task.add_done_callback(self._started.discard)
+        return task
+
+    async def _guarded(self, work: Coroutine[object, object, None]) -> None:
+        """An exception out of a task of the group would end the node."""
+        try:
+            await work
+        except Exception as error:
+            self._log.error("work of a service failed", work=repr(work), reason=f"{type(error).__name__}: {error}", exc_info=error)
+
+    def answer(self, connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
+        self._tasks.create_task(answering(connection, id, work))
+
+    def _start_own(self, work: Coroutine[object, object, None]) -> None:
+        """In the node's task group; `work` must not raise."""
+        self._tasks.create_task(work)
+
+    @property
+    def waits_for(self) -> str:
+        """Why this node is not a serving member of a cluster."""
+        return self._forming.detail if self._forming is not None else self._detail
+
+
+def describe_cluster(identity: PeerIdentity, directory: DataDirectory) -> None:
+    """Puts what the data directory knows of the cluster into the identity that peers are sent."""
+    identity.bootstrap = directory.bootstrap.encode() if directory.bootstrap is not None else b""
+    identity.cluster_id, identity.is_upgraded = directory.cluster_id, directory.is_upgraded
