@@ -27,7 +27,7 @@ from quorate.text import counted, visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
-    from quorate.cluster.kv.commands import DeleteResult
+    from quorate.cluster.kv_api.commands import DeleteResult
 
 STDIN = "-"
 
@@ -89,7 +89,7 @@ def _content(value: str | None, file: Path | None) -> bytes:
 
 
 def _read_value(stream: IO[bytes], name: str) -> bytes:
-    from quorate.cluster.kv.limits import VALUE_BYTES_MAX
+    from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
 
     try:
         return read_bytes(stream, bytes_max=VALUE_BYTES_MAX)
@@ -174,7 +174,7 @@ async def _delete_key(client: "Client", key: bytes) -> "DeleteResult":
 
 async def _delete_prefix(client: "Client", prefix: bytes) -> "DeleteResult":
     """In one write if there are few enough keys, else in several."""
-    from quorate.cluster.kv.limits import DELETED_KEYS_MAX
+    from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX
 
     try:
         return await client.delete_prefix(prefix)

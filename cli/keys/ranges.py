@@ -31,7 +31,7 @@ from quorate.text import visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
-    from quorate.cluster.kv.commands import KeyValue, RangeResult
+    from quorate.cluster.kv_api.commands import KeyValue, RangeResult
 
 
 def list_range(
@@ -62,7 +62,7 @@ def list_range(
     """
     if prefix and (start is not None or end is not None):
         raise UsageError("give a prefix, or --from and --to, not both")
-    from quorate.cluster.kv import commands
+    from quorate.cluster.kv_api import commands
 
     low, high = commands.prefix(bytes_of(prefix)) if prefix else (bytes_of(start or ""), bytes_of(end or ""))
     wanted = Wanted(low, high, limit, revision, keys, reverse, consistency(level))

@@ -23,9 +23,9 @@ from itertools import islice
 
 from quorate.cli.exits import UsageError
 from quorate.cli.output import bytes_of
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import Comparison, Operation, Relation, Target
-from quorate.cluster.kv.limits import TXN_OPERATIONS_MAX
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import Comparison, Operation, Relation, Target
+from quorate.cluster.kv_api.limits import TXN_OPERATIONS_MAX
 from quorate.errors import TooLarge
 from quorate.units import parse_whole_number
 

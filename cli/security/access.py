@@ -376,7 +376,7 @@ def _grants(context: typer.Context, words: str, prefix: str | None, key: str | N
 
 
 def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes, bytes]:
-    from quorate.cluster.kv import commands
+    from quorate.cluster.kv_api import commands
 
     match prefix, key, end:
         case str(beginning), None, None:

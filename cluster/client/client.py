@@ -26,8 +26,8 @@ from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.client.transaction import Transaction
 from quorate.cluster.client.watches import Watch, Watches
 from quorate.cluster.client.writes import Writes
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import (
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import (
     LOCKED,
     PUT,
     CompactResult,
@@ -49,7 +49,7 @@ from quorate.cluster.kv.commands import (
     decode_put,
     to_bytes,
 )
-from quorate.cluster.kv.limits import INTEGER_MAX, KEY_BYTES_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
+from quorate.cluster.kv_api.limits import INTEGER_MAX, KEY_BYTES_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency, Leadership
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.request_limits import check_size

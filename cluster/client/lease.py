@@ -14,8 +14,8 @@ from quorate.cluster.client.locked_keys import repeat_while_locked
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import Cancellable, sleep
 from quorate.cluster.client.writes import Writes
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import decode_lease_grant, decode_lease_revoke
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import decode_lease_grant, decode_lease_revoke
 from quorate.errors import LeaseNotFound, QuorateError
 from quorate.forks import call_in_forked_child
 

@@ -16,8 +16,8 @@ All conditions hold, or `otherwise` runs: one write, one revision. Each operatio
 
 from collections.abc import Awaitable, Callable
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import (
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import (
     Comparison,
     Operation,
     Relation,

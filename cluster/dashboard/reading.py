@@ -8,9 +8,9 @@ import asyncio
 
 from quorate.cluster.dashboard.layout import Query
 from quorate.cluster.http.caller import current_caller
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import RangeResult
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import RangeResult
 from quorate.cluster.node.rpc.client_rpc import ServingNode
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency

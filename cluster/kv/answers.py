@@ -2,11 +2,11 @@
 
 from itertools import islice
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import OK
-from quorate.cluster.kv.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
 from quorate.cluster.kv.records import SHARD_MASK
 from quorate.cluster.kv.store import HAS_LEASE, Past, Store, fields, pack, packer
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import OK
+from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
 
 Answer = tuple[int, bytes]
 """A result without its revision, which a transaction knows only at its end: (array size, fields after the revision), packed."""

@@ -7,10 +7,12 @@ refused is dropped.
 from collections.abc import Callable, Sequence
 from itertools import islice
 
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.answers import Answer, get_answer, pack_pair, pack_pairs, range_answer, result_of
-from quorate.cluster.kv.commands import LEASE_NOT_FOUND, LIMIT_REACHED, TOO_LARGE, Relation, Target
-from quorate.cluster.kv.limits import (
+from quorate.cluster.kv.queues import Queues
+from quorate.cluster.kv.store import Past, Store, fields, make_record, pack
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import LEASE_NOT_FOUND, LIMIT_REACHED, TOO_LARGE, Relation, Target
+from quorate.cluster.kv_api.limits import (
     DELETED_KEYS_MAX,
     LEASE_KEYS_MAX,
     RANGE_BYTES_MAX,
@@ -22,8 +24,6 @@ from quorate.cluster.kv.limits import (
     checked_number,
     checked_value,
 )
-from quorate.cluster.kv.queues import Queues
-from quorate.cluster.kv.store import Past, Store, fields, make_record, pack
 
 _DELETED: list[Answer] = [(5, pack(count) + pack(False) + pack(())) for count in (0, 1)]
 """The answer to a plain delete, by how many keys there were."""

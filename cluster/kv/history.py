@@ -10,7 +10,7 @@ Changes stand in segments; full segments never change, so a frozen view shares t
 from bisect import bisect_right
 from collections.abc import Iterator
 
-from quorate.cluster.kv.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
+from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
 
 SEGMENT_EVENTS = 1_024
 """A segment is full with this many changes; eviction drops one at a time, about 0.2 ms."""

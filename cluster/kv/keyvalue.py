@@ -11,9 +11,18 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 
 from msgpack import unpackb
 
-from quorate.cluster.kv import commands, queues
+from quorate.cluster.kv import queues
 from quorate.cluster.kv.answers import get_answer, range_answer, result_of
-from quorate.cluster.kv.commands import (
+from quorate.cluster.kv.drafts import Draft, swap, transact
+from quorate.cluster.kv.history import History
+from quorate.cluster.kv.leases import Deadlines, Lease, Leases
+from quorate.cluster.kv.locks import Rules
+from quorate.cluster.kv.prepared import finish, prepare
+from quorate.cluster.kv.records import SHARD_MASK
+from quorate.cluster.kv.snapshot import encoder, renumbered, restored
+from quorate.cluster.kv.store import Store, pack
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import (
     COMPACTED,
     FUTURE_REVISION,
     LEASE_EXISTS,
@@ -21,10 +30,7 @@ from quorate.cluster.kv.commands import (
     LIMIT_REACHED,
     OK,
 )
-from quorate.cluster.kv.drafts import Draft, swap, transact
-from quorate.cluster.kv.history import History
-from quorate.cluster.kv.leases import Deadlines, Lease, Leases
-from quorate.cluster.kv.limits import (
+from quorate.cluster.kv_api.limits import (
     CHOSEN_LEASE_ID_MAX,
     CHOSEN_LEASE_ID_MIN,
     KEY_BYTES_MAX,
@@ -41,11 +47,6 @@ from quorate.cluster.kv.limits import (
     checked_number,
     decoded,
 )
-from quorate.cluster.kv.locks import Rules
-from quorate.cluster.kv.prepared import finish, prepare
-from quorate.cluster.kv.records import SHARD_MASK
-from quorate.cluster.kv.snapshot import encoder, renumbered, restored
-from quorate.cluster.kv.store import Store, pack
 from quorate.cluster.replica.group_machine import UnknownCommands
 from quorate.cluster.replicated_log import OLDER_COMMANDS_VERSION
 from quorate.protocols.core import Entry, MemoryUse

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from heapq import heapify, heappop, heappush
 
-from quorate.cluster.kv.commands import encode, lease_expire
+from quorate.cluster.kv_api.commands import encode, lease_expire
 
 EXPIRIES_PER_CALL = 256
 """Expiries proposed at once: each deletes its keys, and other commands wait for the log. The others follow 100 ms later."""

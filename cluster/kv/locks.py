@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple, TypeVar
 
-from quorate.cluster.kv.commands import LOCKED, Seen, SeenRange, Write
-from quorate.cluster.kv.limits import Refusal
+from quorate.cluster.kv_api.commands import LOCKED, Seen, SeenRange, Write
+from quorate.cluster.kv_api.limits import Refusal
 
 ENDED_MAX = 20_000
 """Branches that were prepared here and whose outcome is remembered, some 4 MB: for a FINISH that is repeated. A PREPARE comes once, because

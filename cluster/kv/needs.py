@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 
 from msgpack import unpackb
 
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Lease
-from quorate.cluster.kv.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX, MALFORMED, TXN_OPERATIONS_MAX
 from quorate.cluster.kv.store import pack
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX, MALFORMED, TXN_OPERATIONS_MAX
 from quorate.cluster.wire.needs import Need, NeedOfLease, Verb, audited
 from quorate.cluster.wire.rpc import Caller
 from quorate.errors import LeaseNotFound, Overloaded, TooLarge

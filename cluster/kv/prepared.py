@@ -4,7 +4,9 @@ The rule: what is prepared can be committed whatever happens next, so all checks
 any order; see locks.py for what is held meanwhile.
 """
 
-from quorate.cluster.kv.commands import (
+from quorate.cluster.kv.locks import Branch, Outcomes
+from quorate.cluster.kv.store import Store, fields, make_record, pack
+from quorate.cluster.kv_api.commands import (
     CHANGED,
     LEASE_NOT_FOUND,
     LIMIT_REACHED,
@@ -14,7 +16,7 @@ from quorate.cluster.kv.commands import (
     BranchOutcome,
     FinishResult,
 )
-from quorate.cluster.kv.limits import (
+from quorate.cluster.kv_api.limits import (
     BRANCH_ID_LENGTH_MAX,
     LEASE_KEYS_MAX,
     PREPARED_BYTES_MAX,
@@ -27,8 +29,6 @@ from quorate.cluster.kv.limits import (
     checked_number,
     checked_value,
 )
-from quorate.cluster.kv.locks import Branch, Outcomes
-from quorate.cluster.kv.store import Store, fields, make_record, pack
 
 _DONE: bytes = pack((OK,))
 

@@ -18,10 +18,10 @@ from msgpack.exceptions import UnpackException
 
 from quorate.cluster.kv.history import History, Segment, event_size
 from quorate.cluster.kv.leases import Lease
-from quorate.cluster.kv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.cluster.kv.locks import Branch
 from quorate.cluster.kv.records import SHARD_MASK
 from quorate.cluster.kv.store import HAS_LEASE, Kept, Store, lease_of, pack
+from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.protocols.core import StateMachine
 
 VERSION = 1

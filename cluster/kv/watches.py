@@ -19,10 +19,11 @@ from itertools import islice
 from typing import Protocol
 
 from quorate.cluster.kv.answers import NOTHING, pack_pairs
-from quorate.cluster.kv.commands import LimitReached, prefix, single
 from quorate.cluster.kv.history import Event, event_size
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.limits import (
+from quorate.cluster.kv.store import pack
+from quorate.cluster.kv_api.commands import LimitReached, prefix, single
+from quorate.cluster.kv_api.limits import (
     HISTORY_BYTES_MAX,
     HISTORY_EVENTS_MAX,
     WATCH_BYTES_MAX,
@@ -30,7 +31,6 @@ from quorate.cluster.kv.limits import (
     WATCH_SCAN_MAX,
     WATCHERS_MAX,
 )
-from quorate.cluster.kv.store import pack
 from quorate.errors import Compacted, QuorateError
 
 PROGRESS_PER_HISTORY = 4

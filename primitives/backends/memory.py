@@ -12,10 +12,10 @@ from typing import Self
 
 from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
 from quorate.cluster.client.scheduling import BackgroundTasks, LoopTiming, Timing
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import Comparison, DeleteResult, Operation, RangeResult, Text, TxnResult, WatchEvent
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watches import WatchHub
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import Comparison, DeleteResult, Operation, RangeResult, Text, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import DESCRIBE, SUBSCRIBE

@@ -19,8 +19,8 @@ from typing import TypeVar
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import to_ms
 from quorate.cluster.client.transaction import create_revision, version
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import (
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import (
     Comparison,
     GetResult,
     Operation,

@@ -12,9 +12,9 @@ from aiohttp import web
 from quorate.cluster.dashboard import layout
 from quorate.cluster.dashboard.reading import KeyReader
 from quorate.cluster.http.caller import HttpCaller
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import KeyValue
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import KeyValue
 from quorate.cluster.node.services import Fact, HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.needs import Need, Verb

@@ -16,7 +16,7 @@ from types import TracebackType
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms, sleep, to_ms
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
 from quorate.logs import program_logger

@@ -24,7 +24,7 @@ from statistics import mean
 import uvloop
 
 from quorate import Client, connect
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.local import LocalCluster
 from scripts.benchmarks.processes import cpu_seconds
 

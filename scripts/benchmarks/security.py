@@ -18,7 +18,7 @@ import uvloop
 
 from quorate import Client, Credentials, connect
 from quorate.cluster.client.access import AccessAdministration
-from quorate.cluster.kv.commands import prefix
+from quorate.cluster.kv_api.commands import prefix
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.rights import Grant

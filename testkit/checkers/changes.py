@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from quorate.cluster.kv.commands import prefix
+from quorate.cluster.kv_api.commands import prefix
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
 
 Key = str | bytes

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from quorate.cluster.kv.commands import prefix, single
+from quorate.cluster.kv_api.commands import prefix, single
 from quorate.testkit.checkers.changes import (
     Access,
     Bounds,

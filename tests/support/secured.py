@@ -8,7 +8,7 @@ import aiohttp
 from quorate import Credentials, connect
 from quorate.cluster.client.access import AccessAdministration
 from quorate.cluster.client.connection import Connection
-from quorate.cluster.kv.commands import prefix
+from quorate.cluster.kv_api.commands import prefix
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.rights import Grant
 from quorate.cluster.security.access.secrets import new_token, token_digest

@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from quorate.cluster.client import Client, Lease
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult, Text, to_bytes
-from quorate.cluster.kv.limits import PREPARED_KEYS_MAX
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult, Text, to_bytes
+from quorate.cluster.kv_api.limits import PREPARED_KEYS_MAX
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, TooLarge
 from quorate.timing import TIMEOUT_S_MAX

@@ -25,8 +25,8 @@ from quorate.clock import unix_ms
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import sleep, to_ms
 from quorate.cluster.client.transaction import create_revision
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import DeleteResult, KeyValue, Operation, RangeResult, TxnResult
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import DeleteResult, KeyValue, Operation, RangeResult, TxnResult
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.forks import call_in_forked_child

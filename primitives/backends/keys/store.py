@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import Protocol, Self
 
 from quorate.cluster.client.scheduling import BackgroundTasks, Timing
-from quorate.cluster.kv.commands import Comparison, DeleteResult, Operation, RangeResult, Text, TxnResult, WatchEvent
+from quorate.cluster.kv_api.commands import Comparison, DeleteResult, Operation, RangeResult, Text, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import Consistency
 
 

@@ -7,8 +7,8 @@ import asyncio
 from collections.abc import Callable
 
 from quorate.cluster.client.transaction import value
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import Operation, single
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import Operation, single
 from quorate.primitives.backends.keys.sessions import Session
 from quorate.primitives.backends.keys.store import Store
 from quorate.primitives.coordination.queue.layout import CLAIM, Layout

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv.commands import Text, to_bytes
-from quorate.cluster.kv.limits import KEY_BYTES_MAX
+from quorate.cluster.kv_api.commands import Text, to_bytes
+from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
 from quorate.primitives.backends.interface import Place
 from quorate.primitives.coordination.locks import TTL_S

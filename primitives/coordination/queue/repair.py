@@ -10,8 +10,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from quorate.cluster.client.transaction import exists
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import absent, prefix
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import absent, prefix
 from quorate.primitives.backends.keys.store import Store
 from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, POSITIONED, SEGMENT, SEGMENT_BYTES, TRIES, Layout
 

@@ -10,8 +10,8 @@ from functools import partial
 from typing import NamedTuple
 
 from quorate.cluster.client.transaction import exists
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import GetResult, KeyValue, TxnResult, WatchEvent, absent, prefix
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import GetResult, KeyValue, TxnResult, WatchEvent, absent, prefix
 from quorate.errors import LeaseNotFound, Uncertain
 from quorate.primitives.backends.keys.backend import KeyHold, KeyPlace
 from quorate.primitives.backends.per_loop import PerLoop

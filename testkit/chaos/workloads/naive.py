@@ -6,7 +6,7 @@ service."""
 from collections.abc import Iterable
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv.commands import PutResult, Text
+from quorate.cluster.kv_api.commands import PutResult, Text
 from quorate.errors import QuorateError
 
 PATIENCE_S = 0.15

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from quorate.cluster.client.client import LINEARIZABLE, Client
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import (
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import (
     Comparison,
     DeleteResult,
     GetResult,

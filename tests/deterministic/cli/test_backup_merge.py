@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.backup.verification import verify
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory

@@ -17,7 +17,7 @@ from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.keys.transaction_syntax import parse, split_words
 from quorate.cli.testkit.verification import _bytes_of
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 
 add_plugins()
 

@@ -1,7 +1,7 @@
 """A place in this process that counts what would be log entries on a cluster."""
 
 from quorate import ManualClock
-from quorate.cluster.kv.commands import Operation
+from quorate.cluster.kv_api.commands import Operation
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.memory import MemoryStore
 

@@ -9,7 +9,7 @@ import pytest
 
 from quorate import connect
 from quorate.clock import BootClock
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError
 from quorate.testkit.checkers.checks import check

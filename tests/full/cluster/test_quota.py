@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorate import ChangeRefused, Client, Overloaded, connect, embedded
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import STEADY, follower, running_cluster, wait_complete

@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from quorate import connect
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.kv.commands import encode, put
+from quorate.cluster.kv_api.commands import encode, put
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import Overloaded, TooLarge
 from quorate.protocols.shared.sessions import IN_SESSION, plain

@@ -7,8 +7,8 @@ import pytest
 
 from quorate.cli.exits import UsageError
 from quorate.cli.keys.transaction_syntax import condition, operation, parse
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import Relation, Target
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import Relation, Target
 from tests.support.cli.command import Command
 
 

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import LimitReached
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.needs import of_using_lease
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import LimitReached
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection

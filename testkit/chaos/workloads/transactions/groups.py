@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Collection
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Books, Overdrawn, account_names
 from quorate.transactions.client.keys import GroupKeys, Keys
 

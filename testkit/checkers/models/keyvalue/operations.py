@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import cast
 
-from quorate.cluster.kv.commands import prefix
+from quorate.cluster.kv_api.commands import prefix
 from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.keyvalue.state import encoded
 

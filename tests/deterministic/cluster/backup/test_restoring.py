@@ -11,10 +11,10 @@ import pytest
 
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.config.settings import ConfigError, GroupConfig, Listener, MemberConfig, NodeConfig
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.limits import CHOSEN_LEASE_ID_MIN
 from quorate.cluster.kv.snapshot import digest, renumbered
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
 from quorate.cluster.node.restored import STEP, install_restored, renumbered_state, start_index
 from quorate.cluster.replica.group_machine import GroupMachine, found
 from quorate.cluster.storage.backups import FORMAT, MAGIC, START, BackupHeader, BackupReader, BackupWriter, GroupHeader

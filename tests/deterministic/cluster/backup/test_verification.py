@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from quorate.cluster.backup.verification import verify
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage.backups import FORMAT, FRAME, MAGIC, START, BackupHeader, BackupWriter, GroupHeader, _start_checksum

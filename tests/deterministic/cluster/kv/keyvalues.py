@@ -1,7 +1,7 @@
 """A key-value machine and the next index of its log."""
 
-from quorate.cluster.kv.commands import Operation, encode
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api.commands import Operation, encode
 from tests.contracts.machine import entry, restore
 from tests.deterministic.cluster.kv.model import outcome
 

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import (
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import (
     CompactResult,
     DeleteResult,
     FutureRevision,

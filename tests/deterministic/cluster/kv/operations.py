@@ -4,9 +4,9 @@ from random import Random
 
 from hypothesis import strategies as st
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import Operation, Relation, Target
-from quorate.cluster.kv.limits import CHOSEN_LEASE_ID_MIN
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import Operation, Relation, Target
+from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
 
 KEYS = [b"a", b"ab", b"abc", b"b", b"b\xff", b"b\xff\xff", b"c", b"\xff", b"\xff\xff"]
 LEASES = [CHOSEN_LEASE_ID_MIN, CHOSEN_LEASE_ID_MIN + 1, 1, 2, 3]

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgpack import packb
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import (
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import (
     BAD_REQUEST,
     KeyValue,
     Operation,

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.cluster.kv.history import SEGMENT_BYTES, SEGMENT_EVENTS, Event, History, event_size
-from quorate.cluster.kv.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
+from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
 
 
 def record(history: History, *events: Event) -> None:

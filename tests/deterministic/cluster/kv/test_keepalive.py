@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue_rpc import KeepAlives
-from quorate.cluster.kv.limits import CHOSEN_LEASE_ID_MIN
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
 from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable
 from quorate.protocols.core import Entry, Kind
 from tests.deterministic.cluster.kv.serving import Client, Served

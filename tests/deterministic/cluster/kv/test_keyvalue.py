@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import FutureRevision, Operation, Relation, Target, encode
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.snapshot import digest
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import FutureRevision, Operation, Relation, Target, encode
 from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError
 from quorate.protocols.shared.sessions import NONCE_BYTES, Sessions, in_session, open_session, plain
 from tests.contracts.machine import MachineContract, MachineWorld, entry

@@ -2,10 +2,10 @@
 
 import pytest
 
-from quorate.cluster.kv import commands, limits
-from quorate.cluster.kv.commands import LeaseExists, LimitReached, encode
-from quorate.cluster.kv.limits import CHOSEN_LEASE_ID_MIN, DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.cluster.kv.snapshot import digest
+from quorate.cluster.kv_api import commands, limits
+from quorate.cluster.kv_api.commands import LeaseExists, LimitReached, encode
+from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.errors import BadRequest, Compacted, TooLarge
 from tests.contracts.machine import entry
 from tests.deterministic.cluster.kv.keyvalues import World, copied

@@ -2,12 +2,13 @@
 
 import pytest
 
-from quorate.cluster.kv import commands, locks
-from quorate.cluster.kv.commands import BranchOutcome, FinishResult, KeyChanged, KeyLocked, KeyValue, Operation, Write, encode
+from quorate.cluster.kv import locks
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.limits import PREPARED_ITEMS_MAX
 from quorate.cluster.kv.locks import Rules
 from quorate.cluster.kv.snapshot import digest
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import BranchOutcome, FinishResult, KeyChanged, KeyLocked, KeyValue, Operation, Write, encode
+from quorate.cluster.kv_api.limits import PREPARED_ITEMS_MAX
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Refused, TooLarge
 from tests.contracts.machine import image
 from tests.deterministic.cluster.kv.keyvalues import World, copied

@@ -4,7 +4,8 @@ from random import Random
 
 import pytest
 
-from quorate.cluster.kv import commands, queues
+from quorate.cluster.kv import queues
+from quorate.cluster.kv_api import commands
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 
 ENDS = commands.transaction([], [commands.queue_ends(b"q/")])

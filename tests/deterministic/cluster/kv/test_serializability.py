@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import KeyValue, Operation, encode
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.locks import Rules
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import KeyValue, Operation, encode
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Answer, Verdict

@@ -5,11 +5,11 @@ from itertools import pairwise
 import pytest
 from msgpack import packb, unpackb
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import encode
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.snapshot import SLICE_BYTES, SLICE_ITEMS, VERSION, digest
 from quorate.cluster.kv.store import KEYS_FREED_AT_ONCE
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import encode
 from tests.contracts.machine import entry, image, restore
 
 COUNT = 5_000

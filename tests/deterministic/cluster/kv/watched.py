@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass, field
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import Operation, WatchBatch, WatchEvent, decode_batch, encode
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watches import Watcher, WatchHub
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import Operation, WatchBatch, WatchEvent, decode_batch, encode
 from quorate.errors import QuorateError
 from tests.contracts.machine import entry
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import encode
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import encode
 from quorate.cluster.node.rpc.digest_rpc import digest
 from quorate.cluster.replica.replica import Replica
 from quorate.errors import Unavailable

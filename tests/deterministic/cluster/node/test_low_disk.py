@@ -4,8 +4,8 @@ import pytest
 from msgpack import packb
 
 from quorate import Lock, Overloaded
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.cluster.kv.commands import encode
+from quorate.cluster.kv_api.commands import encode
 from quorate.cluster.replica.group_machine import version_mark
 from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.errors import BadRequest

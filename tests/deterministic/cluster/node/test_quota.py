@@ -12,7 +12,7 @@ from msgpack import packb
 
 from quorate import Client, Compacted, Lock, Overloaded, Queue, Registration, Uncertain
 from quorate.cluster.config.settings import LogConfig, StoreConfig
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.node.capacity import quota
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit
 from quorate.cluster.node.capacity.quota import MIB

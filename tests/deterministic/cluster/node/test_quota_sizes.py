@@ -6,8 +6,8 @@ import pytest
 from msgpack import packb, unpackb
 
 from quorate.cluster.config.settings import NodeConfig
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit, memory_limits
 from quorate.cluster.node.capacity.quota import MIB, Limit, fair_share, own_limit, with_bounded_log
 from quorate.protocols.core import Entry

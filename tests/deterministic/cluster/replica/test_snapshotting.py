@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
 from quorate.cluster.replica.snapshotting import RETRY_MS
 from quorate.cluster.storage.errors import StorageError
 from quorate.cluster.storage.files import RealFiles

@@ -1,6 +1,7 @@
 """The rules of access control, each taken out by replacing one function."""
 
-from quorate.cluster.kv import commands, keyvalue_rpc, needs
+from quorate.cluster.kv import keyvalue_rpc, needs
+from quorate.cluster.kv_api import commands
 from quorate.cluster.node.access_service import AccessService
 from quorate.cluster.node.rpc import log_needs
 from quorate.cluster.node.security import NodeSecurity

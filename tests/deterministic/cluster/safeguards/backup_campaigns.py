@@ -17,9 +17,9 @@ from quorate.cluster.backup.merging import UnrelatedBackups, merge
 from quorate.cluster.backup.verification import verify
 from quorate.cluster.client.access import AccessAdministration
 from quorate.cluster.config.settings import AccessConfig
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Leases
+from quorate.cluster.kv_api import commands
 from quorate.cluster.node.restored import rebuild
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.peers.peers import PeerNetwork

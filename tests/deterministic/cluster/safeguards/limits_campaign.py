@@ -6,7 +6,8 @@ import asyncio
 from contextlib import AsyncExitStack
 from functools import partial
 
-from quorate.cluster.kv import commands, keyvalue_rpc, needs
+from quorate.cluster.kv import keyvalue_rpc, needs
+from quorate.cluster.kv_api import commands
 from quorate.cluster.node import security
 from quorate.cluster.node.ports import CONNECTIONS_MAX
 from quorate.cluster.node.rpc import log_needs

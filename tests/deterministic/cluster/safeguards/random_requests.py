@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgpack import packb
 
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, Consistency
 from quorate.protocols.shared import sessions
 from tests.deterministic.cluster.node.steps import GROUP as OPAQUE_GROUP

@@ -13,7 +13,7 @@ from pytest import MonkeyPatch
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.backup.taking import take
 from quorate.cluster.client import Client
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.node import restored
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.replicated_log import DEFAULT_GROUP

@@ -5,7 +5,7 @@ import asyncio
 from contextlib import ExitStack, suppress
 from random import Random
 
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.errors import ChangeRefused, QuorateError
 from quorate.testkit.engine_simulator.world.schedule import SECOND

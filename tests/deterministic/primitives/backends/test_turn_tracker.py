@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from quorate import BadRequest, ManualClock
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.primitives.backends.interface import DELETED, prefix_of
 from quorate.primitives.backends.keys.backend import queue_of
 from quorate.primitives.backends.keys.handover.leader import TurnTracker

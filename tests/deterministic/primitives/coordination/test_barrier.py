@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate import Barrier, BarrierBroken, Busy, Here, ManualClock
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.coordination.barrier import SMALL_PARTIES_MAX

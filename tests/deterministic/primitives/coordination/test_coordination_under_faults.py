@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.cluster.kv.commands import Relation, Target
+from quorate.cluster.kv_api.commands import Relation, Target
 from quorate.primitives.coordination.queue import CLAIM
 from quorate.testkit.checkers.verdict import Answer
 from tests.deterministic.primitives.coordination.simulated_coordination import (

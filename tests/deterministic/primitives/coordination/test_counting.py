@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate import BadRequest, Busy, Counter, Here, Latch, ManualClock
-from quorate.cluster.kv.commands import put
+from quorate.cluster.kv_api.commands import put
 from quorate.primitives.coordination.counting import RECHECK_S
 from tests.deterministic.primitives.log_entries import CountingPlace
 from tests.support.cluster.client.fake import spin

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate import Lock, LockLost, ReadWriteLock, TooLarge, TxnResult
-from quorate.cluster.kv.commands import Comparison, Operation, delete_range, put
+from quorate.cluster.kv_api.commands import Comparison, Operation, delete_range, put
 from quorate.primitives.backends.keys.backend import in_order, prefix_of
 from tests.deterministic.primitives.log_entries import CountingPlace
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from quorate import Busy, Here, JobLost, ManualClock, Queue
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import put
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import put
 from quorate.primitives.coordination.queue import IDS_KEPT, SEGMENT
 from tests.deterministic.primitives.log_entries import CountingPlace
 from tests.support.cluster.client.fake import spin

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorate import Here, ManualClock, Queue
-from quorate.cluster.kv.commands import delete, put
+from quorate.cluster.kv_api.commands import delete, put
 from quorate.primitives.coordination.queue import CLAIM, SEGMENT
 from quorate.primitives.coordination.queue.repair import REPAIRED_MAX
 from tests.support.cluster.client.fake import spin

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, account_names
 from quorate.testkit.chaos.workloads.transactions.audit import Audit, Transfer

@@ -3,8 +3,9 @@
 from collections.abc import Callable
 from random import Random
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import (
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import (
     Operation,
     decode_delete,
     decode_get,
@@ -14,7 +15,6 @@ from quorate.cluster.kv.commands import (
     decode_transaction,
     encode,
 )
-from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.testkit.checkers.histories.files import plain
 from quorate.testkit.checkers.histories.recorded_client import RELATIONS, TARGETS, branch, compared, deleted, item, ranged, transacted
 from tests.deterministic.cluster.kv.keyvalues import World

@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from quorate.cluster.kv import commands
-from quorate.cluster.kv.commands import decode_delete, decode_get, decode_put, decode_range, decode_swap, decode_transaction
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import decode_delete, decode_get, decode_put, decode_range, decode_swap, decode_transaction
 from quorate.protocols.core import Entry, StateMachine
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import branch, compared, deleted, item, ranged, transacted

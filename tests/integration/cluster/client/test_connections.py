@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.cluster.wire.tcp import Address, NotResolved, resolve
 from quorate.errors import Unavailable

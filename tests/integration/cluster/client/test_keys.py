@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate.cluster.client import transaction as txn
-from quorate.cluster.kv.commands import FutureRevision, KeyLocked, decode_get, decode_put, encode, finish, get, prepare, put
+from quorate.cluster.kv_api.commands import FutureRevision, KeyLocked, decode_get, decode_put, encode, finish, get, prepare, put
 from quorate.cluster.replicated_log import Consistency, ReplicatedLog
 from quorate.errors import BadRequest, Compacted, NotLeader, Unavailable
 from tests.support.cluster.client.fake import FakeCluster, spin

@@ -12,7 +12,7 @@ from yarl import URL
 
 from quorate import Lock, connect
 from quorate.cluster.dashboard import keys
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.security.access.rights import Grant
 from quorate.cluster.wire.needs import Verb
 from quorate.errors import Unavailable

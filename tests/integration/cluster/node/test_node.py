@@ -16,7 +16,7 @@ import pytest
 
 from quorate import ChangeRefused, Client, Unavailable, Uncertain, connect
 from quorate.cluster.client.network import OTHER_CLUSTER
-from quorate.cluster.kv.commands import encode, put
+from quorate.cluster.kv_api.commands import encode, put
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
 from quorate.cluster.wire.tcp import split_address

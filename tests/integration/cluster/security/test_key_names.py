@@ -3,7 +3,7 @@
 import pytest
 
 from quorate import Forbidden, Lock
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.security.access.rights import Grant
 from quorate.cluster.wire.needs import Verb
 from quorate.primitives.backends.interface import SUBSCRIBE

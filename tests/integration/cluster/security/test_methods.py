@@ -8,7 +8,7 @@ from msgpack import packb
 
 from quorate import BadRequest, Forbidden, QuorateError
 from quorate.cluster.client.connection import ConnectionLost, NotSent
-from quorate.cluster.kv import commands as c
+from quorate.cluster.kv_api import commands as c
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.rights import Grant
 from quorate.cluster.security.access.secrets import password_digest

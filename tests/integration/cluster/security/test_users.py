@@ -9,7 +9,7 @@ import pytest
 from msgpack import packb
 
 from quorate import BadRequest, Credentials, Forbidden, LeaseNotFound, Overloaded, Unavailable, Uncertain
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.secrets import new_token, password_digest
 from quorate.cluster.wire.rpc import ServerConnection

@@ -16,7 +16,7 @@ import dns.rcode
 import pytest
 
 from quorate import DnsServer, Gossip, Here, Instance, ManualClock, Registration, Service
-from quorate.cluster.kv.commands import put
+from quorate.cluster.kv_api.commands import put
 from quorate.errors import Unavailable
 from quorate.primitives.discovery.records import SERVICES, Record
 from tests.support.cluster.client.fake import spin

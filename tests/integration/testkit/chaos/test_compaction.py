@@ -6,8 +6,8 @@ import pytest
 from msgpack import packb
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv import commands
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api import commands
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.shared.sessions import Sessions, Status
 from quorate.testkit.chaos.checks.compaction import Compactor

@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 
-from quorate.cluster.kv import commands
+from quorate.cluster.kv_api import commands
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.protocols.core import Effects, Entry, Kind
 from quorate.protocols.shared.sessions import plain

@@ -1,0 +1,1 @@
+"""What the key-value client and server share."""
