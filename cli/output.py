@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from quorate.cluster.kv_api.commands import KeyValue
+    from quorate.cluster.kv_api.results import KeyValue
 
 Json = str | int | float | bool | None | Sequence["Json"] | Mapping[str, "Json"]
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from quorate.cluster.client import transaction as txn
     from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeFact, NodeIdentity, NodeStatus, SnapshotInfo
     from quorate.cluster.embedded import embedded
-    from quorate.cluster.kv_api.commands import (
+    from quorate.cluster.kv_api.results import (
         CompactResult,
         DeleteResult,
         FutureRevision,
@@ -256,7 +256,7 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
         "quorate.cluster.security.tls.credentials": ("Credentials",),
         "quorate.cluster.embedded": ("embedded",),
         "quorate.cluster.replicated_log": ("Consistency", "Leadership", "ReplicatedLog"),
-        "quorate.cluster.kv_api.commands": (
+        "quorate.cluster.kv_api.results": (
             "CompactResult",
             "DeleteResult",
             "FutureRevision",

@@ -27,7 +27,7 @@ from quorate.text import counted, visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
-    from quorate.cluster.kv_api.commands import DeleteResult
+    from quorate.cluster.kv_api.results import DeleteResult
 
 STDIN = "-"
 

@@ -14,7 +14,7 @@ from quorate.text import counted, visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
-    from quorate.cluster.kv_api.commands import LeaseInfo
+    from quorate.cluster.kv_api.results import LeaseInfo
 
 KEEP_ALIVES_PER_TTL = 3
 """So two may be lost."""

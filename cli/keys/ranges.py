@@ -31,7 +31,7 @@ from quorate.text import visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
-    from quorate.cluster.kv_api.commands import KeyValue, RangeResult
+    from quorate.cluster.kv_api.results import KeyValue, RangeResult
 
 
 def list_range(

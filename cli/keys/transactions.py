@@ -17,7 +17,7 @@ from quorate.text import visible
 
 if TYPE_CHECKING:
     from quorate.cli.keys.transaction_syntax import ParsedTransaction, Span
-    from quorate.cluster.kv_api.commands import DeleteResult, GetResult, PutResult, RangeResult, TxnResult
+    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult, RangeResult, TxnResult
 
 INPUT_BYTES_MAX = 8 << 20
 """Room for the largest transaction, 2 MiB, in UTF-16 or with escapes and comments."""
@@ -102,7 +102,7 @@ def _show(result: "TxnResult", ran: "list[Span]") -> None:
 
 
 def _words(result: "PutResult | DeleteResult | GetResult | RangeResult") -> str:
-    from quorate.cluster.kv_api.commands import DeleteResult, GetResult, PutResult
+    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult
 
     match result:
         case PutResult():
@@ -124,7 +124,7 @@ def _as_json(result: "TxnResult") -> dict[str, Json]:
 
 
 def _result_json(result: "PutResult | DeleteResult | GetResult | RangeResult") -> dict[str, Json]:
-    from quorate.cluster.kv_api.commands import DeleteResult, GetResult, PutResult
+    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult
 
     match result:
         case PutResult():

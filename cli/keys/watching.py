@@ -14,7 +14,7 @@ from quorate.text import visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
-    from quorate.cluster.kv_api.commands import WatchEvent
+    from quorate.cluster.kv_api.results import WatchEvent
 
 
 def watch(

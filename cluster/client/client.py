@@ -26,30 +26,24 @@ from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.client.transaction import Transaction
 from quorate.cluster.client.watches import Watch, Watches
 from quorate.cluster.client.writes import Writes
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import (
-    LOCKED,
-    PUT,
+from quorate.cluster.kv_api import commands, decoding
+from quorate.cluster.kv_api.codes import LOCKED, PUT
+from quorate.cluster.kv_api.commands import Comparison, Operation, Text, bounds, to_bytes
+from quorate.cluster.kv_api.decoding import decode_get, decode_put
+from quorate.cluster.kv_api.limits import INTEGER_MAX, KEY_BYTES_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
+from quorate.cluster.kv_api.results import (
     CompactResult,
-    Comparison,
     DeleteResult,
     KeyValue,
     LeaseInfo,
     LeaseList,
     LeaseRevoked,
-    Operation,
     PutResult,
     RangeResult,
     Stats,
     SwapResult,
-    Text,
     TxnResult,
-    bounds,
-    decode_get,
-    decode_put,
-    to_bytes,
 )
-from quorate.cluster.kv_api.limits import INTEGER_MAX, KEY_BYTES_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency, Leadership
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.request_limits import check_size
@@ -326,7 +320,7 @@ class Client(Connecting):
             count_only=count_only,
             descending=descending,
         )
-        return commands.decode_range(await self._ask(query, consistency, timeout))
+        return decoding.decode_range(await self._ask(query, consistency, timeout))
 
     async def scan(
         self,
@@ -341,7 +335,7 @@ class Client(Connecting):
         """All keys of a range as of one revision, however many. Compacted if that revision goes meanwhile."""
         low, high = bounds(start, end, prefix)
         while True:
-            page = commands.decode_range(await self._ask(commands.range(low, high, revision=revision), consistency, timeout))
+            page = decoding.decode_range(await self._ask(commands.range(low, high, revision=revision), consistency, timeout))
             for item in page.items:
                 yield item
             if not page.more or not page.items:
@@ -350,17 +344,17 @@ class Client(Connecting):
 
     async def delete(self, key: Text, *, previous: bool = False, timeout: float | None = None) -> DeleteResult:
         """Remove a key; an absent one is no error, `deleted` tells."""
-        return commands.decode_delete(await self._do(commands.delete(key, previous=previous), timeout))
+        return decoding.decode_delete(await self._do(commands.delete(key, previous=previous), timeout))
 
     async def delete_range(
         self, start: Text, end: Text, *, limit: int = 0, previous: bool = False, timeout: float | None = None
     ) -> DeleteResult:
         """Remove the keys of [start, end) in one revision. TooLarge above 10,000: go in pieces with `limit`."""
-        return commands.decode_delete(await self._do(commands.delete_range(start, end, limit=limit, previous=previous), timeout))
+        return decoding.decode_delete(await self._do(commands.delete_range(start, end, limit=limit, previous=previous), timeout))
 
     async def delete_prefix(self, prefix: Text, *, limit: int = 0, previous: bool = False, timeout: float | None = None) -> DeleteResult:
         """Remove all keys with a prefix in one revision. TooLarge above 10,000: go in pieces with `limit`."""
-        return commands.decode_delete(
+        return decoding.decode_delete(
             await self._do(commands.delete_range(prefix=to_bytes(prefix), limit=limit, previous=previous), timeout)
         )
 
@@ -368,7 +362,7 @@ class Client(Connecting):
         self, key: Text, *, expected: Text | int | None, value: Text | None, lease: "Lease | int" = 0, timeout: float | None = None
     ) -> SwapResult:
         """Set the key to `value` (None: delete it) if it is as expected: its value, its mod revision (an int), or absent (None)."""
-        return commands.decode_swap(await self._do(commands.compare_and_swap(key, expected, value, lease=_lease_id(lease)), timeout))
+        return decoding.decode_swap(await self._do(commands.compare_and_swap(key, expected, value, lease=_lease_id(lease)), timeout))
 
     async def transaction(
         self,
@@ -380,7 +374,7 @@ class Client(Connecting):
     ) -> TxnResult:
         """If all comparisons hold do `then`, else `otherwise`: one write, one revision. See `quorate.txn` for what to put in."""
         check_size((comparisons, then, otherwise), "a transaction")
-        return commands.decode_transaction(await self._do(commands.transaction(comparisons, then, otherwise), timeout))
+        return decoding.decode_transaction(await self._do(commands.transaction(comparisons, then, otherwise), timeout))
 
     def txn(self, *, timeout: float | None = None) -> Transaction:
         """A transaction built step by step: `client.txn().when(...).then(...).otherwise(...).commit()`."""
@@ -388,7 +382,7 @@ class Client(Connecting):
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> CompactResult:
         """Forget the history before `revision`: reads and watches from it on still work."""
-        return commands.decode_compact(await self._do(commands.compact(revision), timeout))
+        return decoding.decode_compact(await self._do(commands.compact(revision), timeout))
 
     # Leases
 
@@ -407,19 +401,19 @@ class Client(Connecting):
 
     async def revoke_lease(self, id: int, *, timeout: float | None = None) -> LeaseRevoked:
         """End a lease and delete its keys. LeaseNotFound."""
-        return commands.decode_lease_revoke(await self._do(commands.lease_revoke(id), timeout))
+        return decoding.decode_lease_revoke(await self._do(commands.lease_revoke(id), timeout))
 
     async def lease_info(self, id: int, *, keys: bool = False, timeout: float | None = None) -> LeaseInfo:
         """A lease's TTL and how many keys are on it, or with `keys` which. LeaseNotFound."""
-        return commands.decode_lease(await self._ask(commands.lease(id, keys=keys), LINEARIZABLE, timeout))
+        return decoding.decode_lease(await self._ask(commands.lease(id, keys=keys), LINEARIZABLE, timeout))
 
     async def leases(self, *, after: int = 0, timeout: float | None = None) -> LeaseList:
         """The ids of the leases above `after`."""
-        return commands.decode_leases(await self._ask(commands.leases(after=after), LINEARIZABLE, timeout))
+        return decoding.decode_leases(await self._ask(commands.leases(after=after), LINEARIZABLE, timeout))
 
     async def stats(self, *, consistency: Consistency = LINEARIZABLE, timeout: float | None = None) -> Stats:
         """Sizes and revisions of the store."""
-        return commands.decode_stats(await self._ask(commands.stats(), consistency, timeout))
+        return decoding.decode_stats(await self._ask(commands.stats(), consistency, timeout))
 
     # Watches
 

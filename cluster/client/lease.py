@@ -15,7 +15,7 @@ from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import Cancellable, sleep
 from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import decode_lease_grant, decode_lease_revoke
+from quorate.cluster.kv_api.decoding import decode_lease_grant, decode_lease_revoke
 from quorate.errors import LeaseNotFound, QuorateError
 from quorate.forks import call_in_forked_child
 

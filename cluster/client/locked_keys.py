@@ -3,7 +3,7 @@
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.client.writes import Writes
-from quorate.cluster.kv_api.commands import LOCKED
+from quorate.cluster.kv_api.codes import LOCKED
 
 PAUSE_MS_MIN, PAUSE_MS_MAX = 2, 50
 """The longest pauses, after the first refusal and after many. Each is drawn anew, so that writers of one key do not come together."""

@@ -23,7 +23,6 @@ from quorate.cluster.kv_api.commands import (
     Relation,
     Target,
     Text,
-    TxnResult,
     absent,
     compare,
     delete,
@@ -33,6 +32,7 @@ from quorate.cluster.kv_api.commands import (
     range,
     to_bytes,
 )
+from quorate.cluster.kv_api.results import TxnResult
 from quorate.errors import BadRequest
 
 __all__ = [

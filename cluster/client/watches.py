@@ -20,7 +20,8 @@ from quorate.cluster.client.requests import ATTEMPT_MS_MAX, RETRYABLE, Requests
 from quorate.cluster.client.scheduling import backoff_ms, sleep
 from quorate.cluster.client.status import decode_status
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import FutureRevision, WatchEvent, decode_batch
+from quorate.cluster.kv_api.decoding import decode_batch
+from quorate.cluster.kv_api.results import FutureRevision, WatchEvent
 from quorate.errors import BadRequest, Compacted, ProtocolError, QuorateError, Unavailable, Uncertain, from_wire
 
 BUFFER_EVENTS_MAX = 10_000

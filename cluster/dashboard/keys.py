@@ -15,7 +15,7 @@ from quorate.cluster.dashboard.layout import Query
 from quorate.cluster.dashboard.reading import KeyReader
 from quorate.cluster.http.application import status_of
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import KeyValue
+from quorate.cluster.kv_api.results import KeyValue
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.wire.needs import describe_range
 from quorate.errors import Forbidden

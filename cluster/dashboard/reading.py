@@ -9,8 +9,8 @@ import asyncio
 from quorate.cluster.dashboard.layout import Query
 from quorate.cluster.http.caller import current_caller
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import RangeResult
+from quorate.cluster.kv_api import commands, decoding
+from quorate.cluster.kv_api.results import RangeResult
 from quorate.cluster.node.rpc.client_rpc import ServingNode
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
@@ -60,4 +60,4 @@ class KeyReader:
         assert any(first <= start and (not last or b"" < end <= last) for first, last in self._admitted), (start, end)
         await asyncio.sleep(0)  # A page makes many reads, between which clients are served.
         query = commands.encode(commands.range(start, end, limit=limit, count_only=count_only))
-        return commands.decode_range(await self._replica.query(query, timeout=READ_S, consistency=Consistency.LOCAL))
+        return decoding.decode_range(await self._replica.query(query, timeout=READ_S, consistency=Consistency.LOCAL))

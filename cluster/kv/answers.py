@@ -4,8 +4,8 @@ from itertools import islice
 
 from quorate.cluster.kv.records import SHARD_MASK
 from quorate.cluster.kv.store import HAS_LEASE, Past, Store, fields, pack, packer
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import OK
+from quorate.cluster.kv_api import codes
+from quorate.cluster.kv_api.codes import OK
 from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
 
 Answer = tuple[int, bytes]
@@ -47,14 +47,14 @@ def range_answer(store: Store, start: bytes, end: bytes, limit: int, flags: int,
     total = store.count(start, end, overlay)
     if not total:
         return EMPTY_RANGE
-    if flags & commands.COUNT_ONLY:
+    if flags & codes.COUNT_ONLY:
         return 5, pack(total) + pack(False) + pack_pairs([])
     most = min(limit or RANGE_ITEMS_MAX, RANGE_ITEMS_MAX)
     parts: list[bytes] = []
     size = 0
     shards = store.records.shards
-    keys_only = bool(flags & commands.KEYS_ONLY)
-    for key in islice(store.keys(start, end, overlay, descending=bool(flags & commands.DESCENDING)), most):
+    keys_only = bool(flags & codes.KEYS_ONLY)
+    for key in islice(store.keys(start, end, overlay, descending=bool(flags & codes.DESCENDING)), most):
         record = overlay[key] if overlay and key in overlay else shards[hash(key) & SHARD_MASK][key]
         assert record is not None, key
         part = _PAIR + pack(key) + (_without_value(record) if keys_only else record)

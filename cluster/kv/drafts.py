@@ -10,8 +10,9 @@ from itertools import islice
 from quorate.cluster.kv.answers import Answer, get_answer, pack_pair, pack_pairs, range_answer, result_of
 from quorate.cluster.kv.queues import Queues
 from quorate.cluster.kv.store import Past, Store, fields, make_record, pack
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import LEASE_NOT_FOUND, LIMIT_REACHED, TOO_LARGE, Relation, Target
+from quorate.cluster.kv_api import codes
+from quorate.cluster.kv_api.codes import LEASE_NOT_FOUND, LIMIT_REACHED, TOO_LARGE
+from quorate.cluster.kv_api.commands import Relation, Target
 from quorate.cluster.kv_api.limits import (
     DELETED_KEYS_MAX,
     LEASE_KEYS_MAX,
@@ -78,10 +79,10 @@ class Draft:
             self.put(key, value, lease)
             return 2, b""
         old = self.record(key)
-        if flags & commands.KEEP_LEASE:
+        if flags & codes.KEEP_LEASE:
             lease = fields(old)[4] if old is not None else 0
         self.put(key, value, lease)
-        return self._answer((3, pack_pair(key, old))) if flags & commands.PREVIOUS else (2, b"")
+        return self._answer((3, pack_pair(key, old))) if flags & codes.PREVIOUS else (2, b"")
 
     def _get(self, key: object) -> Answer:
         key = checked_key(key)
@@ -91,7 +92,7 @@ class Draft:
         if revision != 0 or not isinstance(flags, int):
             raise _no_operation()
         start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit")
-        if flags == commands.QUEUE_ENDS and self._queues is not None and not self.changes and (ends := self._queues.ends(start, end)):
+        if flags == codes.QUEUE_ENDS and self._queues is not None and not self.changes and (ends := self._queues.ends(start, end)):
             return self._answer(ends)
         return self._answer(range_answer(self._store, start, end, limit, flags, self._within(start, end)))
 
@@ -117,7 +118,7 @@ class Draft:
         found: list[bytes] = []
         deleted = 0
         for key in keys:
-            if flags & commands.PREVIOUS and (old := self.record(key)) is not None:
+            if flags & codes.PREVIOUS and (old := self.record(key)) is not None:
                 found.append(pack_pair(key, old))
             deleted += self.delete(key)
         return self._answer((5, pack(deleted) + pack(more) + pack_pairs(found)))
@@ -148,13 +149,13 @@ class Draft:
 
 
 _STEPS: dict[tuple[object, int], Callable[..., Answer]] = {
-    (commands.PUT, 3): Draft._put,
-    (commands.PUT, 5): Draft._put,
-    (commands.GET, 2): Draft._get,
-    (commands.DELETE, 2): Draft._delete_key,
-    (commands.DELETE, 3): Draft._delete_key,
-    (commands.DELETE_RANGE, 5): Draft._delete_range,
-    (commands.RANGE, 6): Draft._range,
+    (codes.PUT, 3): Draft._put,
+    (codes.PUT, 5): Draft._put,
+    (codes.GET, 2): Draft._get,
+    (codes.DELETE, 2): Draft._delete_key,
+    (codes.DELETE, 3): Draft._delete_key,
+    (codes.DELETE_RANGE, 5): Draft._delete_range,
+    (codes.RANGE, 6): Draft._range,
 }
 """By the operation's number and the length of its array."""
 

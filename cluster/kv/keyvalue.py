@@ -21,15 +21,8 @@ from quorate.cluster.kv.prepared import finish, prepare
 from quorate.cluster.kv.records import SHARD_MASK
 from quorate.cluster.kv.snapshot import encoder, renumbered, restored
 from quorate.cluster.kv.store import Store, pack
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import (
-    COMPACTED,
-    FUTURE_REVISION,
-    LEASE_EXISTS,
-    LEASE_NOT_FOUND,
-    LIMIT_REACHED,
-    OK,
-)
+from quorate.cluster.kv_api import codes
+from quorate.cluster.kv_api.codes import COMPACTED, FUTURE_REVISION, LEASE_EXISTS, LEASE_NOT_FOUND, LIMIT_REACHED, OK
 from quorate.cluster.kv_api.limits import (
     CHOSEN_LEASE_ID_MAX,
     CHOSEN_LEASE_ID_MIN,
@@ -51,7 +44,7 @@ from quorate.cluster.replica.group_machine import UnknownCommands
 from quorate.cluster.replicated_log import OLDER_COMMANDS_VERSION
 from quorate.protocols.core import Entry, MemoryUse
 
-_PUT, _DELETE, _GET = commands.PUT, commands.DELETE, commands.GET
+_PUT, _DELETE, _GET = codes.PUT, codes.DELETE, codes.GET
 
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
 """The memory that a key takes beyond its name and record, that a lease takes, and that a key takes more if it has a lease."""
@@ -60,9 +53,9 @@ NO_COMMAND = "not a command: unknown operation, or the wrong number or types of 
 
 
 class KeyValueMachine:
-    """The StateMachine of the operations in commands.py. `deadlines` is the serving leader's view of the leases."""
+    """The StateMachine of the operations in kv_api/commands.py. `deadlines` is the serving leader's view of the leases."""
 
-    newest_version = max(commands.VERSIONS.values())
+    newest_version = max(codes.VERSIONS.values())
     older_version = OLDER_COMMANDS_VERSION
 
     def __init__(self, rules: Rules | None = None) -> None:
@@ -72,7 +65,7 @@ class KeyValueMachine:
         self.version: int | None = None
         self._adopt(Store(rules))
 
-    version_of = staticmethod(commands.version_of)
+    version_of = staticmethod(codes.version_of)
 
     @property
     def revision(self) -> int:
@@ -124,7 +117,7 @@ class KeyValueMachine:
         except MALFORMED:
             return True
         match operation:
-            case [commands.TXN, _, list(then), list(otherwise)]:
+            case [codes.TXN, _, list(then), list(otherwise)]:
                 return any(map(_adds_data, then + otherwise))
             case _:
                 return _adds_data(operation)
@@ -172,42 +165,42 @@ class KeyValueMachine:
         return _packed(OK, store.revision, count, False, ())
 
     def _write(self, entry: Entry, command: object) -> bytes:
-        brought, in_force = commands.version_of(entry.data), self.version
+        brought, in_force = codes.version_of(entry.data), self.version
         if brought is None or (in_force is not None and brought > in_force):
             if in_force:
                 raise UnknownCommands(f"the log has an operation that version {in_force} of the commands does not: {entry.data[:2]!r}")
             raise bad(NO_COMMAND)
         match command:
-            case [commands.TXN, comparisons, then, otherwise]:
+            case [codes.TXN, comparisons, then, otherwise]:
                 has_queues = in_force is None or in_force >= queues.VERSION
                 return transact(self.store, self._queues if has_queues else None, comparisons, then, otherwise)
-            case [commands.PREPARE, id, began, reads, ranges, writes]:
+            case [codes.PREPARE, id, began, reads, ranges, writes]:
                 result = prepare(self.store, id, began, reads, ranges, writes)
                 if self.on_prepared is not None:
                     self.on_prepared()
                 return result
-            case [commands.FINISH, id, began, commit]:
+            case [codes.FINISH, id, began, commit]:
                 return finish(self.store, id, began, commit)
-            case [commands.PUT | commands.DELETE | commands.DELETE_RANGE, *_]:
+            case [codes.PUT | codes.DELETE | codes.DELETE_RANGE, *_]:
                 draft = Draft(self.store)
                 answer = draft.run(command)
                 return result_of(answer, self.store.write(draft.changes.items()))
-            case [commands.SWAP, key, expected, value, lease]:
+            case [codes.SWAP, key, expected, value, lease]:
                 return swap(self.store, checked_key(key), expected, value, checked_number(lease, "a lease id"))
-            case [commands.LEASE_GRANT, ttl_ms, id]:
+            case [codes.LEASE_GRANT, ttl_ms, id]:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"))
             # Else written in a longer form, whose version is not seen: the older release refuses that with a result.
-            case [commands.LEASE_GRANT_TO, ttl_ms, id, bytes(owner)] if brought:
+            case [codes.LEASE_GRANT_TO, ttl_ms, id, bytes(owner)] if brought:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"), owner)
-            case [commands.LEASE_REVOKE, id]:
+            case [codes.LEASE_REVOKE, id]:
                 return self._end(self._lease(id))
-            case [commands.LEASE_EXPIRE, id, granted, term]:
+            case [codes.LEASE_EXPIRE, id, granted, term]:
                 lease = self._lease(id)
                 # Valid only for this grant of the lease, and in the term of the leader that proposed it.
                 if lease.granted != granted or entry.term != term:
                     raise Refusal(LEASE_NOT_FOUND, f"the expiry is of another lease {id}, or another term's", lease.id)
                 return self._end(lease)
-            case [commands.COMPACT, revision]:
+            case [codes.COMPACT, revision]:
                 return self._compact(checked_number(revision, "a revision"))
             case _:
                 raise bad(NO_COMMAND)
@@ -215,25 +208,25 @@ class KeyValueMachine:
     def _read(self, query: list[object]) -> bytes:
         store = self.store
         match query:
-            case [commands.GET, key, revision]:
+            case [codes.GET, key, revision]:
                 key, revision = checked_key(key), self._at(revision)
                 return result_of(get_answer(key, store.record_at(key, revision)), store.revision)
-            case [commands.RANGE, start, end, limit, revision, int(flags)]:
+            case [codes.RANGE, start, end, limit, revision, int(flags)]:
                 start, end = checked_bound(start), checked_bound(end)
                 past = store.past(start, end, self._at(revision))
                 return result_of(range_answer(store, start, end, checked_number(limit, "a limit"), flags, past), store.revision)
-            case [commands.LEASE, id, with_keys]:
+            case [codes.LEASE, id, with_keys]:
                 lease = self._lease(id)
                 keys = sorted(lease.keys) if with_keys else []
                 return _packed(OK, lease.id, lease.ttl_ms, len(lease.keys), keys)
-            case [commands.LEASES, after]:
+            case [codes.LEASES, after]:
                 after = checked_number(after, "a lease id")
                 ids = sorted(lease.id for lease in store.leases if lease.id > after)
                 return _packed(OK, ids[:RANGE_ITEMS_MAX], len(ids) > RANGE_ITEMS_MAX)
-            case [commands.PREPARED, str(after)]:
+            case [codes.PREPARED, str(after)]:
                 found = sorted(id for id in store.locks.branches if id > after)
                 return _packed(OK, found[:RANGE_ITEMS_MAX], len(found) > RANGE_ITEMS_MAX)
-            case [commands.STATS]:
+            case [codes.STATS]:
                 history = store.history
                 sizes = (len(store.records), store.byte_count, len(store.leases), history.event_count, history.byte_count)
                 return _packed(OK, store.revision, history.compacted, *sizes)
@@ -289,12 +282,12 @@ class KeyValueMachine:
 
 def _adds_data(operation: object) -> bool:
     match operation:
-        case [commands.SWAP, _, _, value, _]:
+        case [codes.SWAP, _, _, value, _]:
             return value is not None
-        case [commands.PREPARE, _, _, _, _, list(writes)]:
+        case [codes.PREPARE, _, _, _, _, list(writes)]:
             return any(type(write) is not list or write[1:2] != [None] for write in writes)
         case [number, *_]:
-            return number in (commands.PUT, commands.LEASE_GRANT, commands.LEASE_GRANT_TO, commands.PREPARE)
+            return number in (codes.PUT, codes.LEASE_GRANT, codes.LEASE_GRANT_TO, codes.PREPARE)
         case _:
             return True
 
@@ -309,18 +302,18 @@ def is_coordination(command: bytes) -> bool:
     except MALFORMED:
         return False
     match operation:
-        case [commands.LEASE_GRANT | commands.LEASE_GRANT_TO, *_]:
+        case [codes.LEASE_GRANT | codes.LEASE_GRANT_TO, *_]:
             return True
-        case [commands.TXN, _, list(then), list(otherwise)]:
+        case [codes.TXN, _, list(then), list(otherwise)]:
             return any(map(_is_transient, then + otherwise))
     return False
 
 
 def _is_transient(operation: object) -> bool:
     match operation:
-        case [commands.PUT, _, _, lease, int(flags)]:
-            return bool(lease or flags & commands.KEEP_LEASE)
-        case [commands.DELETE, *_]:
+        case [codes.PUT, _, _, lease, int(flags)]:
+            return bool(lease or flags & codes.KEEP_LEASE)
+        case [codes.DELETE, *_]:
             return True
     return False
 

@@ -17,8 +17,10 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine, is_coordination
 from quorate.cluster.kv.leases import Renewal
 from quorate.cluster.kv.needs import claim, needs, of_using_lease, redacted, restricted, written_key
 from quorate.cluster.kv.watches import Watcher, WatchHub
-from quorate.cluster.kv_api.commands import FutureRevision, compact, encode, error_of
+from quorate.cluster.kv_api.commands import compact, encode
+from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.kv_api.limits import WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
+from quorate.cluster.kv_api.results import FutureRevision
 from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb

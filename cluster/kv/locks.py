@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple, TypeVar
 
-from quorate.cluster.kv_api.commands import LOCKED, Seen, SeenRange, Write
+from quorate.cluster.kv_api.codes import LOCKED
+from quorate.cluster.kv_api.commands import Seen, SeenRange, Write
 from quorate.cluster.kv_api.limits import Refusal
 
 ENDED_MAX = 20_000

@@ -14,7 +14,7 @@ from msgpack import unpackb
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.store import pack
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX, MALFORMED, TXN_OPERATIONS_MAX
 from quorate.cluster.wire.needs import Need, NeedOfLease, Verb, audited
 from quorate.cluster.wire.rpc import Caller
@@ -33,7 +33,7 @@ _PLAIN_PUT = commands.encode(commands.put("", ""))[:3]
 """So begins a put without options whose key is shorter than 256 bytes. The key's length follows, then the key."""
 _READS_OF_KEYS = tuple(commands.encode(query)[:2] for query in (commands.get("key"), commands.range("a", "b")))
 """The beginnings of the common queries, which need no second decoding."""
-_LOCKED = commands.refusal(commands.LOCKED, "")[:2]
+_LOCKED = codes.refusal(codes.LOCKED, "")[:2]
 """The beginning of a result that reports a conflict with a prepared transaction."""
 _THE_KEY, _IS_LOCKED = "the key ", " is locked by "
 
@@ -58,7 +58,7 @@ def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
         return None
     with suppress(*MALFORMED):
         match unpackb(encoded):
-            case [commands.LEASE_GRANT, ttl_ms, id] if (machine.version or 0) >= commands.VERSIONS[commands.LEASE_GRANT_TO]:
+            case [codes.LEASE_GRANT, ttl_ms, id] if (machine.version or 0) >= codes.VERSIONS[codes.LEASE_GRANT_TO]:
                 if machine.leases.counts[owner] >= LEASES_OF_USER_MAX:
                     raise Overloaded(f"this user is at its limit of {LEASES_OF_USER_MAX} leases in one group")
                 return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
@@ -76,13 +76,13 @@ def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Call
     def answer() -> bytes:
         result = replica.machine.query(query)
         match unpackb(result):
-            case [commands.OK, id, ttl_ms, count, keys]:
-                result = pack((commands.OK, id, ttl_ms, count, [key for key in keys if caller.may_read(replica.group, key)]))
+            case [codes.OK, id, ttl_ms, count, keys]:
+                result = pack((codes.OK, id, ttl_ms, count, [key for key in keys if caller.may_read(replica.group, key)]))
         return result
 
     with suppress(*MALFORMED):
         match unpackb(query):
-            case [commands.LEASE, *_]:
+            case [codes.LEASE, *_]:
                 return answer
     return query
 
@@ -101,7 +101,7 @@ def redacted(group: str, result: bytes, caller: Caller) -> bytes:
         bounds = commands.single(literal_eval(subject.removeprefix(_THE_KEY)))
     except (SyntaxError, ValueError, TypeError):  # The message has only the beginning of a long name.
         bounds = b"", b""
-    return result if caller.may_read(group, *bounds) else commands.refusal(status, f"a key{_IS_LOCKED}{rest}", began)
+    return result if caller.may_read(group, *bounds) else codes.refusal(status, f"a key{_IS_LOCKED}{rest}", began)
 
 
 def of_using_lease(replica: "Replica", id: int) -> Iterator[Need]:
@@ -117,7 +117,7 @@ def _of_operation(replica: "Replica", operation: object) -> Iterator[Need]:
     """ValueError or TypeError if one of its rows is malformed."""
     group = replica.group
     match operation:
-        case [commands.TXN, list(comparisons), list(then), list(otherwise)]:
+        case [codes.TXN, list(comparisons), list(then), list(otherwise)]:
             _check_count(comparisons, then, otherwise)
             if not (comparisons or then or otherwise):
                 yield Need(READ, group, None)
@@ -125,31 +125,31 @@ def _of_operation(replica: "Replica", operation: object) -> Iterator[Need]:
                 yield Need.of_key(READ, group, key)
             for step in then + otherwise:
                 yield from _of_step(replica, step)
-        case [commands.SWAP, bytes(key), _, _, int(lease)]:
-            yield from _of_writing(group, commands.single(key), commands.PREVIOUS)
+        case [codes.SWAP, bytes(key), _, _, int(lease)]:
+            yield from _of_writing(group, commands.single(key), codes.PREVIOUS)
             yield from of_using_lease(replica, lease)
-        case [commands.LEASE_GRANT, *_]:
+        case [codes.LEASE_GRANT, *_]:
             yield Need(WRITE, group, None)
-        case [commands.LEASE_GRANT_TO, *_]:
+        case [codes.LEASE_GRANT_TO, *_]:
             yield Need(Verb.ADMINISTER)
-        case [commands.LEASE_REVOKE | commands.LEASE_EXPIRE | commands.LEASE as number, int(id), *_]:
-            yield from _of_keys_on(_lease(replica, id), READ if number == commands.LEASE else WRITE, group)
-        case [commands.PREPARE, _, _, list(reads), list(ranges), list(writes)]:
+        case [codes.LEASE_REVOKE | codes.LEASE_EXPIRE | codes.LEASE as number, int(id), *_]:
+            yield from _of_keys_on(_lease(replica, id), READ if number == codes.LEASE else WRITE, group)
+        case [codes.PREPARE, _, _, list(reads), list(ranges), list(writes)]:
             _check_count(reads, ranges, writes)
             yield TAKES_PART
             for key, _ in reads:
                 yield Need.of_key(READ, group, key)
             for start, end, _, _ in ranges:
-                yield from _of_step(replica, [commands.RANGE, start, end])
+                yield from _of_step(replica, [codes.RANGE, start, end])
             for key, value, lease in writes:
-                yield from _of_step(replica, [commands.PUT, key, value, lease, 0])
-        case [commands.FINISH | commands.PREPARED, *_]:
+                yield from _of_step(replica, [codes.PUT, key, value, lease, 0])
+        case [codes.FINISH | codes.PREPARED, *_]:
             yield TAKES_PART
-        case [commands.COMPACT, revision]:
+        case [codes.COMPACT, revision]:
             yield from audited(f"compact group {group} up to revision {revision!r:.20}")
-        case [commands.LEASES, _]:
+        case [codes.LEASES, _]:
             yield Need(READ, group)
-        case [commands.STATS]:
+        case [codes.STATS]:
             yield Need(READ, group, None)
         case _:
             yield from _of_step(replica, operation)
@@ -159,18 +159,18 @@ def _of_step(replica: "Replica", step: object) -> Iterator[Need]:
     """Of what may stand alone or in a transaction."""
     group = replica.group
     match step:
-        case [commands.GET, bytes(key), *_]:
+        case [codes.GET, bytes(key), *_]:
             yield Need.of_key(READ, group, key)
-        case [commands.RANGE, bytes(start), bytes(end), *_]:
+        case [codes.RANGE, bytes(start), bytes(end), *_]:
             yield Need(READ, group, start, end)
-        case [commands.PUT, bytes(key), _] | [commands.DELETE, bytes(key)]:
+        case [codes.PUT, bytes(key), _] | [codes.DELETE, bytes(key)]:
             yield Need.of_key(WRITE, group, key)
-        case [commands.PUT, bytes(key), _, int(lease), int(flags)]:
+        case [codes.PUT, bytes(key), _, int(lease), int(flags)]:
             yield from _of_writing(group, commands.single(key), flags)
             yield from of_using_lease(replica, lease)
-        case [commands.DELETE, bytes(key), int(flags)]:
+        case [codes.DELETE, bytes(key), int(flags)]:
             yield from _of_writing(group, commands.single(key), flags)
-        case [commands.DELETE_RANGE, bytes(start), bytes(end), _, int(flags)]:
+        case [codes.DELETE_RANGE, bytes(start), bytes(end), _, int(flags)]:
             yield from _of_writing(group, (start, end), flags)
         case _:
             # Not raised: the other branch of a transaction may run, and its needs must count.
@@ -179,7 +179,7 @@ def _of_step(replica: "Replica", step: object) -> Iterator[Need]:
 
 def _of_writing(group: str, bounds: tuple[bytes, bytes], flags: int) -> Iterator[Need]:
     yield Need(WRITE, group, *bounds)
-    if flags & commands.PREVIOUS:
+    if flags & codes.PREVIOUS:
         yield Need(READ, group, *bounds)
 
 

@@ -6,16 +6,7 @@ any order; see locks.py for what is held meanwhile.
 
 from quorate.cluster.kv.locks import Branch, Outcomes
 from quorate.cluster.kv.store import Store, fields, make_record, pack
-from quorate.cluster.kv_api.commands import (
-    CHANGED,
-    LEASE_NOT_FOUND,
-    LIMIT_REACHED,
-    OK,
-    ROLLED_BACK,
-    TOO_LARGE,
-    BranchOutcome,
-    FinishResult,
-)
+from quorate.cluster.kv_api.codes import CHANGED, LEASE_NOT_FOUND, LIMIT_REACHED, OK, ROLLED_BACK, TOO_LARGE
 from quorate.cluster.kv_api.limits import (
     BRANCH_ID_LENGTH_MAX,
     LEASE_KEYS_MAX,
@@ -29,6 +20,7 @@ from quorate.cluster.kv_api.limits import (
     checked_number,
     checked_value,
 )
+from quorate.cluster.kv_api.results import BranchOutcome, FinishResult
 
 _DONE: bytes = pack((OK,))
 

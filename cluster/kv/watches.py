@@ -22,7 +22,7 @@ from quorate.cluster.kv.answers import NOTHING, pack_pairs
 from quorate.cluster.kv.history import Event, event_size
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.store import pack
-from quorate.cluster.kv_api.commands import LimitReached, prefix, single
+from quorate.cluster.kv_api.commands import prefix, single
 from quorate.cluster.kv_api.limits import (
     HISTORY_BYTES_MAX,
     HISTORY_EVENTS_MAX,
@@ -31,6 +31,7 @@ from quorate.cluster.kv_api.limits import (
     WATCH_SCAN_MAX,
     WATCHERS_MAX,
 )
+from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Compacted, QuorateError
 
 PROGRESS_PER_HISTORY = 4

@@ -10,7 +10,7 @@ changed. All checks depend on the command and the state alone, so that every rep
 from msgpack import unpackb
 from msgpack.exceptions import UnpackException
 
-from quorate.cluster.kv_api.commands import BAD_REQUEST, TOO_LARGE, refusal
+from quorate.cluster.kv_api.codes import BAD_REQUEST, TOO_LARGE, refusal
 
 KEY_BYTES_MAX = 4_096
 """Keys are names; every index entry, event and comparison copies or scans one."""

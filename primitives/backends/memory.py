@@ -14,8 +14,9 @@ from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
 from quorate.cluster.client.scheduling import BackgroundTasks, LoopTiming, Timing
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watches import WatchHub
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import Comparison, DeleteResult, Operation, RangeResult, Text, TxnResult, WatchEvent
+from quorate.cluster.kv_api import commands, decoding
+from quorate.cluster.kv_api.commands import Comparison, Operation, Text
+from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import DESCRIBE, SUBSCRIBE
@@ -46,7 +47,7 @@ class MemoryLease:
         if self not in self._store.leases:
             return 0
         self._store.leases.remove(self)
-        return commands.decode_lease_revoke(self._store.write(commands.lease_revoke(self.id))).deleted
+        return decoding.decode_lease_revoke(self._store.write(commands.lease_revoke(self.id))).deleted
 
 
 class ExpiringLease(MemoryLease):
@@ -112,10 +113,10 @@ class MemoryStore:
         *,
         timeout: float | None = None,
     ) -> TxnResult:
-        return commands.decode_transaction(self.write(commands.transaction(comparisons, then, otherwise)))
+        return decoding.decode_transaction(self.write(commands.transaction(comparisons, then, otherwise)))
 
     async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
-        return commands.decode_delete(self.write(commands.delete(key)))
+        return decoding.decode_delete(self.write(commands.delete(key)))
 
     async def range(
         self,
@@ -129,7 +130,7 @@ class MemoryStore:
         consistency: Consistency = Consistency.LINEARIZABLE,
     ) -> RangeResult:
         query = commands.range(start, end, prefix=prefix, limit=limit, revision=revision, keys_only=keys_only)
-        return commands.decode_range(self._machine.query(commands.encode(query)))
+        return decoding.decode_range(self._machine.query(commands.encode(query)))
 
     def watch(self, *, start: Text = "", end: Text = "", from_revision: int = 0, from_leader: bool = False) -> "MemoryWatch":
         return MemoryWatch(self._hub, commands.to_bytes(start), commands.to_bytes(end), from_revision)
@@ -138,7 +139,7 @@ class MemoryStore:
         for earlier in self.leases:
             if isinstance(earlier, ExpiringLease):
                 earlier.expire_if_abandoned()
-        granted = commands.decode_lease_grant(self.write(commands.lease_grant(round(ttl * 1000))))
+        granted = decoding.decode_lease_grant(self.write(commands.lease_grant(round(ttl * 1000))))
         lease = (ExpiringLease if isinstance(self.timing, LoopTiming) else MemoryLease)(self, granted.id, granted.ttl_ms)
         self.leases.append(lease)
         return lease
@@ -192,7 +193,7 @@ class MemoryWatch:
         hub.advance()
 
     def deliver(self, batch: bytes) -> bool:
-        self._events += commands.decode_batch(batch).events
+        self._events += decoding.decode_batch(batch).events
         self._has_events.set()
         return True
 

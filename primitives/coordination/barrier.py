@@ -20,18 +20,8 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import to_ms
 from quorate.cluster.client.transaction import create_revision, version
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import (
-    Comparison,
-    GetResult,
-    Operation,
-    PutResult,
-    RangeResult,
-    TxnResult,
-    WatchEvent,
-    absent,
-    prefix,
-    single,
-)
+from quorate.cluster.kv_api.commands import Comparison, Operation, absent, prefix, single
+from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, TxnResult, WatchEvent
 from quorate.errors import Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.backends.interface import Place, prefix_of
 from quorate.primitives.backends.keys.sessions import Session

@@ -9,7 +9,8 @@ from contextlib import suppress
 from quorate.cluster.client import Client
 from quorate.cluster.client.transaction import version
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import KeyValue, Operation, RangeResult, WatchEvent, single
+from quorate.cluster.kv_api.commands import Operation, single
+from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.backends.interface import Place, prefix_of
 from quorate.primitives.coordination.waiting import change, key_place, time_limit

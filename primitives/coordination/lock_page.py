@@ -13,8 +13,8 @@ from quorate.cluster.dashboard import layout
 from quorate.cluster.dashboard.reading import KeyReader
 from quorate.cluster.http.caller import HttpCaller
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import KeyValue
+from quorate.cluster.kv_api import commands, decoding
+from quorate.cluster.kv_api.results import KeyValue
 from quorate.cluster.node.services import Fact, HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.needs import Need, Verb
@@ -114,7 +114,7 @@ def _age(now_ms: int, since_ms: int) -> str:
 def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> Fact:
     """Counts the locks of the default group. The most contended one is named only to a caller that may read all of them."""
     start, end = commands.prefix(f"{PREFIX}lock/".encode())
-    found = commands.decode_range(machine.query(commands.encode(commands.range(start, end, limit=GLANCED_MAX))))
+    found = decoding.decode_range(machine.query(commands.encode(commands.range(start, end, limit=GLANCED_MAX))))
     lines = lines_of(found.items)
     or_more = " or more" if found.more else ""
     how = f"{len(lines):,}{or_more} held" if lines else "none is held"

@@ -6,7 +6,7 @@ from itertools import groupby
 
 from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import KeyValue, RangeResult
+from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.primitives.backends.interface import PREFIX, Contender
 from quorate.primitives.backends.keys.backend import ahead, queue_of
 from quorate.primitives.backends.keys.store import Store

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv_api.commands import RangeResult, TxnResult, WatchEvent
+from quorate.cluster.kv_api.results import RangeResult, TxnResult, WatchEvent
 from quorate.errors import BadRequest, Compacted
 from quorate.primitives.backends.interface import Place
 from quorate.primitives.backends.keys.backend import KeyPlace, place_of

@@ -13,7 +13,7 @@ from operator import attrgetter
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms, sleep
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import KeyValue, WatchEvent
+from quorate.cluster.kv_api.results import KeyValue, WatchEvent
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable
 from quorate.primitives.backends.interface import Place
 from quorate.primitives.backends.keys.store import Store

@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import Cancellable, Timing, to_ms
-from quorate.cluster.kv_api.commands import LimitReached
+from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.interruption import Interruption

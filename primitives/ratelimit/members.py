@@ -9,7 +9,7 @@ from copy import copy
 
 from quorate.cluster.client.scheduling import Timing, sleep
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import WatchEvent
+from quorate.cluster.kv_api.results import WatchEvent
 from quorate.errors import Forbidden, LeaseNotFound, QuorateError
 from quorate.forks import call_in_forked_child
 from quorate.primitives.backends.interface import prefix_of

@@ -14,7 +14,7 @@ from itertools import count
 
 from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import RangeResult
+from quorate.cluster.kv_api.results import RangeResult
 from quorate.errors import LeaseNotFound, Overloaded, QuorateError
 from quorate.primitives.backends.keys.store import Store, StoreLease
 from quorate.primitives.coordination.waiting import found_in, is_running

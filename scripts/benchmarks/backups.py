@@ -24,7 +24,7 @@ from statistics import mean
 import uvloop
 
 from quorate import Client, connect
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.local import LocalCluster
 from scripts.benchmarks.processes import cpu_seconds
 
@@ -60,7 +60,7 @@ async def quorate(*arguments: str | Path) -> None:
 async def fill(client: Client, key_count: int) -> None:
     for first in range(0, key_count, BATCH):
         puts = [commands.put(key(number), VALUE) for number in range(first, min(first + BATCH, key_count))]
-        commands.decode_transaction(await client.propose(commands.encode(commands.transaction([], puts)), timeout=TIMEOUT_S))
+        decoding.decode_transaction(await client.propose(commands.encode(commands.transaction([], puts)), timeout=TIMEOUT_S))
 
 
 async def turn(client: Client, key_count: int) -> float:

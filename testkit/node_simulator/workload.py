@@ -11,7 +11,7 @@ from quorate.cluster.client import transaction as txn
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import decode_lease_grant
+from quorate.cluster.kv_api.decoding import decode_lease_grant
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
 from quorate.protocols.core import NodeId

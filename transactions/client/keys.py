@@ -11,9 +11,10 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from quorate.cluster.client import Client, Lease
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult, Text, to_bytes
+from quorate.cluster.kv_api import commands, decoding
+from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import PREPARED_KEYS_MAX
+from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, TooLarge
 from quorate.timing import TIMEOUT_S_MAX
@@ -73,7 +74,7 @@ class GroupKeys(ResourceManager):
         first, attempt = loop.time(), 0
         while True:
             try:
-                commands.decode_prepare(await self._client().propose(command, timeout=work.left))
+                decoding.decode_prepare(await self._client().propose(command, timeout=work.left))
                 return
             except KeyLocked as locked:
                 until = work.until if began < locked.began else min(work.until, first + YOUNGER_S)
@@ -93,14 +94,14 @@ class GroupKeys(ResourceManager):
             self._refused.remove(str(branch))
             return Finished.ROLLED_BACK
         command = commands.encode(commands.finish(str(branch), began_ms(branch.gid), commit=commit))
-        return FINISHED[commands.decode_finish(await self._client().propose(command, timeout=CALL_S)).outcome]
+        return FINISHED[decoding.decode_finish(await self._client().propose(command, timeout=CALL_S)).outcome]
 
     async def prepared(self) -> list[BranchId]:
         found: list[str] = []
         more = True
         while more:
             query = commands.encode(commands.prepared(after=found[-1] if found else ""))
-            ids, more = commands.decode_prepared(await self._client().query(query, timeout=CALL_S))
+            ids, more = decoding.decode_prepared(await self._client().query(query, timeout=CALL_S))
             found += ids
         return [branch for id in found if (branch := BranchId.parse(id)) is not None]
 

@@ -15,7 +15,7 @@ from quorate import logs
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.prepared import outcome
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import BranchOutcome
+from quorate.cluster.kv_api.results import BranchOutcome
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.commands import Answer, Command, Query

@@ -26,7 +26,8 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import sleep, to_ms
 from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import DeleteResult, KeyValue, Operation, RangeResult, TxnResult
+from quorate.cluster.kv_api.commands import Operation
+from quorate.cluster.kv_api.results import DeleteResult, KeyValue, RangeResult, TxnResult
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.forks import call_in_forked_child

@@ -7,8 +7,9 @@ from copy import copy
 from typing import NamedTuple, Protocol
 
 from quorate.cluster.client.scheduling import sleep
-from quorate.cluster.kv_api.commands import Comparison, LimitReached, Operation, TxnResult
+from quorate.cluster.kv_api.commands import Comparison, Operation
 from quorate.cluster.kv_api.limits import LEASE_KEYS_MAX
+from quorate.cluster.kv_api.results import LimitReached, TxnResult
 from quorate.errors import Forbidden, QuorateError, TooLarge, Uncertain
 from quorate.primitives.backends.keys.handover.subscription import TurnSubscription
 from quorate.primitives.backends.keys.store import Store, StoreLease

@@ -7,7 +7,8 @@ from types import TracebackType
 from typing import Protocol, Self
 
 from quorate.cluster.client.scheduling import BackgroundTasks, Timing
-from quorate.cluster.kv_api.commands import Comparison, DeleteResult, Operation, RangeResult, Text, TxnResult, WatchEvent
+from quorate.cluster.kv_api.commands import Comparison, Operation, Text
+from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import Consistency
 
 

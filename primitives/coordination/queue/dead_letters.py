@@ -7,8 +7,9 @@ from msgpack import packb, unpackb
 
 from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import DeleteResult, KeyValue, Operation, prefix
+from quorate.cluster.kv_api.commands import Operation, prefix
 from quorate.cluster.kv_api.limits import INTEGER_MAX, RANGE_BYTES_MAX
+from quorate.cluster.kv_api.results import DeleteResult, KeyValue
 from quorate.errors import BadRequest
 from quorate.primitives.backends.keys.store import Store
 from quorate.primitives.coordination.queue.layout import Layout

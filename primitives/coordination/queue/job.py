@@ -6,7 +6,7 @@ from traceback import format_exception_only
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from quorate.cluster.kv_api.commands import KeyValue
+from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import QuorateError
 from quorate.logs import program_logger
 from quorate.primitives.blocks import BlockCancellation

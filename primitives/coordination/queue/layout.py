@@ -31,8 +31,9 @@ from typing import NamedTuple
 from quorate.clock import unix_ms
 from quorate.cluster.client.scheduling import LoopTiming, Timing
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import KeyValue, Operation, RangeResult
+from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
+from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.store import Store
 

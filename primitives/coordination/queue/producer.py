@@ -14,7 +14,8 @@ from weakref import WeakValueDictionary
 from quorate.cluster.client.scheduling import to_ms
 from quorate.cluster.client.transaction import version
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import GetResult, Operation, absent, single
+from quorate.cluster.kv_api.commands import Operation, absent, single
+from quorate.cluster.kv_api.results import GetResult
 from quorate.errors import QuorateError, Unavailable, Uncertain
 from quorate.primitives.backends.keys.backend import KeyHold, KeyPlace
 from quorate.primitives.coordination.line import in_line

@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import GetResult, KeyValue, TxnResult, WatchEvent, absent, prefix
+from quorate.cluster.kv_api.commands import absent, prefix
+from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, WatchEvent
 from quorate.errors import LeaseNotFound, Uncertain
 from quorate.primitives.backends.keys.backend import KeyHold, KeyPlace
 from quorate.primitives.backends.per_loop import PerLoop

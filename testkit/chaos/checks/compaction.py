@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv_api.commands import FutureRevision, KeyValue
+from quorate.cluster.kv_api.results import FutureRevision, KeyValue
 from quorate.errors import Compacted, QuorateError
 from quorate.testkit.checkers.verdict import Answer, Finding, Verdict
 

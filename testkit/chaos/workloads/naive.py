@@ -6,7 +6,8 @@ service."""
 from collections.abc import Iterable
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv_api.commands import PutResult, Text
+from quorate.cluster.kv_api.commands import Text
+from quorate.cluster.kv_api.results import PutResult
 from quorate.errors import QuorateError
 
 PATIENCE_S = 0.15

@@ -8,22 +8,9 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from quorate.cluster.client.client import LINEARIZABLE, Client
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import (
-    Comparison,
-    DeleteResult,
-    GetResult,
-    KeyValue,
-    Operation,
-    PutResult,
-    RangeResult,
-    Relation,
-    SwapResult,
-    Target,
-    Text,
-    TxnResult,
-    to_bytes,
-)
+from quorate.cluster.kv_api import codes
+from quorate.cluster.kv_api.commands import Comparison, Operation, Relation, Target, Text, to_bytes
+from quorate.cluster.kv_api.results import DeleteResult, GetResult, KeyValue, PutResult, RangeResult, SwapResult, TxnResult
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
 from quorate.testkit.checkers.histories.recorder import Recorder
@@ -150,14 +137,14 @@ def compared(comparison: Comparison) -> object:
 def branch(operation: Operation) -> object:
     """An operation of a transaction in words."""
     match operation:
-        case (commands.PUT, key, value):
+        case (codes.PUT, key, value):
             return "put", key, value
-        case (commands.GET, key):
+        case (codes.GET, key):
             return "get", key
-        case (commands.DELETE, key):
+        case (codes.DELETE, key):
             return "delete", key
-        case (commands.DELETE_RANGE, start, end, limit, 0):
+        case (codes.DELETE_RANGE, start, end, limit, 0):
             return "delete_range", start, end, limit
-        case (commands.RANGE, start, end, limit, 0, 0):
+        case (codes.RANGE, start, end, limit, 0, 0):
             return "range", start, end, limit
     raise ValueError(f"not an operation that can be recorded (leases, past revisions and options cannot): {operation!r:.100}")

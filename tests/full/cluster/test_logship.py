@@ -15,7 +15,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.main import main
 from quorate.clock import BootClock
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import decode_range
+from quorate.cluster.kv_api.decoding import decode_range
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorate import ChangeRefused, Client, Overloaded, connect, embedded
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import STEADY, follower, running_cluster, wait_complete
@@ -137,7 +137,7 @@ async def test_the_quota_counts_about_what_keys_take(
             lease = 0
             for first in range(0, key_count, 100):
                 if is_leased and not first % 1_000:
-                    lease = commands.decode_lease_grant(await client.propose(GRANT, timeout=PATIENCE_S)).id
+                    lease = decoding.decode_lease_grant(await client.propose(GRANT, timeout=PATIENCE_S)).id
                 keys = [str(number).zfill(key_bytes) for number in range(first, first + 100)]
                 written = await client.transaction([], [commands.put(key, bytes(value_bytes), lease=lease) for key in keys])
             await client.compact(written.revision)

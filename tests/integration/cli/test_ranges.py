@@ -3,8 +3,8 @@
 import json
 
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import LimitReached
 from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX, RANGE_ITEMS_MAX
+from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.shared.sessions import plain
 from tests.support.cli.command import Command, Served

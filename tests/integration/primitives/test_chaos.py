@@ -10,7 +10,8 @@ from quorate import Semaphore
 from quorate.clock import BootClock
 from quorate.cluster.client.scheduling import LoopTiming
 from quorate.cluster.client.transaction import absent
-from quorate.cluster.kv_api.commands import Comparison, Operation, TxnResult
+from quorate.cluster.kv_api.commands import Comparison, Operation
+from quorate.cluster.kv_api.results import TxnResult
 from quorate.primitives.backends.interface import Place
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.memory import MemoryStore

@@ -9,7 +9,7 @@ import pytest
 
 from quorate import connect
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import decode_range
+from quorate.cluster.kv_api.decoding import decode_range
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import Consistency
 from tests.support.cluster.processes import STEADY, running_cluster

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.store import fields
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import KeyValue
+from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import BadRequest, LeaseNotFound
 from quorate.primitives.backends.interface import DELETED, PREFIX, QueueState
 from quorate.primitives.backends.waiter import DESCRIPTION_START, contender_of

@@ -6,7 +6,7 @@ from functools import partial
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.needs import of_using_lease
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import LimitReached
+from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection

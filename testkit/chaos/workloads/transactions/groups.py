@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Collection
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import commands, decoding
+from quorate.cluster.kv_api.results import KeyLocked
 from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Books, Overdrawn, account_names
 from quorate.transactions.client.keys import GroupKeys, Keys
 
@@ -97,8 +98,8 @@ class GroupBooks(Books):
         """Probe for a lock with a compare-and-swap. A put that got no answer could still be applied later and undo a transfer."""
         swap = commands.encode(commands.compare_and_swap(account_key(self._prefix, account), balance, balance))
         for _ in range(LOCKED_TRIES):
-            refusal = commands.error_of(await self._client.propose(swap, timeout=WRITE_S))
-            if not isinstance(refusal, commands.KeyLocked):
+            refusal = decoding.error_of(await self._client.propose(swap, timeout=WRITE_S))
+            if not isinstance(refusal, KeyLocked):
                 return ""
             await asyncio.sleep(LOCKED_PAUSE_S)
         assert refusal is not None

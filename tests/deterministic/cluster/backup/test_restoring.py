@@ -13,7 +13,7 @@ from quorate.cluster.backup.restoring import restore
 from quorate.cluster.config.settings import ConfigError, GroupConfig, Listener, MemberConfig, NodeConfig
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.snapshot import digest, renumbered
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
 from quorate.cluster.node.restored import STEP, install_restored, renumbered_state, start_index
 from quorate.cluster.replica.group_machine import GroupMachine, found
@@ -136,7 +136,7 @@ def test_renumbering_the_bytes_gives_the_state_that_begins_anew() -> None:
     machine, copy = KeyValueMachine(), KeyValueMachine()
     operations = [commands.lease_grant(9_000), commands.put("k", "v", lease=1), commands.prepare("branch", 1, [], [], [(b"w", b"v", 0)])]
     for index, operation in enumerate(operations, 1):
-        assert commands.error_of(machine.apply(Entry(index, 1, 0, Kind.COMMAND, commands.encode(operation)))) is None
+        assert decoding.error_of(machine.apply(Entry(index, 1, 0, Kind.COMMAND, commands.encode(operation)))) is None
     list(copy.restore(renumbered(machine.freeze()(), STEP)))
     machine.begin_anew(STEP)
 

@@ -2,8 +2,9 @@
 
 from collections.abc import Callable
 
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import (
+from quorate.cluster.kv_api import codes, decoding
+from quorate.cluster.kv_api.commands import Operation, Relation, Target
+from quorate.cluster.kv_api.results import (
     CompactResult,
     DeleteResult,
     FutureRevision,
@@ -14,12 +15,9 @@ from quorate.cluster.kv_api.commands import (
     LeaseInfo,
     LeaseList,
     LeaseRevoked,
-    Operation,
     PutResult,
     RangeResult,
-    Relation,
     SwapResult,
-    Target,
     TxnResult,
     WatchEvent,
 )
@@ -30,23 +28,23 @@ Answer = Callable[[int], PutResult | DeleteResult | GetResult | RangeResult]
 """What an operation answers, once the revision is known."""
 
 DECODERS: dict[int, Callable[[bytes], object]] = {
-    commands.PUT: commands.decode_put,
-    commands.DELETE: commands.decode_delete,
-    commands.DELETE_RANGE: commands.decode_delete,
-    commands.SWAP: commands.decode_swap,
-    commands.TXN: commands.decode_transaction,
-    commands.LEASE_GRANT: commands.decode_lease_grant,
-    commands.LEASE_REVOKE: commands.decode_lease_revoke,
-    commands.LEASE_EXPIRE: commands.decode_lease_revoke,
-    commands.COMPACT: commands.decode_compact,
-    commands.GET: commands.decode_get,
-    commands.RANGE: commands.decode_range,
-    commands.LEASE: commands.decode_lease,
-    commands.LEASES: commands.decode_leases,
-    commands.STATS: commands.decode_stats,
-    commands.PREPARE: commands.decode_prepare,
-    commands.FINISH: commands.decode_finish,
-    commands.PREPARED: commands.decode_prepared,
+    codes.PUT: decoding.decode_put,
+    codes.DELETE: decoding.decode_delete,
+    codes.DELETE_RANGE: decoding.decode_delete,
+    codes.SWAP: decoding.decode_swap,
+    codes.TXN: decoding.decode_transaction,
+    codes.LEASE_GRANT: decoding.decode_lease_grant,
+    codes.LEASE_REVOKE: decoding.decode_lease_revoke,
+    codes.LEASE_EXPIRE: decoding.decode_lease_revoke,
+    codes.COMPACT: decoding.decode_compact,
+    codes.GET: decoding.decode_get,
+    codes.RANGE: decoding.decode_range,
+    codes.LEASE: decoding.decode_lease,
+    codes.LEASES: decoding.decode_leases,
+    codes.STATS: decoding.decode_stats,
+    codes.PREPARE: decoding.decode_prepare,
+    codes.FINISH: decoding.decode_finish,
+    codes.PREPARED: decoding.decode_prepared,
 }
 
 
@@ -97,37 +95,37 @@ class Model:
 
     def _run(self, operation: Operation, index: int, term: int) -> object:
         match operation:
-            case (commands.SWAP, bytes() as key, expected, value, int() as lease):
+            case (codes.SWAP, bytes() as key, expected, value, int() as lease):
                 return self._swap(key, expected, value, lease)
-            case (commands.TXN, list() as comparisons, list() as then, list() as otherwise):
+            case (codes.TXN, list() as comparisons, list() as then, list() as otherwise):
                 succeeded = all(self._holds(*comparison) for comparison in comparisons)
                 draft = dict(self.now)
                 answers = [self._operate(draft, one) for one in (then if succeeded else otherwise)]
                 revision = self._commit(draft)
                 return TxnResult(succeeded, revision, tuple(answer(revision) for answer in answers))
-            case (commands.LEASE_GRANT, int() as ttl_ms, int() as id):
+            case (codes.LEASE_GRANT, int() as ttl_ms, int() as id):
                 if (id or index) in self.leases:
                     raise Refused(LeaseExists)
                 self.leases[id or index] = (ttl_ms, index)
                 return LeaseGranted(id or index, ttl_ms)
-            case (commands.LEASE_REVOKE, int() as id):
+            case (codes.LEASE_REVOKE, int() as id):
                 self._lease(id)
                 return self._end(id)
-            case (commands.LEASE_EXPIRE, int() as id, int() as granted, int() as judged):
+            case (codes.LEASE_EXPIRE, int() as id, int() as granted, int() as judged):
                 if self._lease(id)[1] != granted or judged != term:
                     raise Refused(LeaseNotFound)
                 return self._end(id)
-            case (commands.COMPACT, int() as revision):
+            case (codes.COMPACT, int() as revision):
                 self._at(revision)
                 self.compacted = max(revision, self.compacted)
                 return CompactResult(self.revision, self.compacted)
-            case (commands.LEASE, int() as id, keys):
+            case (codes.LEASE, int() as id, keys):
                 ttl_ms, _ = self._lease(id)
                 held = tuple(sorted(key for key, item in self.now.items() if item.lease == id))
                 return LeaseInfo(id, ttl_ms, len(held), held if keys else ())
-            case (commands.LEASES, int() as after):
+            case (codes.LEASES, int() as after):
                 return LeaseList(tuple(sorted(id for id in self.leases if id > after)), False)
-            case (commands.GET | commands.RANGE, *_):
+            case (codes.GET | codes.RANGE, *_):
                 return self._operate(dict(self.now), operation)(self.revision)
             case _:
                 draft = dict(self.now)
@@ -137,30 +135,30 @@ class Model:
     def _operate(self, draft: State, operation: Operation) -> Answer:
         """Do one operation to a draft."""
         match operation:
-            case (commands.PUT, bytes() as key, bytes() as value):
+            case (codes.PUT, bytes() as key, bytes() as value):
                 self._put(draft, key, value, 0)
                 return PutResult
-            case (commands.PUT, bytes() as key, bytes() as value, int() as lease, int() as flags):
+            case (codes.PUT, bytes() as key, bytes() as value, int() as lease, int() as flags):
                 old = draft.get(key)
-                if flags & commands.KEEP_LEASE:
+                if flags & codes.KEEP_LEASE:
                     lease = old.lease if old else 0
                 self._put(draft, key, value, lease)
-                return lambda revision: PutResult(revision, old if flags & commands.PREVIOUS else None)
-            case (commands.DELETE, bytes() as key, *flag):
+                return lambda revision: PutResult(revision, old if flags & codes.PREVIOUS else None)
+            case (codes.DELETE, bytes() as key, *flag):
                 found = tuple(draft.pop(one) for one in [key] if one in draft)
                 return lambda revision: DeleteResult(revision, len(found), False, found if flag else ())
-            case (commands.DELETE_RANGE, bytes() as start, bytes() as end, int() as limit, int() as flags):
+            case (codes.DELETE_RANGE, bytes() as start, bytes() as end, int() as limit, int() as flags):
                 keys = within(draft, start, end)
                 chosen = keys[:limit] if limit else keys
                 gone = tuple(draft.pop(one) for one in chosen)
                 return lambda revision: DeleteResult(revision, len(gone), len(gone) < len(keys), gone if flags else ())
-            case (commands.GET, bytes() as key):
+            case (codes.GET, bytes() as key):
                 item = draft.get(key)
                 return lambda revision: GetResult(revision, item)
-            case (commands.GET, bytes() as key, int() as at):
+            case (codes.GET, bytes() as key, int() as at):
                 item = (self._at(at) if at else draft).get(key)
                 return lambda revision: GetResult(revision, item)
-            case (commands.RANGE, bytes() as start, bytes() as end, int() as limit, int() as at, int() as flags):
+            case (codes.RANGE, bytes() as start, bytes() as end, int() as limit, int() as at, int() as flags):
                 return self._range(self._at(at) if at else draft, start, end, limit, flags)
             case _:
                 raise AssertionError(operation)
@@ -168,11 +166,11 @@ class Model:
     def _range(self, state: State, start: bytes, end: bytes, limit: int, flags: int) -> Answer:
         items = [state[key] for key in within(state, start, end)]
         total = len(items)
-        if flags & commands.COUNT_ONLY:
+        if flags & codes.COUNT_ONLY:
             return lambda revision: RangeResult(revision, total, False, ())
-        if flags & commands.DESCENDING:
+        if flags & codes.DESCENDING:
             items.reverse()
-        if flags & commands.KEYS_ONLY:
+        if flags & codes.KEYS_ONLY:
             items = [item._replace(value=b"") for item in items]
         chosen = tuple(items[:limit] if limit else items)
         return lambda revision: RangeResult(revision, total, len(chosen) < total, chosen)

@@ -6,7 +6,9 @@ from pathlib import Path
 import msgpack
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv_api.commands import Operation, WatchBatch, decode_batch, encode
+from quorate.cluster.kv_api.commands import Operation, encode
+from quorate.cluster.kv_api.decoding import decode_batch
+from quorate.cluster.kv_api.results import WatchBatch
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import QuorateError, from_wire
 from quorate.protocols.core import Entry, Kind, ReadReady, Reason, Refused

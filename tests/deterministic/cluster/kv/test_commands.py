@@ -7,20 +7,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgpack import packb
 
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import (
-    BAD_REQUEST,
+from quorate.cluster.kv_api import codes, commands, decoding
+from quorate.cluster.kv_api.codes import BAD_REQUEST, refusal
+from quorate.cluster.kv_api.commands import Operation, Relation, Target, decode, encode, prefix, single
+from quorate.cluster.kv_api.decoding import decode_put, error_of
+from quorate.cluster.kv_api.results import (
+    CompactResult,
+    DeleteResult,
+    GetResult,
     KeyValue,
-    Operation,
-    Relation,
-    Target,
-    decode,
-    decode_put,
-    encode,
-    error_of,
-    prefix,
-    refusal,
-    single,
+    LeaseGranted,
+    LeaseInfo,
+    LeaseList,
+    LeaseRevoked,
+    PutResult,
+    RangeResult,
+    Stats,
+    SwapResult,
+    TxnResult,
+    WatchBatch,
+    WatchEvent,
 )
 from quorate.errors import BadRequest, Refused
 
@@ -98,7 +104,7 @@ def test_a_refusal_decodes_as_its_error_wherever_it_comes() -> None:
 
 
 def test_every_refusal_has_its_error() -> None:
-    for status in range(commands.BAD_REQUEST, commands.LIMIT_REACHED + 1):
+    for status in range(codes.BAD_REQUEST, codes.LIMIT_REACHED + 1):
         error = error_of(refusal(status, "message", 3))
         assert error is not None
         assert error.message == "message"
@@ -112,27 +118,27 @@ ITEM = KeyValue(b"k", b"v", 1, 2, 3, 4)
 @pytest.mark.parametrize(
     ("decode_result", "newer", "expected"),
     [
-        (commands.decode_put, [0, 7, None, NEW], commands.PutResult(7)),
-        (commands.decode_put, [0, 7, PAIR, NEW], commands.PutResult(7, ITEM)),
-        (commands.decode_get, [0, 7, PAIR, NEW], commands.GetResult(7, ITEM)),
-        (commands.decode_delete, [0, 7, 1, False, [PAIR], NEW], commands.DeleteResult(7, 1, False, (ITEM,))),
-        (commands.decode_swap, [0, True, 7, PAIR, NEW], commands.SwapResult(True, 7, ITEM)),
-        (commands.decode_range, [0, 7, 1, False, [PAIR], NEW], commands.RangeResult(7, 1, False, (ITEM,))),
+        (decoding.decode_put, [0, 7, None, NEW], PutResult(7)),
+        (decoding.decode_put, [0, 7, PAIR, NEW], PutResult(7, ITEM)),
+        (decoding.decode_get, [0, 7, PAIR, NEW], GetResult(7, ITEM)),
+        (decoding.decode_delete, [0, 7, 1, False, [PAIR], NEW], DeleteResult(7, 1, False, (ITEM,))),
+        (decoding.decode_swap, [0, True, 7, PAIR, NEW], SwapResult(True, 7, ITEM)),
+        (decoding.decode_range, [0, 7, 1, False, [PAIR], NEW], RangeResult(7, 1, False, (ITEM,))),
         (
-            commands.decode_transaction,
-            [0, True, 7, [[commands.PUT, [0, 7, None, NEW], NEW], [commands.GET, [0, 7, PAIR, NEW], NEW]], NEW],
-            commands.TxnResult(True, 7, (commands.PutResult(7), commands.GetResult(7, ITEM))),
+            decoding.decode_transaction,
+            [0, True, 7, [[codes.PUT, [0, 7, None, NEW], NEW], [codes.GET, [0, 7, PAIR, NEW], NEW]], NEW],
+            TxnResult(True, 7, (PutResult(7), GetResult(7, ITEM))),
         ),
-        (commands.decode_lease_grant, [0, 5, 1000, NEW], commands.LeaseGranted(5, 1000)),
-        (commands.decode_lease_revoke, [0, 7, 1, NEW], commands.LeaseRevoked(7, 1)),
-        (commands.decode_lease, [0, 5, 1000, 1, [b"k"], NEW], commands.LeaseInfo(5, 1000, 1, (b"k",))),
-        (commands.decode_leases, [0, [5, 6], False, NEW], commands.LeaseList((5, 6), False)),
-        (commands.decode_compact, [0, 7, 3, NEW], commands.CompactResult(7, 3)),
-        (commands.decode_stats, [0, 1, 2, 3, 4, 5, 6, 7, NEW], commands.Stats(1, 2, 3, 4, 5, 6, 7)),
+        (decoding.decode_lease_grant, [0, 5, 1000, NEW], LeaseGranted(5, 1000)),
+        (decoding.decode_lease_revoke, [0, 7, 1, NEW], LeaseRevoked(7, 1)),
+        (decoding.decode_lease, [0, 5, 1000, 1, [b"k"], NEW], LeaseInfo(5, 1000, 1, (b"k",))),
+        (decoding.decode_leases, [0, [5, 6], False, NEW], LeaseList((5, 6), False)),
+        (decoding.decode_compact, [0, 7, 3, NEW], CompactResult(7, 3)),
+        (decoding.decode_stats, [0, 1, 2, 3, 4, 5, 6, 7, NEW], Stats(1, 2, 3, 4, 5, 6, 7)),
         (
-            commands.decode_batch,
+            decoding.decode_batch,
             [7, [[7, b"k", PAIR[1], None, NEW]], NEW],
-            commands.WatchBatch(7, (commands.WatchEvent(7, b"k", ITEM),)),
+            WatchBatch(7, (WatchEvent(7, b"k", ITEM),)),
         ),
     ],
 )

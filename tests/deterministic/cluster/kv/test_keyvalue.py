@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.snapshot import digest
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import FutureRevision, Operation, Relation, Target, encode
+from quorate.cluster.kv_api import codes, commands, decoding
+from quorate.cluster.kv_api.commands import Operation, Relation, Target, encode
+from quorate.cluster.kv_api.results import FutureRevision, GetResult, KeyValue, RangeResult
 from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError
 from quorate.protocols.shared.sessions import NONCE_BYTES, Sessions, in_session, open_session, plain
 from tests.contracts.machine import MachineContract, MachineWorld, entry
@@ -77,7 +78,7 @@ def test_every_result_is_that_of_a_naive_store(run: list[Operation], restored_af
     for position, operation in enumerate(run):
         if position == restored_after:
             world = World(KeyValueMachine(), world.index) if not position else World(copied(world.machine), world.index)
-        if operation[0] in (commands.GET, commands.RANGE, commands.LEASE, commands.LEASES):
+        if operation[0] in (codes.GET, codes.RANGE, codes.LEASE, codes.LEASES):
             assert model.outcome(operation) == world.ask(operation)
         else:
             assert model.outcome(operation, world.index + 1) == world.do(operation)
@@ -132,14 +133,14 @@ def test_a_transaction_sees_its_own_writes(world: World) -> None:
         commands.get(b"c"),
         commands.range(b"", b"", keys_only=True),
     ]
-    result = commands.decode_transaction(world.apply(commands.transaction([], then)))
+    result = decoding.decode_transaction(world.apply(commands.transaction([], then)))
 
     *_, b, c, everything = result.results
-    assert isinstance(b, commands.GetResult)
+    assert isinstance(b, GetResult)
     assert b.item is not None
     assert b.item.value == b"2"
-    assert c == commands.GetResult(3, None)
-    assert isinstance(everything, commands.RangeResult)
+    assert c == GetResult(3, None)
+    assert isinstance(everything, RangeResult)
     assert [item.key for item in everything.items] == [b"a", b"b"]
 
 
@@ -201,7 +202,7 @@ def test_a_write_that_changes_nothing_has_no_revision(world: World) -> None:
 def test_a_malformed_command_is_refused_and_changes_nothing(world: World, operation: Operation) -> None:
     before = digest(world.machine)
 
-    assert isinstance(commands.error_of(world.apply(operation)), BadRequest)
+    assert isinstance(decoding.error_of(world.apply(operation)), BadRequest)
     assert digest(world.machine) == before
 
 
@@ -222,7 +223,7 @@ def test_a_malformed_command_is_refused_and_changes_nothing(world: World, operat
     ],
 )
 def test_a_malformed_query_is_refused(world: World, query: Operation) -> None:
-    assert isinstance(commands.error_of(world.machine.query(encode(query))), BadRequest)
+    assert isinstance(decoding.error_of(world.machine.query(encode(query))), BadRequest)
 
 
 @settings(max_examples=300)
@@ -247,7 +248,7 @@ def test_any_arguments_have_an_answer_and_refusals_change_nothing(number: int, a
     machine = KeyValueMachine()
     before = digest(machine)
     data = encode([number, *arguments])
-    refused = commands.error_of(machine.apply(entry(1, data))) is not None
+    refused = decoding.error_of(machine.apply(entry(1, data))) is not None
 
     assert machine.query(data)
     assert not refused or digest(machine) == before
@@ -259,7 +260,7 @@ def test_a_compacted_error_names_the_oldest_revision(world: World) -> None:
     world.do(commands.compact(3))
 
     with pytest.raises(Compacted) as caught:
-        commands.decode_get(world.machine.query(encode(commands.get(b"k", revision=2))))
+        decoding.decode_get(world.machine.query(encode(commands.get(b"k", revision=2))))
     assert caught.value.revision == 3
     assert caught.value.definite
     assert world.ask(commands.get(b"k", revision=6)) is FutureRevision
@@ -270,18 +271,18 @@ def test_a_compacted_error_names_the_oldest_revision(world: World) -> None:
     ("relation", "expected"), [(Relation.EQUAL, False), (Relation.NOT_EQUAL, True), (Relation.LESS, False), (Relation.GREATER, False)]
 )
 def test_an_absent_value_differs_from_every_value(world: World, relation: Relation, expected: bool) -> None:
-    result = commands.decode_transaction(world.apply(commands.transaction([commands.compare(b"k", Target.VALUE, relation, b"")], [])))
+    result = decoding.decode_transaction(world.apply(commands.transaction([commands.compare(b"k", Target.VALUE, relation, b"")], [])))
 
     assert result.succeeded is expected
 
 
 def test_every_error_of_the_service_is_definite() -> None:
-    for error in (*commands._ERRORS.values(), Compacted):
+    for error in (*decoding._ERRORS.values(), Compacted):
         assert issubclass(error, QuorateError)
         assert error.definite
 
 
-def _current(world: World, key: bytes) -> commands.KeyValue:
-    item = commands.decode_get(world.machine.query(encode(commands.get(key)))).item
+def _current(world: World, key: bytes) -> KeyValue:
+    item = decoding.decode_get(world.machine.query(encode(commands.get(key)))).item
     assert item is not None
     return item

@@ -4,9 +4,10 @@ import pytest
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import EXPIRED_KEYS_PER_CALL, EXPIRIES_PER_CALL, QUEUE_SLACK, RETRY_MS, Renewal
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import LeaseGranted, LeaseInfo, LeaseRevoked, Operation, decode, encode
+from quorate.cluster.kv_api import commands, decoding
+from quorate.cluster.kv_api.commands import Operation, decode, encode
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASE_TTL_MS_MAX
+from quorate.cluster.kv_api.results import LeaseGranted, LeaseInfo, LeaseRevoked
 from quorate.errors import LeaseNotFound
 from tests.contracts.machine import entry, restore
 from tests.deterministic.cluster.kv.model import outcome
@@ -204,8 +205,8 @@ def test_a_key_leaves_its_lease_when_it_is_put_without_it(world: World) -> None:
     world.do(commands.put(b"c", b"kept", keep_lease=True))
     ask = world.machine.query
 
-    assert commands.decode_lease(ask(encode(commands.lease(one, keys=True)))) == LeaseInfo(one, 1_000, 1, (b"c",))
-    assert commands.decode_lease(ask(encode(commands.lease(two, keys=True)))) == LeaseInfo(two, 1_000, 1, (b"b",))
+    assert decoding.decode_lease(ask(encode(commands.lease(one, keys=True)))) == LeaseInfo(one, 1_000, 1, (b"c",))
+    assert decoding.decode_lease(ask(encode(commands.lease(two, keys=True)))) == LeaseInfo(two, 1_000, 1, (b"b",))
     world.do(commands.lease_revoke(one))
     assert sorted(world.machine.store.records) == [b"a", b"b"]
 

@@ -3,9 +3,19 @@
 import pytest
 
 from quorate.cluster.kv.snapshot import digest
-from quorate.cluster.kv_api import commands, limits
-from quorate.cluster.kv_api.commands import LeaseExists, LimitReached, encode
+from quorate.cluster.kv_api import commands, decoding, limits
+from quorate.cluster.kv_api.commands import encode
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from quorate.cluster.kv_api.results import (
+    DeleteResult,
+    GetResult,
+    LeaseExists,
+    LeaseGranted,
+    LeaseRevoked,
+    LimitReached,
+    PutResult,
+    TxnResult,
+)
 from quorate.errors import BadRequest, Compacted, TooLarge
 from tests.contracts.machine import entry
 from tests.deterministic.cluster.kv.keyvalues import World, copied
@@ -17,7 +27,7 @@ def world() -> World:
 
 
 def test_keys_and_values_are_bounded(world: World) -> None:
-    assert world.do(commands.put(b"k" * KEY_BYTES_MAX, b"v" * VALUE_BYTES_MAX)) == commands.PutResult(1)
+    assert world.do(commands.put(b"k" * KEY_BYTES_MAX, b"v" * VALUE_BYTES_MAX)) == PutResult(1)
     assert world.do(commands.put(b"k" * (KEY_BYTES_MAX + 1), b"v")) is TooLarge
     assert world.do(commands.put(b"k", b"v" * (VALUE_BYTES_MAX + 1))) is TooLarge
     assert world.do(commands.compare_and_swap(b"k", None, b"v" * (VALUE_BYTES_MAX + 1))) is TooLarge
@@ -36,8 +46,8 @@ def test_too_many_keys_to_delete_at_once_are_refused_and_go_in_pieces(world: Wor
         is TooLarge
     )
     revision = world.machine.revision
-    assert world.do(commands.delete_range(b"", b"", limit=1 << 40)) == commands.DeleteResult(revision + 1, DELETED_KEYS_MAX, True)
-    assert world.do(commands.delete_range(b"", b"")) == commands.DeleteResult(revision + 2, 5, False)
+    assert world.do(commands.delete_range(b"", b"", limit=1 << 40)) == DeleteResult(revision + 1, DELETED_KEYS_MAX, True)
+    assert world.do(commands.delete_range(b"", b"")) == DeleteResult(revision + 2, 5, False)
 
 
 def test_a_long_range_comes_in_pages_that_lose_nothing(world: World) -> None:
@@ -47,7 +57,7 @@ def test_a_long_range_comes_in_pages_that_lose_nothing(world: World) -> None:
     found: list[bytes] = []
     more, start = True, b""
     while more:
-        page = commands.decode_range(world.machine.query(encode(commands.range(start, b"", revision=40))))
+        page = decoding.decode_range(world.machine.query(encode(commands.range(start, b"", revision=40))))
         assert sum(len(item.value) for item in page.items) <= limits.RANGE_BYTES_MAX
         found += [item.key for item in page.items]
         more, start = page.more, page.items[-1].key + b"\0"
@@ -58,7 +68,7 @@ def test_a_long_range_comes_in_pages_that_lose_nothing(world: World) -> None:
 
 def test_a_range_reply_carries_one_item_however_large(world: World) -> None:
     world.apply(commands.put(b"a" * KEY_BYTES_MAX, bytes(VALUE_BYTES_MAX)))
-    page = commands.decode_range(world.machine.query(encode(commands.range(b"", b""))))
+    page = decoding.decode_range(world.machine.query(encode(commands.range(b"", b""))))
 
     assert (len(page.items), page.more) == (1, False)
 
@@ -66,13 +76,13 @@ def test_a_range_reply_carries_one_item_however_large(world: World) -> None:
 def test_the_answers_of_one_transaction_are_bounded(world: World) -> None:
     world.apply(commands.put(b"a", bytes(VALUE_BYTES_MAX)))
 
-    assert isinstance(world.do(commands.transaction([], [commands.get(b"a")])), commands.TxnResult)
+    assert isinstance(world.do(commands.transaction([], [commands.get(b"a")])), TxnResult)
     assert world.do(commands.transaction([], [commands.get(b"a"), commands.get(b"a")])) is TooLarge
 
 
 def test_lease_ids_are_unique_whoever_chooses_them(world: World) -> None:
-    assert world.do(commands.lease_grant(5_000)) == commands.LeaseGranted(1, 5_000)
-    assert world.do(commands.lease_grant(5_000, id=CHOSEN_LEASE_ID_MIN)) == commands.LeaseGranted(CHOSEN_LEASE_ID_MIN, 5_000)
+    assert world.do(commands.lease_grant(5_000)) == LeaseGranted(1, 5_000)
+    assert world.do(commands.lease_grant(5_000, id=CHOSEN_LEASE_ID_MIN)) == LeaseGranted(CHOSEN_LEASE_ID_MIN, 5_000)
     assert world.do(commands.lease_grant(5_000, id=CHOSEN_LEASE_ID_MIN)) is LeaseExists
     assert world.do(commands.lease_grant(5_000, id=5)) is BadRequest
 
@@ -83,9 +93,9 @@ def test_keys_on_one_lease_are_bounded(world: World) -> None:
         world.apply(commands.put(b"%06d" % number, b"", lease=1))
 
     assert world.do(commands.put(b"more", b"", lease=1)) is LimitReached
-    assert isinstance(world.do(commands.put(b"%06d" % 0, b"again", lease=1)), commands.PutResult)
+    assert isinstance(world.do(commands.put(b"%06d" % 0, b"again", lease=1)), PutResult)
     ended = world.do(commands.lease_revoke(1))
-    assert isinstance(ended, commands.LeaseRevoked)
+    assert isinstance(ended, LeaseRevoked)
     assert ended.deleted == limits.LEASE_KEYS_MAX
 
 
@@ -93,12 +103,12 @@ def test_history_is_bounded_and_says_so(world: World) -> None:
     data = encode(commands.put(b"k", b"v"))
     for index in range(1, limits.HISTORY_EVENTS_MAX + 3_000):
         world.machine.apply(entry(index, data))
-    stats = commands.decode_stats(world.machine.query(encode(commands.stats())))
+    stats = decoding.decode_stats(world.machine.query(encode(commands.stats())))
 
     assert limits.HISTORY_EVENTS_MAX - 2_000 <= stats.history_events <= limits.HISTORY_EVENTS_MAX + 2_000
     assert stats.compacted >= 1_000
     assert world.ask(commands.get(b"k", revision=stats.compacted - 1)) is Compacted
-    assert isinstance(world.ask(commands.get(b"k", revision=stats.compacted)), commands.GetResult)
+    assert isinstance(world.ask(commands.get(b"k", revision=stats.compacted)), GetResult)
     assert digest(copied(world.machine)) == digest(world.machine)
 
 

@@ -6,9 +6,20 @@ from quorate.cluster.kv import locks
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.locks import Rules
 from quorate.cluster.kv.snapshot import digest
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import BranchOutcome, FinishResult, KeyChanged, KeyLocked, KeyValue, Operation, Write, encode
+from quorate.cluster.kv_api import codes, commands, decoding
+from quorate.cluster.kv_api.commands import Operation, Write, encode
 from quorate.cluster.kv_api.limits import PREPARED_ITEMS_MAX
+from quorate.cluster.kv_api.results import (
+    BranchOutcome,
+    FinishResult,
+    GetResult,
+    KeyChanged,
+    KeyLocked,
+    KeyValue,
+    LeaseRevoked,
+    PreparedList,
+    PutResult,
+)
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Refused, TooLarge
 from tests.contracts.machine import image
 from tests.deterministic.cluster.kv.keyvalues import World, copied
@@ -33,12 +44,12 @@ def finish(id: str = "t1", *, commit: bool = True, began: int = 1) -> Operation:
 
 
 def value(world: World, key: bytes) -> bytes | None:
-    item = commands.decode_get(world.machine.query(encode(commands.get(key)))).item
+    item = decoding.decode_get(world.machine.query(encode(commands.get(key)))).item
     return None if item is None else item.value
 
 
 def refusal(world: World, operation: Operation) -> str:
-    error = commands.error_of(world.apply(operation))
+    error = decoding.error_of(world.apply(operation))
     assert error is not None
     return str(error)
 
@@ -91,7 +102,7 @@ def test_branches_may_have_read_the_same(world: World) -> None:
     world.apply(finish("t1"))
     assert world.do(commands.put(b"b", b"new")) is KeyLocked
     world.apply(finish("t2"))
-    assert world.do(commands.put(b"b", b"new")) == commands.PutResult(4)
+    assert world.do(commands.put(b"b", b"new")) == PutResult(4)
 
 
 def test_reads_see_the_old_values_until_the_branch_is_committed_and_then_all_of_it_at_once(world: World) -> None:
@@ -101,7 +112,7 @@ def test_reads_see_the_old_values_until_the_branch_is_committed_and_then_all_of_
     assert world.do(finish()) == FinishResult(COMMITTED, 4)
     assert [b"1", None, b"2"] == [value(world, key) for key in (b"a", b"b", b"new")]
     assert {4} == {revision for revision, *_ in world.machine.history.tail[-3:]}
-    assert world.ask(commands.get(b"a")) == commands.GetResult(4, KeyValue(b"a", b"1", 1, 4, 2))
+    assert world.ask(commands.get(b"a")) == GetResult(4, KeyValue(b"a", b"1", 1, 4, 2))
 
 
 @pytest.mark.parametrize(
@@ -140,7 +151,7 @@ def test_each_command_may_be_repeated_and_answers_the_same(world: World) -> None
     assert world.do(write) is None, "as before, and without any effect"
     assert world.do(finish()) == FinishResult(COMMITTED, 4)
     assert value(world, b"a") == b"later"
-    assert world.do(commands.put(b"a", b"free")) == commands.PutResult(6)
+    assert world.do(commands.put(b"a", b"free")) == PutResult(6)
 
 
 @pytest.mark.parametrize("was_prepared", [True, False])
@@ -151,7 +162,7 @@ def test_a_branch_that_was_rolled_back_cannot_be_prepared_any_more(world: World,
 
     assert world.do(prepare("t1", (b"a", b"1", 0))) is Refused
     assert world.do(finish(commit=True)) == FinishResult(ROLLED_BACK, 0), "it tells what the store holds, not what was asked for"
-    assert world.do(commands.put(b"a", b"free")) == commands.PutResult(4)
+    assert world.do(commands.put(b"a", b"free")) == PutResult(4)
 
 
 def test_a_rollback_holds_even_after_it_was_forgotten(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,7 +196,7 @@ def test_a_lease_outlives_the_branches_that_hold_its_keys_or_will_put_some_on_it
     assert [KeyLocked, KeyLocked] == [world.do(expiry) for expiry in expiries]
     assert world.do(commands.lease_revoke(other)) is KeyLocked
     world.apply(finish())
-    assert [commands.LeaseRevoked(5, 0), commands.LeaseRevoked(6, 1)] == [world.do(expiry) for expiry in expiries]
+    assert [LeaseRevoked(5, 0), LeaseRevoked(6, 1)] == [world.do(expiry) for expiry in expiries]
     assert [b"1", None] == [value(world, key) for key in (b"a", b"b")]
 
 
@@ -201,7 +212,7 @@ def test_a_refused_expiry_is_proposed_again(world: World) -> None:
     assert world.do(commands.decode(expiry)) is KeyLocked
     world.apply(finish())
     [again] = world.machine.due(5_000, 1)
-    assert world.do(commands.decode(again)) == commands.LeaseRevoked(6, 1)
+    assert world.do(commands.decode(again)) == LeaseRevoked(6, 1)
 
 
 def test_prepared_branches_and_outcomes_survive_a_snapshot(world: World) -> None:
@@ -233,8 +244,8 @@ def test_prepared_branches_are_listed(world: World) -> None:
         world.apply(prepare(id))
     world.apply(finish("t3"))
 
-    assert world.ask(commands.prepared()) == commands.PreparedList(("t1", "t2"), False)
-    assert world.ask(commands.prepared(after="t1")) == commands.PreparedList(("t2",), False)
+    assert world.ask(commands.prepared()) == PreparedList(("t1", "t2"), False)
+    assert world.ask(commands.prepared(after="t1")) == PreparedList(("t2",), False)
 
 
 @pytest.mark.parametrize(
@@ -250,9 +261,9 @@ def test_prepared_branches_are_listed(world: World) -> None:
         (prepare("t1", reads=[(b"a", -1)]), BadRequest),
         (prepare("t1", ranges=[(b"a", b"b", 1)]), BadRequest),
         (prepare("t1", reads=[(b"x%d" % number, 0) for number in range(PREPARED_ITEMS_MAX + 1)]), TooLarge),
-        ((commands.PREPARE, "t1", 1, [], []), BadRequest),
-        ((commands.FINISH, "t1", 1, 1), BadRequest),
-        ((commands.FINISH, "t1", "1", True), BadRequest),
+        ((codes.PREPARE, "t1", 1, [], []), BadRequest),
+        ((codes.FINISH, "t1", 1, 1), BadRequest),
+        ((codes.FINISH, "t1", "1", True), BadRequest),
     ],
 )
 def test_a_malformed_branch_is_refused_and_changes_nothing(world: World, operation: Operation, error: type[QuorateError]) -> None:
@@ -275,4 +286,4 @@ def test_without_the_memory_of_rollbacks_a_late_preparation_leaves_a_lock_for_ev
         world.apply(prepare("t1", (b"a", b"1", 0)))
         found[type(rules)] = world.do(commands.put(b"a", b"2"))
 
-    assert {Rules: commands.PutResult(1), WithoutMemory: KeyLocked} == found
+    assert {Rules: PutResult(1), WithoutMemory: KeyLocked} == found

@@ -10,8 +10,9 @@ import pytest
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.locks import Rules
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import KeyValue, Operation, encode
+from quorate.cluster.kv_api import codes, commands, decoding
+from quorate.cluster.kv_api.commands import Operation, encode
+from quorate.cluster.kv_api.results import KeyValue, SwapResult
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Answer, Verdict
@@ -75,12 +76,12 @@ class Cluster:
     def do(self, store: int, operation: Operation) -> object:
         """Sometimes twice: the second answer must be the first."""
         answer = self.stores[store].do(operation)
-        if operation[0] in (commands.PREPARE, commands.FINISH) and self.rng.random() < 0.2 and not isinstance(answer, type):
+        if operation[0] in (codes.PREPARE, codes.FINISH) and self.rng.random() < 0.2 and not isinstance(answer, type):
             assert answer == self.stores[store].do(operation)
         return answer
 
     def read(self, store: int, key: bytes) -> KeyValue | None:
-        return commands.decode_get(self.stores[store].machine.query(encode(commands.get(key)))).item
+        return decoding.decode_get(self.stores[store].machine.query(encode(commands.get(key)))).item
 
     def append(self) -> Steps:
         """One plain write."""
@@ -91,7 +92,7 @@ class Cluster:
         yield
         old = b"" if item is None else item.value
         swap = self.do(store, commands.compare_and_swap(key, item.mod_revision if item else None, old + b" %d" % number))
-        if isinstance(swap, commands.SwapResult) and swap.succeeded:
+        if isinstance(swap, SwapResult) and swap.succeeded:
             process.ok((("append", f"{store}/{key.decode()}", number),))
         else:
             process.fail()

@@ -4,8 +4,8 @@ import pytest
 
 from quorate.cluster.kv.watches import PROGRESS_BATCHES_MAX
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import LimitReached, WatchBatch
 from quorate.cluster.kv_api.limits import HISTORY_EVENTS_MAX, WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX, WATCHERS_MAX
+from quorate.cluster.kv_api.results import LimitReached, WatchBatch
 from quorate.errors import Compacted
 from tests.contracts.machine import restore
 from tests.deterministic.cluster.kv.watched import Client, World

@@ -10,7 +10,7 @@ import pytest
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.keyvalue_rpc import Watching
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import FutureRevision
+from quorate.cluster.kv_api.results import FutureRevision
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER
 from quorate.errors import BadRequest, Compacted, NotLeader
 from quorate.protocols.core import Entry, Kind

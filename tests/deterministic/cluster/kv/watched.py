@@ -5,7 +5,9 @@ from dataclasses import dataclass, field
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watches import Watcher, WatchHub
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import Operation, WatchBatch, WatchEvent, decode_batch, encode
+from quorate.cluster.kv_api.commands import Operation, encode
+from quorate.cluster.kv_api.decoding import decode_batch
+from quorate.cluster.kv_api.results import WatchBatch, WatchEvent
 from quorate.errors import QuorateError
 from tests.contracts.machine import entry
 

@@ -5,7 +5,7 @@ from msgpack import packb
 
 from quorate import Lock, Overloaded
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import codes, commands
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
@@ -79,7 +79,7 @@ def test_machines_tell_what_adds_data_from_what_removes_or_finishes() -> None:
         (keys, commands.transaction([], [delete], [put]), commands.transaction([], [delete], [commands.get("k")])),
         (keys, commands.compare_and_swap("k", 1, ""), commands.compare_and_swap("k", 1, None)),
         (keys, commands.lease_grant(1_000), commands.lease_revoke(1)),
-        (keys, [commands.LEASE_GRANT_TO], commands.compact(1)),
+        (keys, [codes.LEASE_GRANT_TO], commands.compact(1)),
         (keys, commands.prepare("b", 0, [], [], [(b"k", b"", 0)]), commands.finish("b", 0, commit=True)),
         (keys, commands.prepare("b", 0, [], [], [(b"k", None, 0), (b"l", b"v", 0)]), commands.prepare("b", 0, [], [], [(b"k", None, 0)])),
         (coordinator, [Command.REGISTER, "gid", [bytes(2_000)]], [Command.REGISTER, "gid", [bytes(500)]]),

@@ -3,7 +3,8 @@
 import pytest
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv_api.commands import PREPARE, encode, put
+from quorate.cluster.kv_api.codes import PREPARE
+from quorate.cluster.kv_api.commands import encode, put
 from quorate.cluster.replica.group_machine import RETRY_MS, GroupMachine, UnknownCommands, found, version_mark
 from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION
 from quorate.errors import BadRequest, Unavailable

@@ -1,7 +1,7 @@
 """The rules of access control, each taken out by replacing one function."""
 
 from quorate.cluster.kv import keyvalue_rpc, needs
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import codes
 from quorate.cluster.node.access_service import AccessService
 from quorate.cluster.node.rpc import log_needs
 from quorate.cluster.node.security import NodeSecurity
@@ -33,7 +33,7 @@ def check_while_applying(security, replica):
         for _, name, _, key in VALUE.findall(entry.data) if access else ():
             user = access.machine.users.get(name.decode())
             if user is None or not Rights(access.machine.grants_of(user), b"").allow_writing(replica.group, key):
-                return commands.refusal(commands.BAD_REQUEST, "no right")
+                return codes.refusal(codes.BAD_REQUEST, "no right")
         return apply(entry)
 
     if replica.group in KEY_GROUPS:
@@ -45,11 +45,11 @@ def open_range_as_one_key(rights, need):
 
 
 def without_otherwise(replica, operation):
-    return _of_operation(replica, [*operation[:3], []] if operation[0] == commands.TXN else operation)
+    return _of_operation(replica, [*operation[:3], []] if operation[0] == codes.TXN else operation)
 
 
 def without_comparisons(replica, operation):
-    return _of_operation(replica, [commands.TXN, [], *operation[2:]] if operation[0] == commands.TXN else operation)
+    return _of_operation(replica, [codes.TXN, [], *operation[2:]] if operation[0] == codes.TXN else operation)
 
 
 def without_previous(group, bounds, flags):

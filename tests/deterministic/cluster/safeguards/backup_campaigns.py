@@ -19,7 +19,7 @@ from quorate.cluster.client.access import AccessAdministration
 from quorate.cluster.config.settings import AccessConfig
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Leases
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.node.restored import rebuild
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.peers.peers import PeerNetwork
@@ -222,5 +222,5 @@ def group_in(backup: bytes, name: str) -> KeyValueMachine:
 
 
 def _items(keys: KeyValueMachine) -> dict[str, bytes]:
-    found = {key: commands.decode_get(keys.query(commands.encode(commands.get(key)))).item for key in KEYS}
+    found = {key: decoding.decode_get(keys.query(commands.encode(commands.get(key)))).item for key in KEYS}
     return {key: item.value for key, item in found.items() if item}

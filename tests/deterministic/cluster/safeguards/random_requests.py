@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgpack import packb
 
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, Consistency
 from quorate.protocols.shared import sessions
 from tests.deterministic.cluster.node.steps import GROUP as OPAQUE_GROUP
@@ -67,7 +67,7 @@ class RandomRequests:
 
     def on_served(self, user: str, request: Request, reply: bytes) -> None:
         if request.kind == "grant":
-            self._leases.append(Lease(request.call[1], commands.decode_lease_grant(reply[1:]).id, user, self._rng.choice(KEYS)))
+            self._leases.append(Lease(request.call[1], decoding.decode_lease_grant(reply[1:]).id, user, self._rng.choice(KEYS)))
         elif request.kind == "open":
             self._sessions[user, request.call[1]] = sessions.opened(reply)[0]
 
@@ -164,4 +164,4 @@ def was_served(request: Request, reply: object) -> bool:
     """False for a result that says that nothing was done, as for a lease or session that has ended."""
     if request.call[0] != "propose" or request.call[1] not in KEY_GROUPS or request.kind == "open":
         return True
-    return reply[0] == sessions.Status.DONE and (request.kind == "touch" or commands.error_of(reply[1:]) is None)
+    return reply[0] == sessions.Status.DONE and (request.kind == "touch" or decoding.error_of(reply[1:]) is None)

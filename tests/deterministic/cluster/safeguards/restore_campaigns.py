@@ -13,7 +13,7 @@ from pytest import MonkeyPatch
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.backup.taking import take
 from quorate.cluster.client import Client
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.node import restored
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -163,7 +163,7 @@ def leases_begin_anew(seed: int) -> None:
     with old_cluster(seed) as world:
         cluster = world.cluster
         granted = do(cluster, world.client.propose(commands.encode(commands.lease_grant(TTL_MS)), timeout=TIMEOUT_S))
-        lease = commands.decode_lease_grant(granted).id
+        lease = decoding.decode_lease_grant(granted).id
         world.restore_all(world.backup())
         cluster.run_for(SECOND)
         if any(replica.machine.leases.get(lease) is None for replica in cluster.replicas()):
@@ -198,7 +198,7 @@ class World:
         async def writing():
             for _ in range(self.rng.randint(10, 20)):
                 granted = await self.client.propose(commands.encode(commands.lease_grant(TTL_MS)), timeout=TIMEOUT_S)
-                leases.add(commands.decode_lease_grant(granted).id)
+                leases.add(decoding.decode_lease_grant(granted).id)
                 for _ in range(self.rng.randint(1, 2)):
                     revisions.add((await self.client.put(f"k{self.rng.randrange(9)}", self.rng.randbytes(4))).revision)
                 await asyncio.sleep(self.rng.uniform(0, 0.1))

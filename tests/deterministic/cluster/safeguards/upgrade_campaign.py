@@ -5,7 +5,7 @@ import asyncio
 from contextlib import ExitStack, suppress
 from random import Random
 
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.errors import ChangeRefused, QuorateError
 from quorate.testkit.engine_simulator.world.schedule import SECOND
@@ -46,7 +46,7 @@ def nothing_new_before_finish(seed: int) -> None:
         absent.start()
         cluster.run_for(SECOND)
         do(cluster, client.call("finish_upgrade", repeatable=True))
-        commands.decode_lease_grant(do(cluster, client.propose(NEW_COMMAND, timeout=20)))
+        decoding.decode_lease_grant(do(cluster, client.propose(NEW_COMMAND, timeout=20)))
         check_agreement(cluster)
 
 

@@ -8,8 +8,9 @@ from random import Random
 from unittest.mock import patch
 
 from quorate import Barrier, BarrierBroken, Client, Counter, DeadLetter, Job, JobLost, Queue, QuorateError, Uncertain
-from quorate.cluster.kv_api.commands import Comparison, TxnResult
+from quorate.cluster.kv_api.commands import Comparison
 from quorate.cluster.kv_api.commands import Operation as Write
+from quorate.cluster.kv_api.results import TxnResult
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome

@@ -7,7 +7,7 @@ import pytest
 
 from quorate import Here, ManualClock, Overloaded, SharedLimiter
 from quorate.cluster.kv import keyvalue
-from quorate.cluster.kv_api.commands import LimitReached
+from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.replica.request_handling import RequestHandler
 from quorate.primitives.ratelimit import contact, owner, shared, uses
 from quorate.testkit.engine_simulator.world.schedule import SECOND

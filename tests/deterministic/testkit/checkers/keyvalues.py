@@ -5,16 +5,8 @@ from random import Random
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import (
-    Operation,
-    decode_delete,
-    decode_get,
-    decode_put,
-    decode_range,
-    decode_swap,
-    decode_transaction,
-    encode,
-)
+from quorate.cluster.kv_api.commands import Operation, encode
+from quorate.cluster.kv_api.decoding import decode_delete, decode_get, decode_put, decode_range, decode_swap, decode_transaction
 from quorate.testkit.checkers.histories.files import plain
 from quorate.testkit.checkers.histories.recorded_client import RELATIONS, TARGETS, branch, compared, deleted, item, ranged, transacted
 from tests.deterministic.cluster.kv.keyvalues import World

@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import decode_delete, decode_get, decode_put, decode_range, decode_swap, decode_transaction
+from quorate.cluster.kv_api import codes, commands
+from quorate.cluster.kv_api.decoding import decode_delete, decode_get, decode_put, decode_range, decode_swap, decode_transaction
 from quorate.protocols.core import Entry, StateMachine
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import branch, compared, deleted, item, ranged, transacted
@@ -120,7 +120,7 @@ class SwapsWithoutComparing(Service):
 
     def apply(self, entry: Entry) -> bytes:
         match commands.decode(entry.data):
-            case [commands.SWAP, key, _, bytes(value), *_]:
+            case [codes.SWAP, key, _, bytes(value), *_]:
                 data = commands.encode(commands.compare_and_swap(key, self._current(key), value))
                 entry = Entry(entry.index, entry.term, entry.origin, entry.kind, data)
         return super().apply(entry)

@@ -11,7 +11,7 @@ import pytest
 
 from quorate.cluster.client.client import Client
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import DeleteResult, GetResult, KeyValue, PutResult, RangeResult, SwapResult, TxnResult
+from quorate.cluster.kv_api.results import DeleteResult, GetResult, KeyValue, PutResult, RangeResult, SwapResult, TxnResult
 from quorate.errors import BadRequest, Overloaded, Uncertain
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.files import read

@@ -14,7 +14,8 @@ import pytest
 
 from quorate.cluster.client.client import Client
 from quorate.cluster.config.settings import EngineName, NodeConfig
-from quorate.cluster.kv_api.commands import PutResult, Text
+from quorate.cluster.kv_api.commands import Text
+from quorate.cluster.kv_api.results import PutResult
 from quorate.cluster.node.engines import options_of
 from quorate.cluster.node.environment import MakeCore
 from quorate.cluster.replicated_log import Consistency

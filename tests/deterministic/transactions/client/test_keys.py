@@ -8,7 +8,7 @@ from typing import TypeVar
 import pytest
 
 from quorate.cluster.client import Client
-from quorate.cluster.kv_api.commands import KeyChanged
+from quorate.cluster.kv_api.results import KeyChanged
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings

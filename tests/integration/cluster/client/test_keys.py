@@ -5,7 +5,9 @@ import asyncio
 import pytest
 
 from quorate.cluster.client import transaction as txn
-from quorate.cluster.kv_api.commands import FutureRevision, KeyLocked, decode_get, decode_put, encode, finish, get, prepare, put
+from quorate.cluster.kv_api.commands import encode, finish, get, prepare, put
+from quorate.cluster.kv_api.decoding import decode_get, decode_put
+from quorate.cluster.kv_api.results import FutureRevision, KeyLocked
 from quorate.cluster.replicated_log import Consistency, ReplicatedLog
 from quorate.errors import BadRequest, Compacted, NotLeader, Unavailable
 from tests.support.cluster.client.fake import FakeCluster, spin

@@ -8,7 +8,8 @@ import pytest
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.watches import Watch
-from quorate.cluster.kv_api.commands import FutureRevision, WatchEvent, encode, put
+from quorate.cluster.kv_api.commands import encode, put
+from quorate.cluster.kv_api.results import FutureRevision, WatchEvent
 from quorate.errors import BadRequest, Compacted, Unavailable
 from quorate.protocols.shared.sessions import plain
 from tests.support.cluster.client.fake import FakeCluster, FakeNode, spin

@@ -12,7 +12,7 @@ from yarl import URL
 
 from quorate import Lock, connect
 from quorate.cluster.dashboard import keys
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.security.access.rights import Grant
 from quorate.cluster.wire.needs import Verb
 from quorate.errors import Unavailable
@@ -73,7 +73,7 @@ async def test_a_listing_has_each_key_and_folder_once_and_skips_the_keys_in_fold
         monkeypatch.setattr(replica.machine, "query", lambda query, real=replica.machine.query: queries.append(real(query)) or queries[-1])
 
         assert [["a", "a.", "a/"], ["a0", "b/", r"\xff"], [r"\xff/", r"\xff\xff"]] == await all_pages(get, "/dashboard/keys")
-        assert sum(len(commands.decode_range(answer).items) for answer in queries) <= 12
+        assert sum(len(decoding.decode_range(answer).items) for answer in queries) <= 12
         assert "102 keys" in (await get("/dashboard/keys"))[1]
         assert ["a/", "/", "000"] == names((await get("/dashboard/keys?prefix=a/"))[1])
         assert [["090", "091", "092"], ["093", "094", "095"], ["096", "097", "098"], ["099"]] == await all_pages(

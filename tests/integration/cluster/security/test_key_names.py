@@ -3,7 +3,7 @@
 import pytest
 
 from quorate import Forbidden, Lock
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.security.access.rights import Grant
 from quorate.cluster.wire.needs import Verb
 from quorate.primitives.backends.interface import SUBSCRIBE
@@ -64,7 +64,7 @@ async def test_a_conflict_with_a_transaction_names_only_a_readable_key_but_the_s
         keys = [b"app/own", SECRET.encode(), b"logins/x is locked by " + b"SECRET" * 20]
         for key in keys:
             await n1.admin.put(key, "x", lease=lease.id if key == keys[1] else None)
-        await n1.admin.propose(commands.encode((commands.PREPARE, "t1", 1, [], [], [(key, b"y", 0) for key in keys])), timeout=PATIENCE_S)
+        await n1.admin.propose(commands.encode((codes.PREPARE, "t1", 1, [], [], [(key, b"y", 0) for key in keys])), timeout=PATIENCE_S)
         as_shop, as_admin = await n1.line(shop), await n1.line(n1.credentials("ada"))
         rest = "is locked by t1, a branch of a transaction that has not ended yet; nothing was written, try again"
 
@@ -76,7 +76,7 @@ async def test_a_conflict_with_a_transaction_names_only_a_readable_key_but_the_s
         ]:
             envelope = sessions.plain(commands.encode(operation))
             # Sessions store these bytes, so a replica of 29d1e7e has another digest if they change.
-            named, hidden = (commands.refusal(commands.LOCKED, f"{subject} {rest}", 1) for subject in (f"the key {key!r:.80}", "a key"))
+            named, hidden = (codes.refusal(codes.LOCKED, f"{subject} {rest}", 1) for subject in (f"the key {key!r:.80}", "a key"))
             assert named == (await as_admin("propose", "default", envelope))[1:]
             assert (named if key == keys[0] else hidden) == (await as_shop("propose", "default", envelope))[1:]
         await n1.admin.propose(commands.encode(commands.finish("t1", 1, commit=False)), timeout=PATIENCE_S)

@@ -9,7 +9,7 @@ import pytest
 from msgpack import packb
 
 from quorate import BadRequest, Credentials, Forbidden, LeaseNotFound, Overloaded, Unavailable, Uncertain
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import codes, commands, decoding
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.secrets import new_token, password_digest
 from quorate.cluster.wire.rpc import ServerConnection
@@ -157,7 +157,7 @@ async def test_a_malformed_branch_of_a_transaction_does_not_hide_the_lease_in_th
         shop, hers = await n1.user("shop", may("read,write")), (await n1.admin.lease(ttl=60)).id
 
         with pytest.raises(Forbidden, match="of another user"):
-            await shop.propose(packb([commands.TXN, [], [[commands.PUT, b"x", b"", hers, 0]], ["no operation"]]), timeout=PATIENCE_S)
+            await shop.propose(packb([codes.TXN, [], [[codes.PUT, b"x", b"", hers, 0]], ["no operation"]]), timeout=PATIENCE_S)
 
 
 async def test_a_session_gives_its_results_to_no_other_user(tmp_path):
@@ -190,7 +190,7 @@ async def test_a_session_or_lease_that_is_being_made_is_not_reached_by_guessing_
         granted, revoked = await together(
             *(sessions.plain(commands.encode(each)) for each in (commands.lease_grant(60_000), commands.lease_revoke(next_id)))
         )
-        assert (next_id, LeaseNotFound) == (commands.decode_lease_grant(granted[1:]).id, type(revoked))
+        assert (next_id, LeaseNotFound) == (decoding.decode_lease_grant(granted[1:]).id, type(revoked))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,214 @@
+"""Turns the bytes of a key-value result into its type in results.py, or raises the error that they stand for."""
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from msgpack import unpackb
+
+from quorate.cluster.kv_api.codes import (
+    BAD_REQUEST,
+    CHANGED,
+    COMPACTED,
+    DELETE,
+    DELETE_RANGE,
+    FUTURE_REVISION,
+    GET,
+    LEASE_EXISTS,
+    LEASE_NOT_FOUND,
+    LIMIT_REACHED,
+    LOCKED,
+    PUT,
+    RANGE,
+    TOO_LARGE,
+)
+from quorate.cluster.kv_api.results import (
+    BranchOutcome,
+    CompactResult,
+    DeleteResult,
+    FinishResult,
+    FutureRevision,
+    GetResult,
+    KeyChanged,
+    KeyLocked,
+    KeyValue,
+    LeaseExists,
+    LeaseGranted,
+    LeaseInfo,
+    LeaseList,
+    LeaseRevoked,
+    LimitReached,
+    PreparedList,
+    PutResult,
+    RangeResult,
+    Stats,
+    SwapResult,
+    TxnResult,
+    WatchBatch,
+    WatchEvent,
+)
+from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Refused, TooLarge
+
+_ERRORS: dict[int, type[QuorateError]] = {
+    BAD_REQUEST: BadRequest,
+    TOO_LARGE: TooLarge,
+    FUTURE_REVISION: FutureRevision,
+    LEASE_NOT_FOUND: LeaseNotFound,
+    LEASE_EXISTS: LeaseExists,
+    LIMIT_REACHED: LimitReached,
+    CHANGED: KeyChanged,
+}
+
+
+def error_of(data: bytes) -> QuorateError | None:
+    """The error that these result bytes are, or None."""
+    result = unpackb(data, use_list=False)
+    return _error(*result) if result[0] else None
+
+
+def _error(status: int, message: str = "", number: int | None = None, *_: object) -> QuorateError:
+    if number is None:
+        return BadRequest("this is no answer about keys: the group has another state machine")
+    if status == COMPACTED:
+        return Compacted(message, revision=number)
+    if status == LOCKED:
+        return KeyLocked(message, began=number)
+    return _ERRORS.get(status, Refused)(message)
+
+
+Record = tuple[bytes, int, int, int] | tuple[bytes, int, int, int, int]
+Pair = tuple[bytes, Record]
+"""What a decoded result holds. Its shape is trusted: it comes from a node that has passed its handshake."""
+
+_new_tuple = tuple.__new__
+
+
+def _array(data: bytes) -> tuple[Any, ...]:
+    """The whole array of a result, or its error."""
+    result: tuple[Any, ...] = unpackb(data, use_list=False)
+    if result[0]:
+        raise _error(*result)
+    return result
+
+
+def _pair(pair: Pair | None) -> KeyValue | None:
+    return None if pair is None else KeyValue(pair[0], *pair[1][:5])
+
+
+def _pairs(pairs: tuple[Pair, ...]) -> tuple[KeyValue, ...]:
+    """As `_pair` of each, without the constructor's call, which is most of what a long range costs. 0 is the lease of one without."""
+    return tuple([_new_tuple(KeyValue, (pair[0], *pair[1], 0)[:6]) for pair in pairs]) if pairs else ()
+
+
+def decode_put(data: bytes) -> PutResult:
+    result = unpackb(data, use_list=False)
+    if result[0]:
+        raise _error(*result)
+    if len(result) == 2:
+        return _new_tuple(PutResult, (result[1], None))
+    return PutResult(result[1], _pair(result[2]))
+
+
+def _put(_: int, revision: int, previous: Pair | None = None, *__: object) -> PutResult:
+    return PutResult(revision, _pair(previous))
+
+
+def decode_delete(data: bytes) -> DeleteResult:
+    return _delete(*_array(data))
+
+
+def _delete(_: int, revision: int, deleted: int, more: bool, previous: tuple[Pair, ...], *__: object) -> DeleteResult:
+    return DeleteResult(revision, deleted, more, _pairs(previous))
+
+
+def decode_get(data: bytes) -> GetResult:
+    result = unpackb(data, use_list=False)
+    if result[0]:
+        raise _error(*result)
+    return GetResult(result[1], _pair(result[2]))
+
+
+def _get(_: int, revision: int, pair: Pair | None, *__: object) -> GetResult:
+    return GetResult(revision, _pair(pair))
+
+
+def decode_range(data: bytes) -> RangeResult:
+    return _range(*_array(data))
+
+
+def _range(_: int, revision: int, total: int, more: bool, pairs: tuple[Pair, ...], *__: object) -> RangeResult:
+    return RangeResult(revision, total, more, _pairs(pairs))
+
+
+def decode_swap(data: bytes) -> SwapResult:
+    _, succeeded, revision, pair, *_ = _array(data)
+    return SwapResult(succeeded, revision, _pair(pair))
+
+
+def decode_transaction(data: bytes) -> TxnResult:
+    _, succeeded, revision, nested, *_ = _array(data)
+    return TxnResult(succeeded, revision, tuple([_NESTED[each[0]](*each[1]) for each in nested]))
+
+
+_NESTED: dict[int, Callable[..., PutResult | DeleteResult | GetResult | RangeResult]] = {
+    PUT: _put,
+    DELETE: _delete,
+    DELETE_RANGE: _delete,
+    GET: _get,
+    RANGE: _range,
+}
+
+
+def decode_lease_grant(data: bytes) -> LeaseGranted:
+    return _plain(data, LeaseGranted)
+
+
+def decode_lease_revoke(data: bytes) -> LeaseRevoked:
+    return _plain(data, LeaseRevoked)
+
+
+def decode_lease(data: bytes) -> LeaseInfo:
+    return _plain(data, LeaseInfo)
+
+
+def decode_leases(data: bytes) -> LeaseList:
+    return _plain(data, LeaseList)
+
+
+def decode_prepare(data: bytes) -> None:
+    _array(data)
+
+
+def decode_finish(data: bytes) -> FinishResult:
+    outcome, revision = _array(data)[1:3]
+    return FinishResult(BranchOutcome(outcome), revision)
+
+
+def decode_prepared(data: bytes) -> PreparedList:
+    return _plain(data, PreparedList)
+
+
+def decode_compact(data: bytes) -> CompactResult:
+    return _plain(data, CompactResult)
+
+
+def decode_stats(data: bytes) -> Stats:
+    return _plain(data, Stats)
+
+
+Plain = TypeVar("Plain", LeaseGranted, LeaseRevoked, LeaseInfo, LeaseList, PreparedList, CompactResult, Stats)
+
+
+def _plain(data: bytes, kind: type[Plain]) -> Plain:
+    """A result whose fields stand in the order of its type."""
+    return kind(*_array(data)[1 : len(kind._fields) + 1])
+
+
+def decode_batch(data: bytes) -> WatchBatch:
+    """What a watch delivers; a batch is never an error."""
+    revision, rows, *_ = unpackb(data, use_list=False)
+    return WatchBatch(revision, tuple(_event(*row) for row in rows))
+
+
+def _event(revision: int, key: bytes, record: Record | None, previous: Record | None, *_: object) -> WatchEvent:
+    current = None if record is None else KeyValue(key, *record[:5])
+    return WatchEvent(revision, key, current, None if previous is None else KeyValue(key, *previous[:5]))
