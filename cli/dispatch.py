@@ -1,10 +1,11 @@
 """Runs a command line with Typer, importing only the module of the sub-command that it names.
 
-Help, shell completion and unknown commands need every sub-command, and use the complete application of application.py.
+Help, shell completion and unknown commands need every sub-command, and use the complete application.
 """
 
 import os
 from collections.abc import Sequence
+from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,6 +17,7 @@ from quorate.cli.option_values import RootGroup
 from quorate.cli.output import discard_output, error_line
 from quorate.cli.plain_arguments import parse_plain
 from quorate.cluster.node.process.startup import resume_garbage_collection
+from quorate.errors import QuorateError
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -31,7 +33,9 @@ COMMANDS = {
     "keys.transactions": ("txn",),
     "keys.watching": ("watch",),
     "keys.leases": ("lease",),
-    "cluster.members": ("member", "leader", "snapshot"),
+    "cluster.members": ("member",),
+    "cluster.leader": ("leader",),
+    "cluster.snapshot": ("snapshot",),
     "security.certificates": ("certificates",),
     "security.access": ("user", "role", "access"),
     "cluster.upgrades": ("upgrade",),
@@ -42,6 +46,13 @@ COMMANDS = {
     "testkit.simulation": ("sim",),
     "testkit.compare": ("compare",),
     "testkit.verification": ("verify",),
+    "primitives.locks": ("lock", "locks", "elect"),
+    "primitives.discovery": ("service", "dns"),
+    "primitives.gossip": ("gossip",),
+    "primitives.limit": ("limit",),
+    "primitives.queues": ("queue",),
+    "primitives.ring": ("ring",),
+    "transactions.unfinished": ("transactions",),
 }
 """The modules of this package in the order of the help, each with the sub-commands that its `add_to` adds."""
 PLUGINS = "quorate.commands"
@@ -182,10 +193,36 @@ def application_for(words: Sequence[str]) -> typer.Typer:
         app = root_application()
         if name == "--version" or _add_module_of(app, name):
             return app
-    from quorate.cli import application
+    add_plugins()
+    return complete_application()
 
-    application.add_plugins()
-    return application.app
+
+@cache
+def complete_application() -> typer.Typer:
+    """Returns the application with every built-in sub-command."""
+    app = root_application()
+    for module in COMMANDS:
+        add_module(app, module)
+    return app
+
+
+@cache
+def add_plugins() -> None:
+    """Adds the sub-commands of installed packages and of services to the complete application."""
+    from importlib.metadata import entry_points
+
+    from quorate.cluster.node.services import installed
+
+    app = complete_application()
+    for point in entry_points(group=PLUGINS):
+        add_plugin(app, point)
+    try:
+        services = installed()
+    except QuorateError as error:
+        error_line(f"warning: {error}")  # the other commands work all the same
+        return
+    for service in services.values():
+        service.add_commands(app)
 
 
 def _add_module_of(app: typer.Typer, name: str) -> bool:

@@ -6,11 +6,9 @@ Which cluster: --endpoints, else QUORATE_ENDPOINTS, else the local cluster in --
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
-
-import typer
 
 from quorate.cli.exits import HintedError, UsageError
 from quorate.cli.output import error_line
@@ -20,7 +18,11 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from quorate.cluster.client import Client
+    from quorate.cluster.local import LocalCluster
     from quorate.cluster.security.tls.credentials import Credentials
+
+TIMEOUT_S = 5.0
+"""The default of --timeout: short enough to wait for, and several times as long as an election."""
 
 T = TypeVar("T")
 Connector = Callable[[str, float, bool, "Credentials"], "AbstractAsyncContextManager[Client]"]
@@ -38,25 +40,31 @@ async def connector(endpoints: str, timeout_s: float, only_given: bool, credenti
 
 @dataclass(slots=True)
 class Invocation:
-    """One per run of the command; tests give their own connector and environment."""
+    """One run of a command, with the values of its common options. Tests give their own connector and environment."""
 
     connect: Connector = connector
     environment: Mapping[str, str] = field(default_factory=lambda: os.environ)
     endpoints: str | None = None
-    """As given before the sub-command; options after it take precedence."""
     data: str | None = None
+    timeout: float = TIMEOUT_S
+    json: bool = False
     named_group: str | None = None
     named_credentials: Mapping[str, str] = field(default_factory=dict)
     """By the fields of Credentials."""
+
+    def narrowed(self, *, endpoints: str | None, data: str | None, timeout: float, json: bool) -> "Invocation":
+        """Applies the options of a sub-command. A cluster that it names takes precedence over one that was named before it."""
+        endpoints = endpoints or (None if data else self.endpoints)
+        return replace(self, endpoints=endpoints, data=data or self.data, timeout=timeout, json=json)
 
     @property
     def group(self) -> str:
         """The group whose keys, leader and members the command uses. Empty where none is named."""
         return (self.named_group or self.environment.get("QUORATE_GROUP") or "").strip()
 
-    def directory(self, data: str | None) -> Path:
+    def directory(self) -> Path:
         """The directory of the local cluster."""
-        chosen = data or self.data or self.environment.get("QUORATE_LOCAL", "").rstrip("\r\n")
+        chosen = self.data or self.environment.get("QUORATE_LOCAL", "").rstrip("\r\n")
         try:
             if chosen:
                 return Path(chosen).expanduser().absolute()
@@ -68,21 +76,26 @@ class Invocation:
             raise UsageError("this user has no home directory to keep a local cluster in; give a directory with --data") from None
         return home / "quorate" / "local"
 
-    def named_endpoints(self, endpoints: str | None, data: str | None = None) -> str | None:
+    def local_cluster(self) -> "LocalCluster":
+        """Opens the local cluster. Nodes that the command starts outlive it."""
+        from quorate.cluster.local import LocalCluster
+
+        return LocalCluster.open(self.directory(), attached=False)
+
+    def named_endpoints(self) -> str | None:
         """The endpoints that the caller gave, if any. A directory given in the command takes precedence over endpoints of the
         environment."""
-        named = endpoints or (None if data else self.endpoints)
-        return named or (None if data or self.data else self.environment.get("QUORATE_ENDPOINTS")) or None
+        return self.endpoints or (None if self.data else self.environment.get("QUORATE_ENDPOINTS")) or None
 
-    def reach(self, endpoints: str | None, data: str | None) -> str:
+    def reach(self) -> str:
         """The endpoints to connect to. Raises at once if they belong to a local cluster that does not run."""
-        named = self.named_endpoints(endpoints, data)
+        named = self.named_endpoints()
         if named:
             return named
         self._tell_of_mistyped_variables()
         from quorate.cluster.local.directory import Directory, NoLocalCluster
 
-        place = Directory(self.directory(data))
+        place = Directory(self.directory())
         try:
             nodes = place.read().remaining
         except NoLocalCluster:
@@ -94,15 +107,15 @@ class Invocation:
             raise Unavailable(f"no node of the local cluster in {place.path} runs; start it with `quorate up`")
         return ",".join(node.client for node in nodes.values())
 
-    def credentials(self, endpoints: str | None, data: str | None) -> "Credentials":
+    def credentials(self) -> "Credentials":
         """The authority and the user each come from the first that names one: the flags, the environment, the local cluster."""
         from quorate.cluster.local.directory import Directory
         from quorate.cluster.security.tls.credentials import VARIABLES, Credentials
 
         named = {VARIABLES[name]: value for name, value in self.named_credentials.items()}
         sources = [named, self.environment]
-        if not self.named_endpoints(endpoints, data):
-            local = Directory(self.directory(data)).read().credentials.as_environment()
+        if not self.named_endpoints():
+            local = Directory(self.directory()).read().credentials.as_environment()
             if not local and not named:
                 return Credentials()  # those of the environment are for another cluster
             sources.append(local)
@@ -121,36 +134,36 @@ class Invocation:
             for sentence in unknown_variables(self.environment):
                 error_line(f"warning: {sentence}")
 
-    def local_address(self, name: str, endpoints: str | None, data: str | None) -> str:
+    def local_address(self, name: str) -> str:
         """The client address of that node, if the command uses the local cluster and it has this node; else empty."""
-        if self.named_endpoints(endpoints, data):
+        if self.named_endpoints():
             return ""
         from quorate.cluster.local.directory import Directory
 
-        node = Directory(self.directory(data)).read().nodes.get(name)
+        node = Directory(self.directory()).read().nodes.get(name)
         return node.client if node else ""
 
-    def record_removed(self, name: str, endpoints: str | None, data: str | None, *, removed: bool) -> None:
+    def record_removed(self, name: str, *, removed: bool) -> None:
         """Keep in the record of the local cluster, if the command changed its members, whether this node belongs to it. The default group
         decides that."""
         from quorate.cluster.replicated_log import DEFAULT_GROUP
 
-        if self.named_endpoints(endpoints, data) or self.group not in ("", DEFAULT_GROUP):
+        if self.named_endpoints() or self.group not in ("", DEFAULT_GROUP):
             return
         from quorate.cluster.local.directory import Directory
 
-        Directory(self.directory(data)).record_removed(name, removed=removed)
+        Directory(self.directory()).record_removed(name, removed=removed)
 
-    def hint(self, error: QuorateError, endpoints: str | None, data: str | None) -> str:
+    def hint(self, error: QuorateError) -> str:
         """What to do next about an unreachable local cluster."""
         if not isinstance(error, (Unavailable, NotLeader)):
             return ""
-        if self.named_endpoints(endpoints, data):
+        if self.named_endpoints():
             return "`quorate status` shows which nodes answer"
         from quorate.cluster.local.directory import Directory
 
         try:
-            nodes = Directory(self.directory(data)).read().remaining
+            nodes = Directory(self.directory()).read().remaining
         except QuorateError:
             return ""
         down = [name for name, node in nodes.items() if not node.running]
@@ -161,49 +174,27 @@ class Invocation:
             return f"{', '.join(paused)} stands still (SIGSTOP); let it go on with `quorate kill {paused[0]} --signal CONT`"
         return "`quorate status` shows the nodes, `quorate logs` what they say"
 
+    def with_client(self, work: "Callable[[Client], Awaitable[T]]", *, heavy: bool = False, only_named: bool = False) -> T:
+        """Connects, does the work, closes the client and returns the result of the work.
+
+        `heavy` loads a faster event loop, which takes some time. `only_named` asks only the nodes that the caller named, if any."""
+        import asyncio
+
+        reached = self.reach()
+        only_given = only_named and self.named_endpoints() is not None
+
+        async def working() -> T:
+            async with self.connect(reached, self.timeout, only_given, self.credentials()) as client:
+                return await work(client.group(self.group) if self.group else client)
+
+        try:
+            with asyncio.Runner(loop_factory=_fast_loop if heavy else None) as runner:
+                return runner.run(working())
+        except QuorateError as error:
+            raise HintedError(error, self.hint(error)) from None
+
 
 def _fast_loop() -> "AbstractEventLoop":
     import uvloop
 
     return uvloop.new_event_loop()
-
-
-def pass_on(context: typer.Context, endpoints: str | None, data: str | None) -> None:
-    """Options that stand before a sub-command are for that one."""
-    here = of(context)
-    here.endpoints, here.data = endpoints or here.endpoints, data or here.data
-
-
-def of(context: typer.Context) -> Invocation:
-    found = context.obj
-    assert isinstance(found, Invocation), found
-    return found
-
-
-def with_client(
-    context: typer.Context,
-    endpoints: str | None,
-    data: str | None,
-    timeout_s: float,
-    work: "Callable[[Client], Awaitable[T]]",
-    *,
-    heavy: bool = False,
-    only_named: bool = False,
-) -> T:
-    """Connect, do the work, close; its result. `heavy`: load a faster event loop, which takes some time. `only_named`: ask only the nodes
-    that the caller named, if any."""
-    import asyncio
-
-    here = of(context)
-    reached = here.reach(endpoints, data)
-    only_given = only_named and here.named_endpoints(endpoints, data) is not None
-
-    async def working() -> T:
-        async with here.connect(reached, timeout_s, only_given, here.credentials(endpoints, data)) as client:
-            return await work(client.group(here.group) if here.group else client)
-
-    try:
-        with asyncio.Runner(loop_factory=_fast_loop if heavy else None) as runner:
-            return runner.run(working())
-    except QuorateError as error:
-        raise HintedError(error, here.hint(error, endpoints, data)) from None

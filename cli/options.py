@@ -1,14 +1,17 @@
 """Options that several commands share."""
 
-from typing import Annotated
+import inspect
+from collections.abc import Callable
+from functools import wraps
+from typing import Annotated, Any, Concatenate, ParamSpec
 
 import typer
 
 from quorate.cli.exits import UsageError
+from quorate.cli.invocation import TIMEOUT_S, Invocation
 from quorate.cluster.replicated_log import Consistency
 
-TIMEOUT_S = 5.0
-"""Short enough to wait for; an election takes a fraction of it."""
+P = ParamSpec("P")
 CONSISTENCIES = {"linearizable": Consistency.LINEARIZABLE, "leader": Consistency.LEADER, "local": Consistency.LOCAL}
 
 EndpointsOption = Annotated[
@@ -45,6 +48,42 @@ ConsistencyOption = Annotated[
         "local: whatever the asked node has, perhaps old; of the nodes in --endpoints, if given, and no other.",
     ),
 ]
+
+
+def common_options(
+    *, endpoints: bool = True, data: bool = True, timeout: float | None = TIMEOUT_S, json: bool = True
+) -> Callable[[Callable[Concatenate[Invocation, P], None]], Callable[..., None]]:
+    """Adds --endpoints, --data, --timeout and --json to a command, which receives their values in its first argument, an Invocation.
+
+    `timeout` is the default of --timeout. An option is left out if its argument is False or None. The callback of a group runs only
+    when no sub-command follows."""
+    declared = {
+        "endpoints": (endpoints, EndpointsOption, None),
+        "data": (data, DataOption, None),
+        "timeout": (timeout is not None, TimeoutOption, timeout or TIMEOUT_S),
+        "json": (json, JsonOption, False),
+    }
+    kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
+    added = [inspect.Parameter(name, kind, annotation=hint, default=default) for name, (has, hint, default) in declared.items() if has]
+
+    def decorate(function: Callable[..., None]) -> Callable[..., None]:
+        @wraps(function)
+        def command(context: typer.Context, **arguments: Any) -> None:
+            common: dict[str, Any] = {
+                name: arguments.pop(name, default) if has else default for name, (has, _, default) in declared.items()
+            }
+            context.obj = context.obj.narrowed(**common)  # Further sub-commands inherit it.
+            if context.invoked_subcommand is None:
+                function(context.obj, **arguments)
+
+        # Typer derives the options of a command from its signature and its annotations.
+        _, *own = inspect.signature(function).parameters.values()
+        parameters = [inspect.Parameter("context", kind, annotation=typer.Context), *own, *added]
+        vars(command)["__signature__"] = inspect.Signature(parameters)
+        command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+        return command
+
+    return decorate
 
 
 def consistency(word: str) -> Consistency:

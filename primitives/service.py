@@ -1,4 +1,4 @@
-"""What the primitives add to the `quorate` command and to the nodes. The leader decides rate limits in memory and notifies the next
+"""What the primitives add to the nodes. The leader decides rate limits in memory and notifies the next
 holder of a lock. All other state is stored in the keys of the key-value service."""
 
 from collections.abc import Iterable, Mapping
@@ -16,7 +16,6 @@ from quorate.primitives.ratelimit.owner import METHOD, OwnedLimits
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
     from pydantic import BaseModel
-    from typer import Typer
 
 
 class PrimitivesService(Service):
@@ -46,12 +45,3 @@ class PrimitivesService(Service):
         for replica in self.node.replicas:
             if replica.group == DEFAULT_GROUP and isinstance(replica.machine, KeyValueMachine):
                 yield fact(replica.machine, CALLER.get())
-
-    @classmethod
-    def add_commands(cls, app: "Typer") -> None:
-        from quorate.cli.primitives import discovery, gossip, limit, ring
-        from quorate.cli.primitives import locks as commands
-        from quorate.cli.primitives import queues as queue_commands
-
-        for part in (commands, discovery, gossip, limit, queue_commands, ring):
-            part.add_to(app)

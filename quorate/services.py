@@ -1,6 +1,7 @@
 """What a service of one's own is made of: see docs/services.md."""
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
 from quorate.cluster.http.samples import Distribution, Sample
@@ -12,6 +13,7 @@ from quorate.protocols.core import Clock, Entry, MemoryUse, StateMachine
 if TYPE_CHECKING:
     from typer import Context
 
+    from quorate.cli.invocation import Invocation
     from quorate.cluster.client import Client
     from quorate.cluster.replica.replica import Replica
 
@@ -42,9 +44,8 @@ T = TypeVar("T")
 
 def with_client(context: "Context", work: "Callable[[Client], Awaitable[T]]", *, timeout: float = 5.0) -> T:
     """For a sub-command of `quorate`: connect to the cluster and group that the command line means, do the work, give its result."""
-    from quorate.cli import invocation
-
-    return invocation.with_client(context, None, None, timeout, work)
+    invocation: Invocation = context.obj
+    return replace(invocation, timeout=timeout).with_client(work)
 
 
 if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every name, also a mistyped one

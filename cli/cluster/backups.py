@@ -13,8 +13,8 @@ from typer.core import TyperGroup
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain
-from quorate.cli.invocation import with_client
-from quorate.cli.options import EndpointsOption, JsonOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import EndpointsOption, JsonOption, common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.text import counted
@@ -61,8 +61,9 @@ FileArgument = Annotated[str, typer.Argument(metavar="FILE", show_default=False,
 
 
 @backup_app.command("create")
+@common_options(endpoints=False, data=False, timeout=None)
 def create(
-    context: typer.Context,
+    invocation: Invocation,
     file: FileArgument,
     node: Annotated[
         str | None, typer.Option("--node", metavar="NODE", help="Who gives it. Default: a follower that has caught up.", show_default=False)
@@ -80,7 +81,6 @@ def create(
     timeout: Annotated[
         float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Give up when nothing has come for so long.")
     ] = PIECE_S,
-    json: JsonOption = False,
 ) -> None:
     """Back up all groups of a cluster into one file.
 
@@ -104,6 +104,7 @@ def create(
         raise UsageError("--config goes with --data; a running cluster knows its settings")
     if data is not None and (node or endpoints):
         raise UsageError("--data is of a stopped node; --node and --endpoints are of a running one")
+    invocation = invocation.narrowed(endpoints=endpoints, data=None, timeout=timeout, json=invocation.json)
 
     if with_users and without_users:
         raise UsageError("--with-users and --without-users contradict each other; give one of them")
@@ -112,7 +113,7 @@ def create(
         if data is not None:
             return _take_from_disk(data, config, opened, with_users=not without_users, before_secrets=before_secrets)
         wanted = with_users if with_users or without_users else None
-        return _take(context, opened, node, endpoints, timeout, with_users=wanted, before_secrets=before_secrets)
+        return _take(invocation, opened, node, with_users=wanted, before_secrets=before_secrets)
 
     if file == STDIO:
         try:
@@ -134,12 +135,12 @@ def create(
             new.seek(0)
             os.nice(NICENESS)
             made = verify(new.read, file)
-        _show(file, made, json=json)
+        _show(file, made, json=invocation.json)
         contents = made.contents
     why = "--without-users was given" if without_users else "only an administrator may back them up" if data is None else NOT_ON_DISK
     _warn_of_missing(contents, why)
     if data is None:
-        _report_done(context, node, endpoints, timeout)
+        _report_done(invocation, node)
 
 
 def _protect_standard_output() -> None:
@@ -183,11 +184,11 @@ def _accounts(contents: "Contents") -> str:
     return f"{counted(contents.user_count, 'user')} and {counted(contents.role_count, 'role')}"
 
 
-def _report_done(context: typer.Context, node: str | None, endpoints: str | None, timeout: float) -> None:
+def _report_done(invocation: Invocation, node: str | None) -> None:
     from quorate.cluster.backup.taking import report_done
 
     try:
-        with_client(context, endpoints, None, timeout, lambda client: report_done(client, node))
+        invocation.with_client(lambda client: report_done(client, node))
     except HintedError:
         output.error_line("warning: the backup is whole, but the cluster could not be told; it shows the age of the one before")
 
@@ -214,14 +215,7 @@ def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_use
 
 
 def _take(
-    context: typer.Context,
-    file: BinaryIO,
-    node: str | None,
-    endpoints: str | None,
-    timeout: float,
-    *,
-    with_users: bool | None,
-    before_secrets: Callable[[], None],
+    invocation: Invocation, file: BinaryIO, node: str | None, *, with_users: bool | None, before_secrets: Callable[[], None]
 ) -> "Contents":
     import asyncio
 
@@ -234,10 +228,16 @@ def _take(
 
     async def work(client: "Client") -> "Contents":
         return await take(
-            client, write, node=node, taken_unix_ms=unix_ms(), with_users=with_users, before_secrets=before_secrets, timeout=timeout
+            client,
+            write,
+            node=node,
+            taken_unix_ms=unix_ms(),
+            with_users=with_users,
+            before_secrets=before_secrets,
+            timeout=invocation.timeout,
         )
 
-    return with_client(context, endpoints, None, timeout, work, heavy=True)
+    return invocation.with_client(work, heavy=True)
 
 
 @backup_app.command("merge")

@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorate.cli import invocation, output
+from quorate.cli import output
 from quorate.cli.cluster import overview
 from quorate.cli.cluster.node_start import parse_settings
 from quorate.cli.exits import UsageError
-from quorate.cli.options import DataOption, JsonOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Json
 from quorate.cluster.overview.asking import view_local, view_started
 from quorate.text import counted
@@ -47,8 +48,9 @@ class _Ended(BaseException):
     """A signal asks the process to end. Not an Exception, so that no `except Exception` catches it."""
 
 
+@common_options(endpoints=False, timeout=None)
 def up(
-    context: typer.Context,
+    invocation: Invocation,
     nodes: Annotated[
         int | None, typer.Option("--nodes", "-n", min=1, max=15, help="How many, on the first start.  [default: 3]", show_default=False)
     ] = None,
@@ -74,8 +76,6 @@ def up(
         bool, typer.Option("--tls", help="Make certificates, and require TLS and users. Commands are the user `admin`.")
     ] = False,
     faults: Annotated[bool, typer.Option("--faults", help="Let `quorate chaos` break disks and clocks.")] = False,
-    data: DataOption = None,
-    json: JsonOption = False,
 ) -> None:
     """Start a cluster on this machine and show it live.
 
@@ -90,9 +90,9 @@ def up(
     - `quorate up --groups orders,users`
     - `quorate up --proxy --faults`, and then `quorate chaos --help`
     """
-    if json and not detach:
+    if invocation.json and not detach:
         raise UsageError("--json goes with --detach; `quorate status --watch --json` tells of a cluster that runs")
-    path = invocation.of(context).directory(data)
+    path = invocation.directory()
     chosen = _converted(parse_settings([*(FAULT_SETTINGS if faults else ()), *(settings or [])]))
     if groups is not None:
         chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}
@@ -101,15 +101,15 @@ def up(
         cluster.directory.hold_up()  # the error names the holder
     if not detach:
         cluster.directory.hold_up()
-    _warn(cluster.record.engine, output.error_line if json else output.line)
-    if json:
+    _warn(cluster.record.engine, output.error_line if invocation.json else output.line)
+    if invocation.json:
         output.document(_started_json(cluster))
     elif detach:
         _start(cluster)
         overview.show(view_started(cluster.record))
-        output.line(_next_steps(path, cluster, context))
+        output.line(_next_steps(path, cluster, invocation))
     else:
-        _run(cluster, _next_steps(path, cluster, context))
+        _run(cluster, _next_steps(path, cluster, invocation))
 
 
 def _converted(settings: Mapping[str, object]) -> dict[str, object]:
@@ -222,8 +222,8 @@ def _wait_ready(cluster: "LocalCluster", started: Sequence[str]) -> None:
         cluster.wait_ready(*founding)
 
 
-def _next_steps(path: Path, cluster: "LocalCluster", context: typer.Context) -> str:
-    default = invocation.Invocation(environment=invocation.of(context).environment).directory(None)
+def _next_steps(path: Path, cluster: "LocalCluster", invocation: Invocation) -> str:
+    default = Invocation(environment=invocation.environment).directory()
     where = "" if path == default else f" --data {_short(path)}"
     variables = {"QUORATE_ENDPOINTS": cluster.endpoints, **cluster.credentials.as_environment()}
     elsewhere = "From elsewhere on this machine: export " + " ".join(f"{name}={shlex.quote(value)}" for name, value in variables.items())
@@ -306,12 +306,11 @@ def _reap(cluster: "LocalCluster") -> None:
         cluster.exit_code(name)
 
 
+@common_options(endpoints=False, timeout=None)
 def down(
-    context: typer.Context,
+    invocation: Invocation,
     wipe: Annotated[bool, typer.Option("--wipe", help="Remove the cluster and all its data.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before --wipe.")] = False,
-    data: DataOption = None,
-    json: JsonOption = False,
 ) -> None:
     """Stop the local cluster; its data stays.
 
@@ -325,15 +324,15 @@ def down(
     from quorate.cluster.local import LocalCluster
     from quorate.cluster.local.directory import Directory
 
-    path = invocation.of(context).directory(data)
+    path = invocation.directory()
     if wipe and not yes:
-        if json or not sys.stdin.isatty():
+        if invocation.json or not sys.stdin.isatty():
             raise UsageError("--wipe removes all data; confirm with --yes")
         typer.confirm(f"Remove the cluster in {path} and all its data?", abort=True)
     place = Directory(path)
     if wipe and not _readable(place):
         place.remove()
-        if json:
+        if invocation.json:
             output.document({"directory": str(path), "stopped": [], "removed": "record"})
         else:
             output.line(f"Removed the damaged record of {path}; node directories in it stay, delete them by hand.")
@@ -343,11 +342,11 @@ def down(
     if place.up_is_held():
         _end_up(place)
     cluster.stop()
-    if not json:
+    if not invocation.json:
         output.line(f"Stopped {', '.join(running)}." if running else "Nothing was running.")
     if wipe:
         cluster.destroy()
-    if json:
+    if invocation.json:
         output.document({"directory": str(path), "stopped": running, "removed": "all" if wipe else "nothing"})
     elif wipe:
         output.line(f"Removed {path}.")

@@ -5,22 +5,22 @@ from typing import Annotated
 
 import typer
 
-from quorate.cli import invocation, output
+from quorate.cli import output
 from quorate.cli.exits import UsageError
-from quorate.cli.options import DataOption, JsonOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 
 FOLLOW_S = 0.1
 """Between two reads of the files: too short to notice."""
 LINES_MAX = 100_000
 
 
+@common_options(endpoints=False, timeout=None)
 def logs(
-    context: typer.Context,
+    invocation: Invocation,
     nodes: Annotated[list[str] | None, typer.Argument(metavar="NODE", help="Default: all.", show_default=False)] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until Ctrl-C.")] = False,
     lines: Annotated[int, typer.Option("--lines", "-n", min=0, max=LINES_MAX, help="The last lines of each node.")] = 20,
-    json: JsonOption = False,
-    data: DataOption = None,
 ) -> None:
     """Show the logs of the local cluster's nodes, oldest first.
 
@@ -33,7 +33,7 @@ def logs(
     from quorate.cluster.local import logs as files
     from quorate.cluster.local.directory import Directory
 
-    place = Directory(invocation.of(context).directory(data))
+    place = Directory(invocation.directory())
     known = list(place.read().nodes)
     for node in nodes or ():
         if node not in known:
@@ -43,13 +43,13 @@ def logs(
     if follow:
         next(following)  # notes its positions before the last lines are read: a line may appear twice, none is lost
     for entry in files.merged({node: files.tail(path, lines) for node, path in paths.items()}):
-        output.line(as_json(entry.node, entry.text) if json else files.readable(entry.node, entry.text))
+        output.line(as_json(entry.node, entry.text) if invocation.json else files.readable(entry.node, entry.text))
     if not follow:
         return
     try:
         for node, text in following:
             if node:
-                output.line(as_json(node, text) if json else files.readable(node, text))
+                output.line(as_json(node, text) if invocation.json else files.readable(node, text))
             else:
                 time.sleep(FOLLOW_S)
     except KeyboardInterrupt:

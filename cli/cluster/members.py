@@ -1,16 +1,14 @@
-"""`quorate member`, `quorate leader` and `quorate snapshot`: members, leadership and snapshots."""
+"""`quorate member`: shows and changes the members of the cluster."""
 
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorate.cli import invocation, output
-from quorate.cli.cluster import promotion
-from quorate.cli.cluster.every_group import in_every_group
-from quorate.cli.cluster.member_replacement import replace_everywhere
-from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.invocation import with_client
-from quorate.cli.options import DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli import output
+from quorate.cli.cluster.every_group import in_every_group, replace_everywhere
+from quorate.cli.exits import UsageError
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 
@@ -20,7 +18,7 @@ if TYPE_CHECKING:
     from quorate.protocols.core import Member
 
 CHANGE_S = 30.0
-"""A membership change waits for a majority, a leadership transfer for the successor to catch up."""
+"""A membership change waits for a majority."""
 COLUMNS = (
     Column("MEMBER"),
     Column("NUMBER", number=True),
@@ -45,17 +43,13 @@ Examples:
 Where there are several groups a change is made in each of them, the default one last; `quorate --group NAME member ...` means one.
 """
 member_app = typer.Typer(no_args_is_help=True, help=MEMBER_HELP, rich_markup_mode="markdown")
-leader_app = typer.Typer(rich_markup_mode="markdown", invoke_without_command=True)
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The node's name in its configuration.")]
 
 
 @member_app.command("list")
+@common_options()
 def list_members(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = 5.0,
-    json: JsonOption = False,
+    invocation: Invocation,
 ) -> None:
     """Show the members and how far each is, as the leader knows them.
 
@@ -69,10 +63,10 @@ def list_members(
     async def work(client: "Client") -> "tuple[tuple[MemberStatus, ...], NodeStatus]":
         return await client.members(), await client.status()
 
-    members, status = with_client(context, endpoints, data, timeout, work)
-    group = status.groups.get(invocation.of(context).group or DEFAULT_GROUP)
+    members, status = invocation.with_client(work)
+    group = status.groups.get(invocation.group or DEFAULT_GROUP)
     leader = group.leader if group else ""
-    if json:
+    if invocation.json:
         output.document([_member_json(member, leads=member.name == leader) for member in members])
         return
     # A leader tracks the others; its own position is what is durable on its disk.
@@ -120,8 +114,9 @@ def _member_json(member: "MemberStatus", *, leads: bool) -> dict[str, Json]:
 
 
 @member_app.command("add")
+@common_options(timeout=CHANGE_S)
 def add(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
     client: Annotated[
         str | None,
@@ -133,10 +128,6 @@ def add(
         ),
     ] = None,
     learner: Annotated[bool, typer.Option("--learner", help="It stays one: it receives everything and does not vote.")] = False,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = CHANGE_S,
-    json: JsonOption = False,
 ) -> None:
     """Add a node that runs already.
 
@@ -149,19 +140,16 @@ def add(
     - `quorate member add n4 --client 10.0.0.4:7001`
     - `quorate member add n4 --client 10.0.0.4:7001 --learner`
     """
-    address = client or invocation.of(context).local_address(name, endpoints, data)
+    address = client or invocation.local_address(name)
     if not address:
         raise UsageError(f"where does {name} run? give its client address: `quorate member add {name} --client HOST:PORT`")
-    added = join(context, endpoints, data, timeout, name=name, client=address, promote=not learner)
-    invocation.of(context).record_removed(name, endpoints, data, removed=False)
-    _show_added(added, json=json)
+    added = join(invocation, name=name, client=address, promote=not learner)
+    invocation.record_removed(name, removed=False)
+    _show_added(added, json=invocation.json)
 
 
 def join(
-    context: typer.Context,
-    endpoints: str | None,
-    data: str | None,
-    timeout_s: float,
+    invocation: Invocation,
     *,
     name: str,
     client: str,
@@ -186,9 +174,9 @@ def join(
         async def is_done(group: "Client") -> bool:
             return any(member.name == name and member.storage == identity.storage for member in await group.members())
 
-        return await in_every_group(cluster, invocation.of(context).group, change, is_done)
+        return await in_every_group(cluster, invocation.group, change, is_done)
 
-    return with_client(context, endpoints, data, timeout_s, work)
+    return invocation.with_client(work)
 
 
 def added_json(member: "Member") -> dict[str, Json]:
@@ -205,13 +193,10 @@ def _show_added(member: "Member", *, json: bool) -> None:
 
 
 @member_app.command("promote")
+@common_options(timeout=CHANGE_S)
 def promote(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = CHANGE_S,
-    json: JsonOption = False,
 ) -> None:
     """Let a learner vote.
 
@@ -223,29 +208,56 @@ def promote(
     """
 
     async def work(client: "Client") -> None:
-        await in_every_group(client, invocation.of(context).group, lambda group: group.promote_member(name), is_done)
+        await in_every_group(client, invocation.group, lambda group: group.promote_member(name), is_done)
 
     async def is_done(group: "Client") -> bool:
         return any(member.name == name and member.voter for member in await group.members())
 
-    with_client(context, endpoints, data, timeout, work)
-    if json:
+    invocation.with_client(work)
+    if invocation.json:
         output.document({"name": name, "voter": True})
     else:
         output.line(f"{name} votes now.")
 
 
-member_app.command("promote-by-hand")(promotion.promote)
+@member_app.command("promote-by-hand")
+@common_options(timeout=10.0)
+def promote_by_hand(
+    invocation: Invocation,
+    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The replica's name.")],
+    lose_writes: Annotated[bool, typer.Option("--lose-writes", help="Needed: you know that acknowledged writes may be lost.")] = False,
+) -> None:
+    """DANGER: make a replica the primary, whatever that loses. Only for `--engine logship`.
+
+    Acknowledged writes that were not shipped to this node are LOST, for good: the former primary drops them too when it comes back. Make
+    sure that it is dead: one that lives and is only cut off goes on, acknowledges writes that will be lost, and answers stale reads
+    (split brain) until it hears of the new primary. Of several replicas take the one with the highest COMMIT in `quorate status`.
+
+    If the primary is well, hand over in good order, which loses nothing: `quorate leader transfer`.
+
+    Example:
+
+    - `quorate member promote-by-hand n2 --lose-writes`
+    """
+    if not lose_writes:
+        raise UsageError(
+            "promote-by-hand loses every acknowledged write that this node has not; if the primary is well, use `quorate leader transfer`; "
+            "else confirm with --lose-writes"
+        )
+    from quorate.protocols.core import PromoteByHand
+
+    invocation.with_client(lambda client: client.reconfigure(PromoteByHand(name), timeout=invocation.timeout))
+    if invocation.json:
+        output.document({"name": name, "primary": True})
+    else:
+        output.line(f"{name} is the primary now. What it had not is lost; a former primary that comes back drops it and follows.")
 
 
 @member_app.command("remove")
+@common_options(timeout=CHANGE_S)
 def remove(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = CHANGE_S,
-    json: JsonOption = False,
 ) -> None:
     """Take a node out of the cluster.
 
@@ -257,29 +269,26 @@ def remove(
     """
 
     async def work(client: "Client") -> None:
-        await in_every_group(client, invocation.of(context).group, lambda group: group.remove_member(name), is_done)
+        await in_every_group(client, invocation.group, lambda group: group.remove_member(name), is_done)
 
     async def is_done(group: "Client") -> bool:
         return all(member.name != name for member in await group.members())
 
-    with_client(context, endpoints, data, timeout, work)
-    invocation.of(context).record_removed(name, endpoints, data, removed=True)
-    if json:
+    invocation.with_client(work)
+    invocation.record_removed(name, removed=True)
+    if invocation.json:
         output.document({"name": name, "removed": True})
     else:
         output.line(f"{name} is no member any more; stop its process. A new node joins with `quorate member add`.")
 
 
 @member_app.command("move")
+@common_options(timeout=CHANGE_S)
 def move(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
     peer: Annotated[str, typer.Option("--peer", metavar="HOST:PORT", help="Where the other nodes reach it.", show_default=False)] = "",
     client: Annotated[str, typer.Option("--client", metavar="HOST:PORT", help="Where clients reach it.", show_default=False)] = "",
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = CHANGE_S,
-    json: JsonOption = False,
 ) -> None:
     """Record other addresses for a member, in all groups.
 
@@ -300,8 +309,8 @@ def move(
             if any(member.name == name for member in await group.members()):
                 await group.move_member(name, peer_address=peer, client_address=client)
 
-    with_client(context, endpoints, data, timeout, work)
-    if json:
+    invocation.with_client(work)
+    if invocation.json:
         output.document({"name": name, "peer_address": peer or None, "client_address": client or None})
     else:
         places = " and ".join(f"{address} for {whom}" for address, whom in ((peer, "peers"), (client, "clients")) if address)
@@ -309,13 +318,10 @@ def move(
 
 
 @member_app.command("replace")
+@common_options(timeout=CHANGE_S)
 def replace(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = CHANGE_S,
-    json: JsonOption = False,
 ) -> None:
     """Bring back a node whose disk was lost.
 
@@ -327,100 +333,11 @@ def replace(
     - `quorate member replace n2`
     """
 
-    only = invocation.of(context).group
-    added = with_client(context, endpoints, data, timeout, lambda client: replace_everywhere(client, only, name, timeout))
-    invocation.of(context).record_removed(name, endpoints, data, removed=False)
-    _show_added(added, json=json)
-
-
-@leader_app.callback()
-def leader(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = 5.0,
-    json: JsonOption = False,
-) -> None:
-    """Show who leads, or hand leadership over.
-
-    Exit code 3 if nobody leads.
-
-    Examples:
-
-    - `quorate leader`
-    - `quorate leader transfer n2`
-    """
-    if context.invoked_subcommand is not None:
-        return
-    status = with_client(context, endpoints, data, timeout, lambda client: client.status())
-    group = status.groups.get(invocation.of(context).group or DEFAULT_GROUP)
-    if group is None or not group.leader:
-        output.error_line("error: no leader\n  next: `quorate status` shows which nodes answer")
-        raise ExitWith(Exit.UNAVAILABLE)
-    if json:
-        output.document({"leader": group.leader, "address": group.leader_address, "term": group.term})
-    else:
-        where = f" at {group.leader_address}" if group.leader_address else ""
-        output.line(f"{group.leader}{where}, term {group.term}")
-
-
-@leader_app.command("transfer")
-def transfer(
-    context: typer.Context,
-    to: Annotated[str, typer.Argument(metavar="NODE", show_default=False, help="Default: whoever has caught up.")] = "",
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = CHANGE_S,
-    json: JsonOption = False,
-) -> None:
-    """Hand leadership over.
-
-    No election timeout passes; the command returns when the other leads.
-
-    Examples:
-
-    - `quorate leader transfer`
-    - `quorate leader transfer n2`
-    """
-
-    async def work(client: "Client") -> "NodeStatus":
-        await client.transfer_leadership(to=to)
-        return await client.status()
-
-    group = with_client(context, endpoints, data, timeout, work).groups.get(invocation.of(context).group or DEFAULT_GROUP)
-    assert group is not None
-    if json:
-        output.document({"leader": group.leader, "address": group.leader_address, "term": group.term})
-    else:
-        output.line(f"{group.leader} leads now, term {group.term}")
-
-
-def snapshot(
-    context: typer.Context,
-    node: Annotated[str | None, typer.Argument(metavar="NODE", show_default=False, help="Default: the leader.")] = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = 60.0,
-    json: JsonOption = False,
-) -> None:
-    """Let a node take a snapshot now.
-
-    Its log before that is dropped, apart from a margin.
-
-    Examples:
-
-    - `quorate snapshot`
-    - `quorate snapshot n2`
-    """
-    taken = with_client(context, endpoints, data, timeout, lambda client: client.snapshot(node))
-    if json:
-        output.document({"id": taken.id, "index": taken.index, "term": taken.term, "size": taken.size})
-    else:
-        output.line(f"snapshot {taken.id} up to index {taken.index} (term {taken.term}), {taken.size:,} bytes")
+    only = invocation.group
+    added = invocation.with_client(lambda client: replace_everywhere(client, only, name, invocation.timeout))
+    invocation.record_removed(name, removed=False)
+    _show_added(added, json=invocation.json)
 
 
 def add_to(app: typer.Typer) -> None:
-    panel = "The cluster"
-    app.add_typer(member_app, name="member", rich_help_panel=panel)
-    app.add_typer(leader_app, name="leader", rich_help_panel=panel)
-    app.command("snapshot", rich_help_panel=panel)(snapshot)
+    app.add_typer(member_app, name="member", rich_help_panel="The cluster")

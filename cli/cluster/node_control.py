@@ -2,13 +2,15 @@
 
 import signal
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorate.cli import invocation, output
+from quorate.cli import output
 from quorate.cli.exits import HintedError, UsageError
-from quorate.cli.options import DataOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.text import counted
 
 if TYPE_CHECKING:
@@ -22,14 +24,12 @@ COMMAND_FOR_A_PERSON = "`quorate member"
 """A node's status contains it if the node waits for a command."""
 
 
+@common_options(endpoints=False, timeout=START_S)
 def start(
-    context: typer.Context,
+    invocation: Invocation,
     nodes: Annotated[list[str] | None, typer.Argument(metavar="NODE", help="Default: all that do not work.", show_default=False)] = None,
     new: Annotated[bool, typer.Option("--new", help="Start one more node and make it a member of the cluster.")] = False,
     learner: Annotated[bool, typer.Option("--learner", help="With --new: it receives everything and does not vote.")] = False,
-    timeout: TimeoutOption = START_S,
-    data: DataOption = None,
-    json: JsonOption = False,
 ) -> None:
     """Start nodes of the local cluster that do not run, or whose process lives but no longer works.
 
@@ -42,14 +42,14 @@ def start(
         raise UsageError("--new chooses the name of the node itself; leave the names out")
     if learner and not new:
         raise UsageError("--learner goes with --new; a member becomes a voter with `quorate member promote NODE`")
-    cluster = _open(context, data)
+    cluster = invocation.local_cluster()
     if new:
-        _start_new(context, cluster, timeout, promote=not learner, json=json)
+        _start_new(replace(invocation, endpoints=None, data=str(cluster.directory.path)), cluster, promote=not learner)
         return
     started = cluster.bring_back(*nodes or ())
     for node in started:
-        _wait(cluster, node, timeout)
-    if json:
+        _wait(cluster, node, invocation.timeout)
+    if invocation.json:
         output.document({"started": started, "added": None})
     elif started:
         output.line(f"Started {', '.join(started)}.")
@@ -83,32 +83,33 @@ def _detail(cluster: "LocalCluster", node: str) -> str:
         return ""
 
 
-def _start_new(context: typer.Context, cluster: "LocalCluster", timeout_s: float, *, promote: bool, json: bool) -> None:
+def _start_new(invocation: Invocation, cluster: "LocalCluster", *, promote: bool) -> None:
     from quorate.cli.cluster.members import added_json, join
     from quorate.errors import Unavailable
 
     # Before the new node exists, so that a cluster that cannot add it stays unchanged.
-    invocation.of(context).reach(None, str(cluster.directory.path))
+    invocation.reach()
     if cluster.leader() is None:
         raise Unavailable("no leader, so nobody can add a node now; look at `quorate status`")
     name = cluster.add_node()
     cluster.start(name)
-    if not json:
+    if not invocation.json:
         output.line(f"Started {name}; adding it to the cluster ...")
     node = cluster.record.nodes[name]
     try:
-        added = join(context, None, str(cluster.directory.path), timeout_s, name=name, client=node.client, promote=promote)
+        added = join(invocation, name=name, client=node.client, promote=promote)
     except HintedError as hinted:
         later = f"{name} runs and waits: `quorate member add {name} --client {node.client}`"
         raise HintedError(hinted.error, later) from None
-    if json:
+    if invocation.json:
         output.document({"started": [name], "added": added_json(added)})
     else:
         output.line(f"{name} is a member; it votes as soon as it has caught up." if promote else f"{name} is a learner now.")
 
 
+@common_options(endpoints=False, timeout=None)
 def kill(
-    context: typer.Context,
+    invocation: Invocation,
     nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="`leader` is whoever leads now.")],
     by: Annotated[
         str,
@@ -116,8 +117,6 @@ def kill(
             "--signal", "-s", metavar="SIGNAL", help="KILL: a crash. TERM: a graceful stop. STOP and CONT: stand still and go on."
         ),
     ] = "KILL",
-    data: DataOption = None,
-    json: JsonOption = False,
 ) -> None:
     """Crash, stop or pause nodes of the local cluster.
 
@@ -130,16 +129,16 @@ def kill(
     name = by.upper().removeprefix("SIG")
     if name not in SIGNALS:
         raise UsageError(f"--signal is a name such as KILL, TERM, STOP or CONT, not {by!r}")
-    cluster = _open(context, data)
+    cluster = invocation.local_cluster()
     chosen = list(dict.fromkeys(_named(cluster, node) for node in nodes))
     for node in chosen:
         if not cluster.is_running(node):
             raise UsageError(f"{node} is not running; start it with `quorate start {node}`")
     for node in chosen:
         told = _signal(cluster, node, name)
-        if not json:
+        if not invocation.json:
             output.line(told)
-    if json:
+    if invocation.json:
         output.document({"signal": name, "nodes": chosen})
 
 
@@ -166,12 +165,6 @@ def _named(cluster: "LocalCluster", node: str) -> str:
     if found is None:
         raise UsageError("nobody leads now; name a node, or look at `quorate status`")
     return found
-
-
-def _open(context: typer.Context, data: str | None) -> "LocalCluster":
-    from quorate.cluster.local import LocalCluster
-
-    return LocalCluster.open(invocation.of(context).directory(data), attached=False)
 
 
 def add_to(app: typer.Typer) -> None:

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorate.cli import invocation, output
+from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith
-from quorate.cli.options import DataOption, EndpointsOption, JsonOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.overview.asking import view_endpoints, view_local
 from quorate.cluster.overview.diagnosis import low_disks, other_groups, sentence, store_size
@@ -91,12 +92,10 @@ def _lines(view: View) -> Iterator[str]:
         yield f"Last backup: {format_duration(max(0, int(time.time() * 1000) - view.last_backup_unix_ms))} ago."
 
 
+@common_options(timeout=None)
 def status(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
+    invocation: Invocation,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Keep looking, twice a second, until Ctrl-C.")] = False,
-    json: JsonOption = False,
 ) -> None:
     """Show every node, who leads, and whether the cluster can serve.
 
@@ -109,9 +108,9 @@ def status(
     - `quorate status --endpoints 127.0.0.1:7001 --json`
     - `quorate --group orders status`
     """
-    here = invocation.of(context)
-    named = here.named_endpoints(endpoints, data)
-    credentials = here.credentials(endpoints, data)
+    here = invocation
+    named = here.named_endpoints()
+    credentials = here.credentials()
 
     def now() -> View:
         if named:
@@ -121,7 +120,7 @@ def status(
         else:
             from quorate.cluster.local.directory import Directory
 
-            view = view_local(Directory(here.directory(data)).read(), credentials)
+            view = view_local(Directory(here.directory()).read(), credentials)
         if not view.answering and (refusals := [node.refusal for node in view.nodes if node.refusal]):
             raise refusals[0]
         for node in view.nodes:
@@ -130,10 +129,10 @@ def status(
 
     if watch:
         with suppress(KeyboardInterrupt):  # Ctrl-C is the normal end
-            _watch_json(now) if json else _watch(now)
+            _watch_json(now) if invocation.json else _watch(now)
         return
     view = now()
-    if json:
+    if invocation.json:
         output.document(as_json(view))
     else:
         show(view)

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import typer
 
 from quorate.cli import output
-from quorate.cli.invocation import with_client
-from quorate.cli.options import DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import ChangeRefused, Unavailable
@@ -45,12 +45,9 @@ class Advice(NamedTuple):
 
 
 @upgrade_app.command("status")
+@common_options()
 def status(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = 5.0,
-    json: JsonOption = False,
+    invocation: Invocation,
 ) -> None:
     """Show which release each member runs, and what comes next.
 
@@ -58,10 +55,10 @@ def status(
 
     - `quorate upgrade status`
     """
-    members = with_client(context, endpoints, data, timeout, _identities)
+    members = invocation.with_client(_identities)
     states = {name: _state(identity) for name, identity in members.items()}
     advice = advise(members)
-    if json:
+    if invocation.json:
         rows: list[Json] = [
             {"name": name, "release": its.version if its else None, "protocol": its.protocol if its else None, "state": states[name]}
             for name, its in members.items()
@@ -110,12 +107,9 @@ def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
 
 
 @upgrade_app.command("finish")
+@common_options(timeout=30.0)
 def finish(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = 30.0,
-    json: JsonOption = False,
+    invocation: Invocation,
 ) -> None:
     """Let the cluster use what only this release can read. There is no way back.
 
@@ -135,8 +129,8 @@ def finish(
             raise ChangeRefused(f"the older release runs on {', '.join(older)}: start every member with this release first")
         await client.group(DEFAULT_GROUP).call("finish_upgrade")
 
-    with_client(context, endpoints, data, timeout, work)
-    if json:
+    invocation.with_client(work)
+    if invocation.json:
         output.document({"finished": True})
     else:
         output.line(FINISHED)

@@ -9,14 +9,10 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, HintedError, Unfinished, UsageError
-from quorate.cli.invocation import with_client
+from quorate.cli.invocation import Invocation
 from quorate.cli.options import (
-    TIMEOUT_S,
     ConsistencyOption,
-    DataOption,
-    EndpointsOption,
-    JsonOption,
-    TimeoutOption,
+    common_options,
     consistency,
 )
 from quorate.cli.output import Json, bytes_of, item_json
@@ -34,8 +30,9 @@ STDIN = "-"
 KeyArgument = Annotated[str, typer.Argument(metavar="KEY", show_default=False)]
 
 
+@common_options()
 def put(
-    context: typer.Context,
+    invocation: Invocation,
     key: KeyArgument,
     value: Annotated[
         str | None, typer.Argument(metavar="VALUE", show_default=False, help="`-` or nothing: read it from standard input.")
@@ -43,10 +40,6 @@ def put(
     file: Annotated[Path | None, typer.Option("--file", metavar="FILE", help="Read the value from a file.")] = None,
     lease: Annotated[int, typer.Option("--lease", min=0, metavar="ID", help="The key vanishes when that lease ends.")] = 0,
     previous: Annotated[bool, typer.Option("--previous", help="Show the value that was replaced.")] = False,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Set a key; print the revision of the write.
 
@@ -58,10 +51,8 @@ def put(
     - `quorate put balance -- -5` (behind `--` a dash begins no option)
     """
     content = _content(value, file)
-    result = with_client(
-        context, endpoints, data, timeout, lambda client: client.put(bytes_of(key), content, lease=lease, previous=previous)
-    )
-    if json:
+    result = invocation.with_client(lambda client: client.put(bytes_of(key), content, lease=lease, previous=previous))
+    if invocation.json:
         shown: dict[str, Json] = {"revision": result.revision}
         if previous:
             shown["previous"] = item_json(result.previous) if result.previous else None
@@ -97,16 +88,13 @@ def _read_value(stream: IO[bytes], name: str) -> bytes:
         raise TooLarge(f"{name}: {error} for a value") from None
 
 
+@common_options()
 def get(
-    context: typer.Context,
+    invocation: Invocation,
     key: KeyArgument,
     revision: Annotated[int, typer.Option("--revision", min=0, metavar="N", help="As it was then.", show_default=False)] = 0,
     level: ConsistencyOption = "linearizable",
     raw: Annotated[bool, typer.Option("--raw", help="Exactly the value's bytes, without a line end.")] = False,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Print the value of a key.
 
@@ -119,32 +107,25 @@ def get(
     - `quorate get greeting --consistency local --json`
     """
     wanted = consistency(level)
-    item = with_client(
-        context,
-        endpoints,
-        data,
-        timeout,
+    item = invocation.with_client(
         lambda client: client.get(bytes_of(key), revision=revision, consistency=wanted),
         only_named=wanted is Consistency.LOCAL,
     )
-    if json:
+    if invocation.json:
         output.document(item_json(item) if item else None)
     elif item is not None:
         output.raw(item.value, newline=not raw)
     if item is None:
-        if not json:
+        if not invocation.json:
             output.error_line(f"no key {key!r}" + (f" at revision {revision}" if revision else ""))
         raise ExitWith(Exit.NO)
 
 
+@common_options()
 def delete(
-    context: typer.Context,
+    invocation: Invocation,
     key: KeyArgument,
     prefix: Annotated[bool, typer.Option("--prefix", "-p", help="All keys that begin with KEY.")] = False,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Delete a key, or all with a prefix.
 
@@ -159,8 +140,8 @@ def delete(
         raise UsageError("an empty prefix means every key; delete them by their prefixes")
     named = bytes_of(key)
     delete_them = _delete_prefix if prefix else _delete_key
-    result = with_client(context, endpoints, data, timeout, lambda client: delete_them(client, named))
-    if json:
+    result = invocation.with_client(lambda client: delete_them(client, named))
+    if invocation.json:
         output.document({"deleted": result.deleted, "revision": result.revision})
     else:
         output.line(f"deleted {result.deleted}, revision {result.revision}" if result.deleted else "nothing to delete")
@@ -196,8 +177,9 @@ async def _delete_prefix(client: "Client", prefix: bytes) -> "DeleteResult":
     return result._replace(deleted=deleted)
 
 
+@common_options()
 def cas(
-    context: typer.Context,
+    invocation: Invocation,
     key: KeyArgument,
     expected: Annotated[
         str | None,
@@ -208,10 +190,6 @@ def cas(
     revision: Annotated[int | None, typer.Option("--revision", min=1, metavar="N", help="Its last write must be this revision.")] = None,
     remove: Annotated[bool, typer.Option("--delete", help="Delete it instead of setting it.")] = False,
     lease: Annotated[int, typer.Option("--lease", min=0, metavar="ID", help="The key vanishes when that lease ends.")] = 0,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Set a key only if it is as expected.
 
@@ -234,14 +212,10 @@ def cas(
         raise UsageError("give KEY EXPECTED NEW; EXPECTED is left out with --absent or --revision, NEW with --delete")
     value = None if remove else bytes_of(words[-1])
     condition = None if absent else revision if revision is not None else bytes_of(words[0])
-    result = with_client(
-        context,
-        endpoints,
-        data,
-        timeout,
+    result = invocation.with_client(
         lambda client: client.compare_and_swap(bytes_of(key), expected=condition, value=value, lease=lease),
     )
-    if json:
+    if invocation.json:
         current = item_json(result.current) if result.current else None
         output.document({"succeeded": result.succeeded, "revision": result.revision, "current": current})
     elif result.succeeded:
@@ -255,13 +229,10 @@ def cas(
         raise ExitWith(Exit.NO)
 
 
+@common_options()
 def compact(
-    context: typer.Context,
+    invocation: Invocation,
     revision: Annotated[int, typer.Argument(metavar="REVISION", min=1, show_default=False)],
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Forget the history before a revision.
 
@@ -271,8 +242,8 @@ def compact(
 
     - `quorate compact 1000`
     """
-    result = with_client(context, endpoints, data, timeout, lambda client: client.compact(revision))
-    if json:
+    result = invocation.with_client(lambda client: client.compact(revision))
+    if invocation.json:
         output.document({"revision": result.revision, "compacted": result.compacted})
     else:
         output.line(f"history begins at revision {result.compacted}")

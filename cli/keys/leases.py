@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
-from quorate.cli.invocation import with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json, json_bytes
 from quorate.text import counted, visible
 
@@ -33,13 +33,10 @@ IdArgument = Annotated[int, typer.Argument(metavar="ID", min=1, show_default=Fal
 
 
 @lease_app.command("grant")
+@common_options()
 def grant(
-    context: typer.Context,
+    invocation: Invocation,
     ttl: Annotated[float, typer.Argument(metavar="SECONDS", min=0.1, show_default=False, help="How long it lives without a keep-alive.")],
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Make a lease; prints its id.
 
@@ -52,22 +49,19 @@ def grant(
         lease = await client.lease(ttl=ttl)
         return lease.id, lease.ttl_ms
 
-    id, ttl_ms = with_client(context, endpoints, data, timeout, work)
-    if json:
+    id, ttl_ms = invocation.with_client(work)
+    if invocation.json:
         output.document({"id": id, "ttl_ms": ttl_ms})
     else:
         output.line(str(id))
 
 
 @lease_app.command("keep-alive")
+@common_options()
 def keep_alive(
-    context: typer.Context,
+    invocation: Invocation,
     id: IdArgument,
     once: Annotated[bool, typer.Option("--once", help="Renew it once and return.")] = False,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Keep a lease alive until Ctrl-C, or renew it once.
 
@@ -86,7 +80,7 @@ def keep_alive(
         while True:
             began = time.monotonic()
             left_ms = await client.keep_alive(id)
-            if json:
+            if invocation.json:
                 output.document({"id": id, "left_ms": left_ms})
             else:
                 output.line(f"lease {id} lives for another {left_ms / 1000:g} s")
@@ -96,17 +90,14 @@ def keep_alive(
 
     # Ctrl-C is the normal end.
     with suppress(KeyboardInterrupt):
-        with_client(context, endpoints, data, timeout, work)
+        invocation.with_client(work)
 
 
 @lease_app.command("revoke")
+@common_options()
 def revoke(
-    context: typer.Context,
+    invocation: Invocation,
     id: IdArgument,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """End a lease now and delete its keys.
 
@@ -116,21 +107,18 @@ def revoke(
 
     - `quorate lease revoke 1234`
     """
-    result = with_client(context, endpoints, data, timeout, lambda client: client.revoke_lease(id))
-    if json:
+    result = invocation.with_client(lambda client: client.revoke_lease(id))
+    if invocation.json:
         output.document({"id": id, "deleted": result.deleted, "revision": result.revision})
     else:
         output.line(f"lease {id} ended, {counted(result.deleted, 'key')} deleted")
 
 
 @lease_app.command("list")
+@common_options()
 def list_leases(
-    context: typer.Context,
+    invocation: Invocation,
     keys: Annotated[bool, typer.Option("--keys", "-k", help="Show which keys are on each.")] = False,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Show the leases that are alive, their TTL and their keys.
 
@@ -151,8 +139,8 @@ def list_leases(
                 continue  # it ended between the two requests
         return found, listed.more or len(listed.ids) > LISTED_MAX
 
-    found, more = with_client(context, endpoints, data, timeout, work)
-    if json:
+    found, more = invocation.with_client(work)
+    if invocation.json:
         output.document([_lease_json(lease, keys=keys) for lease in found])
     else:
         _show_leases(found, keys=keys)

@@ -14,14 +14,10 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError
-from quorate.cli.invocation import with_client
+from quorate.cli.invocation import Invocation
 from quorate.cli.options import (
-    TIMEOUT_S,
     ConsistencyOption,
-    DataOption,
-    EndpointsOption,
-    JsonOption,
-    TimeoutOption,
+    common_options,
     consistency,
 )
 from quorate.cli.output import Column, Json, bytes_of, item_json, json_bytes
@@ -34,8 +30,9 @@ if TYPE_CHECKING:
     from quorate.cluster.kv_api.results import KeyValue, RangeResult
 
 
+@common_options()
 def list_range(
-    context: typer.Context,
+    invocation: Invocation,
     prefix: Annotated[str, typer.Argument(metavar="PREFIX", show_default=False, help="Default: every key.")] = "",
     start: Annotated[str | None, typer.Option("--from", metavar="KEY", help="Instead of a prefix: from this key ...")] = None,
     end: Annotated[str | None, typer.Option("--to", metavar="KEY", help="... up to, but without, this one.")] = None,
@@ -45,10 +42,6 @@ def list_range(
     count: Annotated[bool, typer.Option("--count", help="Only how many.")] = False,
     reverse: Annotated[bool, typer.Option("--reverse", "-r", help="The last keys first.")] = False,
     level: ConsistencyOption = "linearizable",
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """List keys and values in order, all as of one revision.
 
@@ -69,14 +62,14 @@ def list_range(
 
     async def count_them(client: "Client") -> int:
         found = await client.range(low, high, revision=revision, count_only=True, consistency=wanted.consistency)
-        if json:
+        if invocation.json:
             output.document({"revision": found.revision, "total": found.total, "more": False})
         else:
             output.line(str(found.total))
         return found.total
 
     async def list_them(client: "Client") -> int:
-        listing = JsonListing(wanted) if json else Listing(wanted)
+        listing = JsonListing(wanted) if invocation.json else Listing(wanted)
         try:
             async with aclosing(pages(client, wanted)) as replies:
                 async for reply in replies:
@@ -89,7 +82,7 @@ def list_range(
         return listing.item_count
 
     work = count_them if count else list_them
-    if not with_client(context, endpoints, data, timeout, work, only_named=wanted.consistency is Consistency.LOCAL):
+    if not invocation.with_client(work, only_named=wanted.consistency is Consistency.LOCAL):
         raise ExitWith(Exit.NO)
 
 

@@ -8,8 +8,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.invocation import with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Json, item_json
 from quorate.errors import TooLarge
 from quorate.inputs.files import InputTooLarge, read_bytes, read_lines
@@ -23,15 +23,12 @@ INPUT_BYTES_MAX = 8 << 20
 """Room for the largest transaction, 2 MiB, in UTF-16 or with escapes and comments."""
 
 
+@common_options()
 def txn(
-    context: typer.Context,
+    invocation: Invocation,
     conditions: Annotated[list[str] | None, typer.Option("--if", metavar="CONDITION", help="Repeatable; all must hold.")] = None,
     then: Annotated[list[str] | None, typer.Option("--then", metavar="OPERATION", help="Repeatable; done if they hold.")] = None,
     otherwise: Annotated[list[str] | None, typer.Option("--else", metavar="OPERATION", help="Repeatable; done if not.")] = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Several keys in one write.
 
@@ -54,17 +51,13 @@ def txn(
     phrases = _read(conditions or [], then or [], otherwise or [])
     if not (phrases.then or phrases.otherwise):
         raise UsageError("nothing to do: give at least one --then or --else")
-    result = with_client(
-        context,
-        endpoints,
-        data,
-        timeout,
+    result = invocation.with_client(
         lambda client: client.transaction(
             phrases.conditions, [operation for _, operation in phrases.then], [operation for _, operation in phrases.otherwise]
         ),
     )
     ran = phrases.then if result.succeeded else phrases.otherwise
-    if json:
+    if invocation.json:
         output.document(_as_json(result))
     else:
         _show(result, ran)

@@ -7,8 +7,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import UsageError
-from quorate.cli.invocation import with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Json, bytes_of, json_bytes
 from quorate.text import visible
 
@@ -17,18 +17,15 @@ if TYPE_CHECKING:
     from quorate.cluster.kv_api.results import WatchEvent
 
 
+@common_options()
 def watch(
-    context: typer.Context,
+    invocation: Invocation,
     key: Annotated[str, typer.Argument(metavar="KEY", show_default=False, help="Default: every key.")] = "",
     prefix: Annotated[bool, typer.Option("--prefix", "-p", help="All keys that begin with KEY.")] = False,
     from_revision: Annotated[
         int, typer.Option("--from-revision", min=0, metavar="N", help="Begin with what happened then; 0: from now on.", show_default=False)
     ] = 0,
     count: Annotated[int, typer.Option("--count", "-n", min=0, metavar="N", help="End after so many changes; 0: at Ctrl-C.")] = 0,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Print every change of a key, a prefix, or everything.
 
@@ -52,14 +49,14 @@ def watch(
             output.error_line(f"watching {what} from revision {from_revision or events.revision + 1}; Ctrl-C ends it")
             seen = 0
             async for event in events:
-                _show(event, json=json)
+                _show(event, json=invocation.json)
                 seen += 1
                 if seen == count:
                     return
 
     # Ctrl-C is how a watch ends: no error.
     with suppress(KeyboardInterrupt):
-        with_client(context, endpoints, data, timeout, work)
+        invocation.with_client(work)
 
 
 def _show(event: "WatchEvent", *, json: bool) -> None:

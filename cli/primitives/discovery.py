@@ -8,8 +8,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import ExitWith, HintedError, UsageError, explain, system_error
-from quorate.cli.invocation import with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.cli.primitives.locks import Ran
 from quorate.cluster.node.process.hangup import surviving_hangup
@@ -43,8 +43,9 @@ COLUMNS = (
 
 
 @service_app.command("register")
+@common_options(timeout=None, json=False)
 def register(
-    context: typer.Context,
+    invocation: Invocation,
     name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="Of the service, as a host is called.")],
     address: Annotated[str, typer.Argument(metavar="HOST:PORT", show_default=False, help="Where callers reach this instance.")],
     command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --.")],
@@ -54,8 +55,6 @@ def register(
     tag: Annotated[list[str] | None, typer.Option("--tag", metavar="TAG", show_default=False, help="May be repeated.")] = None,
     zone: Annotated[str, typer.Option("--zone", metavar="ZONE", show_default=False, help="Where it runs.")] = "",
     weight: Annotated[float, typer.Option("--weight", min=0.01, metavar="N", help="Its share of calls, beside 1 of others.")] = 1,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
 ) -> None:
     """Run a command, which can be found as an instance of a service while it runs.
 
@@ -79,7 +78,7 @@ def register(
                 return await run_bound(command, environment=os.environ, signals=signals)
 
     try:
-        code = with_client(context, endpoints, data, TIMEOUT_S, work)
+        code = invocation.with_client(work)
     except (HintedError, QuorateError) as raised:
         error, hint = (raised.error, raised.hint) if isinstance(raised, HintedError) else (raised, "")
         if isinstance(error, BadRequest):
@@ -93,13 +92,10 @@ def register(
 
 
 @service_app.command("list")
+@common_options()
 def list_services(
-    context: typer.Context,
+    invocation: Invocation,
     name: ServiceArgument = "",
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Show the instances that are registered, also those whose checks fail.
 
@@ -115,17 +111,14 @@ def list_services(
         await directory.ready()
         return directory.services
 
-    _show(with_client(context, endpoints, data, timeout, work), json=json)
+    _show(invocation.with_client(work), json=invocation.json)
 
 
 @service_app.command("watch")
+@common_options()
 def watch_services(
-    context: typer.Context,
+    invocation: Invocation,
     name: ServiceArgument = "",
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Print the instances that are registered, and each change, until Ctrl-C.
 
@@ -144,7 +137,7 @@ def watch_services(
             found = {record for records in services.values() for record in records}
             for sign, changed in (("-", seen - found), ("+", found - seen)):
                 for record in sorted(changed, key=lambda record: (record.service, record.instance.address)):
-                    if json:
+                    if invocation.json:
                         output.document({"change": "added" if sign == "+" else "removed", **_record_json(record)})
                     else:
                         output.line(f"{sign} {record.service} {_shown(record.instance.address)} {_state(record)}")
@@ -153,12 +146,13 @@ def watch_services(
     from quorate.primitives.discovery.records import Record
 
     with suppress(KeyboardInterrupt):  # the normal end
-        with_client(context, endpoints, data, timeout, work)
+        invocation.with_client(work)
 
 
 @surviving_hangup()
+@common_options(timeout=None, json=False)
 def dns(
-    context: typer.Context,
+    invocation: Invocation,
     listen: Annotated[str, typer.Option("--listen", metavar="IP:PORT", help="For UDP and TCP.")] = "127.0.0.1:5353",
     domain: Annotated[str, typer.Option("--domain", metavar="NAME", help="Whose names it answers; no others.")] = "internal",
     ttl: Annotated[
@@ -171,8 +165,6 @@ def dns(
         ),
     ] = None,
     stale: Annotated[float, typer.Option("--stale", min=5, metavar="SECONDS", help="Answer so long without the cluster.")] = 30,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
 ) -> None:
     """Answer DNS queries with the instances that are registered, until Ctrl-C.
 
@@ -202,7 +194,7 @@ def dns(
             await asyncio.Event().wait()
 
     try:
-        with_client(context, endpoints, data, TIMEOUT_S, work)
+        invocation.with_client(work)
     except KeyboardInterrupt:
         pass  # the normal end
     except ModuleNotFoundError as error:

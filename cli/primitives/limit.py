@@ -9,8 +9,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import ExitWith, HintedError, explain, system_error
-from quorate.cli.invocation import with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.primitives.locks import NameArgument, Ran
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.errors import RateLimited
@@ -19,8 +19,9 @@ if TYPE_CHECKING:
     from quorate.cluster.client import Client
 
 
+@common_options(timeout=None, json=False)
 def limit(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
     rate: Annotated[
         str,
@@ -41,8 +42,6 @@ def limit(
             "--timeout", "-t", min=0, max=86_400, metavar="SECONDS", help="Wait so long for the turn; 0: not at all. Default: for ever."
         ),
     ] = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
 ) -> None:
     """Run a command once the limit has room for it: of all that use this name on the cluster, so many in a period.
 
@@ -62,11 +61,11 @@ def limit(
     async def wait(client: "Client") -> None:
         from quorate.primitives.ratelimit.shared import SharedLimiter
 
-        limiter = SharedLimiter(name, rate=parsed, on=client, mode="owner", burst=burst, timeout=TIMEOUT_S, fallback=False)
+        limiter = SharedLimiter(name, rate=parsed, on=client, mode="owner", burst=burst, timeout=invocation.timeout, fallback=False)
         await limiter.wait(timeout=timeout)
 
     try:
-        with_client(context, endpoints, data, TIMEOUT_S, wait)
+        invocation.with_client(wait)
     except (HintedError, QuorateError) as raised:
         error, hint = (raised.error, raised.hint) if isinstance(raised, HintedError) else (raised, "")
         if isinstance(error, BadRequest):

@@ -13,8 +13,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain, system_error
-from quorate.cli.invocation import with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError
@@ -58,8 +58,9 @@ TtlOption = Annotated[
 ]
 
 
+@common_options(timeout=None, json=False)
 def lock(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
     command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --.")],
     timeout: Annotated[
@@ -73,8 +74,6 @@ def lock(
         int | None, typer.Option("--permits", min=1, metavar="N", show_default=False, help="A semaphore: N commands run at once.")
     ] = None,
     shared: Annotated[bool, typer.Option("--shared", help="Beside other shared holders, but never beside one that is not.")] = False,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
 ) -> None:
     """Run a command under a lock of the cluster, one at a time in the order in which they came.
 
@@ -103,18 +102,16 @@ def lock(
             admission = ReadWriteLock(name, on=place, ttl=ttl, timeout=timeout).read()
         return admission.acquire()
 
-    _run(context, endpoints, data, enter, command, ttl)
+    _run(invocation, enter, command, ttl)
 
 
+@common_options(timeout=None)
 def elect(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
     command: Annotated[list[str] | None, typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --.")] = None,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Run nothing: print who leads, and each new leader.")] = False,
     ttl: TtlOption = TTL_S,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    json: JsonOption = False,
 ) -> None:
     """Run a command while this process leads: of all that stand under this name, one at a time.
 
@@ -140,7 +137,7 @@ def elect(
         from quorate.primitives.coordination.election import Election
 
         async for leader in Election(name, on=client).observe():
-            if json:
+            if invocation.json:
                 output.document(None if leader is None else _contender_json(leader))
             elif leader is None:
                 output.line("nobody leads")
@@ -148,22 +145,19 @@ def elect(
                 output.line(f"{leader.token:>8}  {_shown(leader.who)}{f'  {_shown(leader.note)}' if leader.note else ''}")
 
     if command:
-        _run(context, endpoints, data, campaign, command, ttl, repeats=True)
+        _run(invocation, campaign, command, ttl, repeats=True)
     with suppress(KeyboardInterrupt):  # the normal end
-        with_client(context, endpoints, data, TIMEOUT_S, look)
+        invocation.with_client(look)
 
 
+@common_options()
 def locks(
-    context: typer.Context,
+    invocation: Invocation,
     take: Annotated[
         str | None,
         typer.Option("--break", metavar="NAME", help="Take this one away from whoever holds it; the next one gets in.", show_default=False),
     ] = None,
     kind: Annotated[str | None, typer.Option("--kind", metavar="lock|semaphore|election", help="Only these.", show_default=False)] = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Show who holds which lock, semaphore or leadership, since when, and who waits. Deadlocks are shown as circles.
 
@@ -190,12 +184,12 @@ def locks(
                 await take_away(client, line)
         return lines, has_more
 
-    lines, has_more = with_client(context, endpoints, data, timeout, work)
+    lines, has_more = invocation.with_client(work)
     if take is not None:
-        _tell_taken(lines, take, json=json)
+        _tell_taken(lines, take, json=invocation.json)
         return
     found = circles(lines)
-    if json:
+    if invocation.json:
         output.document(
             {"locks": [_line_json(line) for line in lines], "deadlocks": [[_wait_json(wait) for wait in each] for each in found]}
         )
@@ -203,7 +197,7 @@ def locks(
         _show(lines)
     else:
         output.line("nobody holds a lock")
-    if not json:
+    if not invocation.json:
         for circle in found:
             output.line("deadlock: " + "; ".join(_wait_text(wait) for wait in circle))
     if has_more:
@@ -211,9 +205,7 @@ def locks(
 
 
 def _run(
-    context: typer.Context,
-    endpoints: str | None,
-    data: str | None,
+    invocation: Invocation,
     enter: "Callable[[KeyPlace], Awaitable[Grant]]",
     command: list[str],
     ttl: float,
@@ -247,7 +239,7 @@ def _run(
                 await place.sessions.close()
 
     try:
-        code = with_client(context, endpoints, data, TIMEOUT_S, working)
+        code = invocation.with_client(working)
     except (HintedError, QuorateError) as raised:
         error, hint = (raised.error, raised.hint) if isinstance(raised, HintedError) else (raised, "")
         if isinstance(error, BadRequest):

@@ -8,8 +8,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith
-from quorate.cli.invocation import with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.clock import unix_ms
 from quorate.text import counted, visible
@@ -39,13 +39,10 @@ NumbersArgument = Annotated[
 
 
 @queue_app.command("stats")
+@common_options()
 def stats(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Count the waiting, running and delayed jobs of a queue, and its dead letters.
 
@@ -53,23 +50,20 @@ def stats(
 
     - `quorate queue stats mail --json`
     """
-    counts = asdict(_with_queue(context, endpoints, data, timeout, name, lambda queue: queue.stats()))
-    if json:
+    counts = asdict(_with_queue(invocation, name, lambda queue: queue.stats()))
+    if invocation.json:
         output.document(counts)
     else:
         output.table([Column(state.upper(), number=True) for state in counts], [[f"{count:,}" for count in counts.values()]])
 
 
 @queue_app.command("dead")
+@common_options()
 def dead(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
     after: Annotated[int, typer.Option("--after", min=0, metavar="NUMBER", help="List only dead letters with a larger number.")] = 0,
     limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="List at most this many.")] = 100,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """List the dead letters of a queue: the jobs that have used up their attempts.
 
@@ -77,9 +71,9 @@ def dead(
 
     - `quorate queue dead mail --after 1042`
     """
-    found = _with_queue(context, endpoints, data, timeout, name, lambda queue: queue.dead_letters(after=after, limit=limit + 1))
+    found = _with_queue(invocation, name, lambda queue: queue.dead_letters(after=after, limit=limit + 1))
     letters = found[:limit]
-    if json:
+    if invocation.json:
         output.document([_letter_json(letter) for letter in letters])
     elif letters:
         columns = [*(Column(title, number=True) for title in ("NUMBER", "ATTEMPTS", "AGE")), Column("ERROR"), Column("VALUE")]
@@ -91,14 +85,11 @@ def dead(
 
 
 @queue_app.command("retry")
+@common_options()
 def retry(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
     numbers: NumbersArgument = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Requeue dead letters as new jobs at the back of the queue. The exit code is 1 if a given number does not exist.
 
@@ -106,19 +97,16 @@ def retry(
 
     - `quorate queue retry mail`
     """
-    count = _with_queue(context, endpoints, data, timeout, name, lambda queue: queue.revive(numbers or None))
-    _report(count, numbers, "requeued", json=json)
+    count = _with_queue(invocation, name, lambda queue: queue.revive(numbers or None))
+    _report(count, numbers, "requeued", json=invocation.json)
 
 
 @queue_app.command("drop")
+@common_options()
 def drop(
-    context: typer.Context,
+    invocation: Invocation,
     name: NameArgument,
     numbers: NumbersArgument = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Discard dead letters permanently. The exit code is 1 if a given number does not exist.
 
@@ -126,16 +114,14 @@ def drop(
 
     - `quorate queue drop mail 1042`
     """
-    count = _with_queue(context, endpoints, data, timeout, name, lambda queue: queue.drop(numbers or None))
-    _report(count, numbers, "dropped", json=json)
+    count = _with_queue(invocation, name, lambda queue: queue.drop(numbers or None))
+    _report(count, numbers, "dropped", json=invocation.json)
 
 
-def _with_queue(
-    context: typer.Context, endpoints: str | None, data: str | None, timeout: float, name: str, work: "Callable[[Queue], Awaitable[T]]"
-) -> T:
+def _with_queue(invocation: Invocation, name: str, work: "Callable[[Queue], Awaitable[T]]") -> T:
     from quorate.primitives.coordination.queue import Queue
 
-    return with_client(context, endpoints, data, timeout, lambda client: work(Queue(name, on=client)))
+    return invocation.with_client(lambda client: work(Queue(name, on=client)))
 
 
 def _report(count: int, numbers: list[int] | None, verb: str, *, json: bool) -> None:

@@ -4,16 +4,16 @@ import codecs
 import sys
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from getpass import getpass
 from io import BytesIO
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from quorate.cli import invocation, output
+from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.access.changes import Change
@@ -69,51 +69,40 @@ EndOption = Annotated[str | None, typer.Option("--end", metavar="KEY", help="Wit
 GroupOption = Annotated[str | None, typer.Option("--group", "-g", metavar="NAME", help="Whose keys. Default: as before the sub-command.")]
 
 
-@dataclass(frozen=True, slots=True)
-class _Cluster:
-    """The one that a command means."""
+def _administer(invocation: Invocation, work: "Callable[[AccessAdministration], Awaitable[T]]") -> T:
+    from quorate.cluster.client.access import AccessAdministration
 
-    context: typer.Context
-    endpoints: str | None
-    data: str | None
-    timeout: float
+    async def working(client: "Client") -> T:
+        try:
+            access = await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=invocation.timeout)
+        except Forbidden as refusal:
+            # The first request needs only `operate`, which would not be enough for those that follow.
+            raise Forbidden(refusal.message.replace(f"may not {Verb.OPERATE}", f"may not {Verb.ADMINISTER}")) from None
+        return await work(access)
 
-    def administer(self, work: "Callable[[AccessAdministration], Awaitable[T]]") -> T:
-        from quorate.cluster.client.access import AccessAdministration
+    return invocation.with_client(working)
 
-        async def working(client: "Client") -> T:
-            try:
-                access = await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=self.timeout)
-            except Forbidden as refusal:
-                # The first request needs only `operate`, which would not be enough for those that follow.
-                raise Forbidden(refusal.message.replace(f"may not {Verb.OPERATE}", f"may not {Verb.ADMINISTER}")) from None
-            return await work(access)
 
-        return invocation.with_client(self.context, self.endpoints, self.data, self.timeout, working)
-
-    def change(self, change: Change, name: str, *arguments: object, said: str, json: bool, **fields: Json) -> None:
-        unconfirmed = self.administer(lambda access: access.change(change, name, *arguments))
-        if json:
-            output.document({"name": name, **fields, "unconfirmed": unconfirmed})
-        else:
-            output.line(said)
-        if unconfirmed:
-            output.error_line(
-                f"uncertain: the change is made, but not confirmed by {', '.join(unconfirmed)}\n"
-                "  next: a node that is down learns it when it starts; one that is cut off goes by the earlier rights until it is back"
-            )
-            raise ExitWith(Exit.UNCERTAIN)
+def _change(invocation: Invocation, change: Change, name: str, *arguments: object, said: str, **fields: Json) -> None:
+    unconfirmed = _administer(invocation, lambda access: access.change(change, name, *arguments))
+    if invocation.json:
+        output.document({"name": name, **fields, "unconfirmed": unconfirmed})
+    else:
+        output.line(said)
+    if unconfirmed:
+        output.error_line(
+            f"uncertain: the change is made, but not confirmed by {', '.join(unconfirmed)}\n"
+            "  next: a node that is down learns it when it starts; one that is cut off goes by the earlier rights until it is back"
+        )
+        raise ExitWith(Exit.UNCERTAIN)
 
 
 @user_app.command("add")
+@common_options()
 def add_user(
-    context: typer.Context,
+    invocation: Invocation,
     name: UserArgument,
     roles: Annotated[list[str] | None, typer.Option("--role", metavar="ROLE", help="Repeatable.", show_default=False)] = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Add a user. It comes with a certificate of its name, a token or a password.
 
@@ -121,20 +110,15 @@ def add_user(
 
     - `quorate user add shop --role app`
     """
-    _Cluster(context, endpoints, data, timeout).change(
-        Change.ADD_USER, name, roles or [], said=_has_roles(name, roles), json=json, roles=roles or []
-    )
+    _change(invocation, Change.ADD_USER, name, roles or [], said=_has_roles(name, roles), roles=roles or [])
 
 
 @user_app.command("roles")
+@common_options()
 def set_roles(
-    context: typer.Context,
+    invocation: Invocation,
     name: UserArgument,
     roles: Annotated[list[str], typer.Argument(metavar="ROLE...", show_default=False)],
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Give a user these roles, in place of those that it has.
 
@@ -142,7 +126,7 @@ def set_roles(
 
     - `quorate user roles shop app locks`
     """
-    _Cluster(context, endpoints, data, timeout).change(Change.SET_ROLES, name, roles, said=_has_roles(name, roles), json=json, roles=roles)
+    _change(invocation, Change.SET_ROLES, name, roles, said=_has_roles(name, roles), roles=roles)
 
 
 def _has_roles(name: str, roles: list[str] | None) -> str:
@@ -150,13 +134,10 @@ def _has_roles(name: str, roles: list[str] | None) -> str:
 
 
 @user_app.command("remove")
+@common_options()
 def remove_user(
-    context: typer.Context,
+    invocation: Invocation,
     name: UserArgument,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Remove a user, and close its connections and watches.
 
@@ -164,18 +145,15 @@ def remove_user(
 
     - `quorate user remove shop`
     """
-    _Cluster(context, endpoints, data, timeout).change(Change.REMOVE_USER, name, said=f"User {name} is removed.", json=json)
+    _change(invocation, Change.REMOVE_USER, name, said=f"User {name} is removed.")
 
 
 @user_app.command("token")
+@common_options()
 def token(
-    context: typer.Context,
+    invocation: Invocation,
     name: UserArgument,
     retire: Annotated[bool, typer.Option("--retire", help="Make none, and end the older of its two.")] = False,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Make a token for a user and print it, this once.
 
@@ -188,23 +166,19 @@ def token(
     """
     from quorate.cluster.security.access.secrets import new_token, token_digest
 
-    cluster = _Cluster(context, endpoints, data, timeout)
     if retire:
-        cluster.change(Change.RETIRE_TOKEN, name, said=f"Only the newest token of {name} is valid.", json=json)
+        _change(invocation, Change.RETIRE_TOKEN, name, said=f"Only the newest token of {name} is valid.")
     else:
         made = new_token()
-        cluster.change(Change.ADD_TOKEN, name, token_digest(made), said=made, json=json, token=made)
+        _change(invocation, Change.ADD_TOKEN, name, token_digest(made), said=made, token=made)
 
 
 @user_app.command("password")
+@common_options()
 def password(
-    context: typer.Context,
+    invocation: Invocation,
     name: UserArgument,
     remove: Annotated[bool, typer.Option("--remove", help="Leave it without one.")] = False,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Set the password of a user: at least 12 characters, typed or from standard input.
 
@@ -217,7 +191,7 @@ def password(
 
     digest = b"" if remove else password_digest(_read_password(name))
     said = f"User {name} has {'no' if remove else 'a new'} password."
-    _Cluster(context, endpoints, data, timeout).change(Change.SET_PASSWORD, name, digest, said=said, json=json)
+    _change(invocation, Change.SET_PASSWORD, name, digest, said=said)
 
 
 def _first_line() -> str:
@@ -242,17 +216,14 @@ def _read_password(name: str) -> str:
 
 
 @user_app.command("limit")
+@common_options()
 def limit(
-    context: typer.Context,
+    invocation: Invocation,
     name: UserArgument,
     connections: Annotated[
         int | None, typer.Option("--connections", min=0, max=10**9, metavar="N", help="At once; 0 for the default.")
     ] = None,
     rate: Annotated[int | None, typer.Option("--rate", min=0, max=10**9, metavar="N", help="Requests a second; 0 for no limit.")] = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Limit what a user takes of each node.
 
@@ -262,18 +233,13 @@ def limit(
     """
     if connections is None and rate is None:
         raise UsageError("give --connections, --rate or both; `quorate user list` shows the limits")
-    _Cluster(context, endpoints, data, timeout).change(
-        Change.LIMIT, name, connections, rate, said=f"The limits of {name} are set.", json=json
-    )
+    _change(invocation, Change.LIMIT, name, connections, rate, said=f"The limits of {name} are set.")
 
 
 @user_app.command("list")
+@common_options()
 def list_users(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
+    invocation: Invocation,
 ) -> None:
     """Show the users, and the administrators that the nodes' configuration names.
 
@@ -283,9 +249,9 @@ def list_users(
     """
     from quorate.cluster.client.access import UserInfo
 
-    administrators, added, _ = _Cluster(context, endpoints, data, timeout).administer(_everything)
+    administrators, added, _ = _administer(invocation, _everything)
     users = dict.fromkeys(administrators, UserInfo()) | added
-    if json:
+    if invocation.json:
         output.document([{"name": name, "administrator": name in administrators, **user._asdict()} for name, user in users.items()])
         return
     rows = [
@@ -306,18 +272,15 @@ async def _everything(access: "AccessAdministration") -> "tuple[list[str], dict[
 
 
 @role_app.command("allow")
+@common_options()
 def allow(
-    context: typer.Context,
+    invocation: Invocation,
     name: RoleArgument,
     verbs: VerbsArgument,
     prefix: PrefixOption = None,
     key: KeyOption = None,
     end: EndOption = None,
     group: GroupOption = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Give a role rights; it is made if it is new.
 
@@ -330,26 +293,22 @@ def allow(
     - `quorate role allow app read --prefix '' --group orders`
     - `quorate role allow on-call operate`
     """
-    grants = _grants(context, verbs, prefix, key, end, group)
-    cluster = _Cluster(context, endpoints, data, timeout)
-    if group and group not in (known := cluster.administer(lambda access: access.groups())):
+    grants = _grants(invocation, verbs, prefix, key, end, group)
+    if group and group not in (known := _administer(invocation, lambda access: access.groups())):
         output.error_line(f"warning: there is no group {group!r} yet; there are: {', '.join(known)}")
-    cluster.change(Change.ALLOW, name, grants, said="\n".join(f"Role {name} may {grant}." for grant in grants), json=json)
+    _change(invocation, Change.ALLOW, name, grants, said="\n".join(f"Role {name} may {grant}." for grant in grants))
 
 
 @role_app.command("revoke")
+@common_options()
 def revoke(
-    context: typer.Context,
+    invocation: Invocation,
     name: RoleArgument,
     verbs: VerbsArgument,
     prefix: PrefixOption = None,
     key: KeyOption = None,
     end: EndOption = None,
     group: GroupOption = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Take back rights of a role, as they were given.
 
@@ -357,13 +316,11 @@ def revoke(
 
     - `quorate role revoke app write --prefix app/`
     """
-    grants = _grants(context, verbs, prefix, key, end, group)
-    _Cluster(context, endpoints, data, timeout).change(
-        Change.REVOKE, name, grants, said="\n".join(f"Taken from role {name}: {grant}." for grant in grants), json=json
-    )
+    grants = _grants(invocation, verbs, prefix, key, end, group)
+    _change(invocation, Change.REVOKE, name, grants, said="\n".join(f"Taken from role {name}: {grant}." for grant in grants))
 
 
-def _grants(context: typer.Context, words: str, prefix: str | None, key: str | None, end: str | None, group: str | None) -> list[Grant]:
+def _grants(invocation: Invocation, words: str, prefix: str | None, key: str | None, end: str | None, group: str | None) -> list[Grant]:
     try:
         verbs = [Verb(word) for word in split_list(words.lower()) or [words]]
     except ValueError:
@@ -372,7 +329,7 @@ def _grants(context: typer.Context, words: str, prefix: str | None, key: str | N
         if Verb.READ in verbs or Verb.WRITE in verbs or (prefix, key, end, group) != (None, None, None, None):
             raise UsageError("operate and administer are for the whole cluster: name them without keys, a group, read and write")
         return list(map(Grant, verbs))
-    return [Grant(verb, group or invocation.of(context).group or DEFAULT_GROUP, *_bounds(prefix, key, end)) for verb in verbs]
+    return [Grant(verb, group or invocation.group or DEFAULT_GROUP, *_bounds(prefix, key, end)) for verb in verbs]
 
 
 def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes, bytes]:
@@ -389,13 +346,10 @@ def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes
 
 
 @role_app.command("remove")
+@common_options()
 def remove_role(
-    context: typer.Context,
+    invocation: Invocation,
     name: RoleArgument,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Remove a role that no user has.
 
@@ -403,16 +357,13 @@ def remove_role(
 
     - `quorate role remove app`
     """
-    _Cluster(context, endpoints, data, timeout).change(Change.REMOVE_ROLE, name, said=f"Role {name} is removed.", json=json)
+    _change(invocation, Change.REMOVE_ROLE, name, said=f"Role {name} is removed.")
 
 
 @role_app.command("list")
+@common_options()
 def list_roles(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
+    invocation: Invocation,
 ) -> None:
     """Show the roles and their rights.
 
@@ -420,8 +371,8 @@ def list_roles(
 
     - `quorate role list`
     """
-    _, _, roles = _Cluster(context, endpoints, data, timeout).administer(_everything)
-    if json:
+    _, _, roles = _administer(invocation, _everything)
+    if invocation.json:
         output.document([{"name": name, "rights": list(map(_grant_json, grants))} for name, grants in roles.items()])
     else:
         rows = [[name, right] for name, grants in roles.items() for right in list(map(str, grants)) or ["nothing"]]
@@ -433,17 +384,14 @@ def _grant_json(grant: Grant) -> dict[str, Json]:
 
 
 @access_app.command("check")
+@common_options()
 def check(
-    context: typer.Context,
+    invocation: Invocation,
     name: UserArgument,
     verbs: VerbsArgument,
     key: Annotated[str | None, typer.Argument(metavar="[KEY]", show_default=False)] = None,
     prefix: PrefixOption = None,
     group: GroupOption = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Say whether a user may do this: exit code 0 if so, else 1.
 
@@ -455,11 +403,11 @@ def check(
     """
     from quorate.cluster.security.access.owners import tag_of
 
-    asked = _grants(context, verbs, prefix, key, None, group)
-    administrators, users, roles = _Cluster(context, endpoints, data, timeout).administer(_everything)
+    asked = _grants(invocation, verbs, prefix, key, None, group)
+    administrators, users, roles = _administer(invocation, _everything)
     rights = Rights([grant for role in users[name].roles for grant in roles[role]] if name in users else [], tag_of(name))
     allowed = {each: name in administrators or rights.allow(Need(*each)) for each in asked}
-    if json:
+    if invocation.json:
         output.document({"name": name, "allowed": all(allowed.values())})
     elif name not in (*users, *administrators):
         output.line(f"There is no user {name}.")
@@ -470,12 +418,9 @@ def check(
 
 
 @access_app.command("refused")
+@common_options()
 def refused(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
+    invocation: Invocation,
 ) -> None:
     """Show what each node has refused since it started; with access.mode = "observe", what it would have.
 
@@ -487,11 +432,11 @@ def refused(
     """
     from quorate.cluster.security.access.audit import Refusals
 
-    answers = ask_all(context, endpoints, data, timeout, "access_refused")
+    answers = ask_all(invocation, "access_refused")
     found = [
         (node, Refusals(*row[: len(Refusals._fields)])) for node, rows in answers.given.items() if isinstance(rows, list) for row in rows
     ]
-    if json:
+    if invocation.json:
         output.document([{"node": node, **each._asdict()} for node, each in found])
     elif found:
         now_ms = round(time.time() * 1000)
@@ -517,11 +462,11 @@ def refused(
     end_if_incomplete(answers)
 
 
-def ask_all(context: typer.Context, endpoints: str | None, data: str | None, timeout: float, method: str) -> "Answers":
+def ask_all(invocation: Invocation, method: str) -> "Answers":
     """Every node; an error if none answers."""
     from quorate.cluster.client.access import ask_every_node
 
-    answers = invocation.with_client(context, endpoints, data, timeout, lambda client: ask_every_node(client, method))
+    answers = invocation.with_client(lambda client: ask_every_node(client, method))
     if not answers.given:
         raise next(iter(answers.missing.values()))
     return answers

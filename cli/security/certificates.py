@@ -9,7 +9,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import JsonOption, common_options
 from quorate.cli.output import Column
 from quorate.cli.security.access import ask_all, end_if_incomplete
 from quorate.cluster.security.access.changes import NAME
@@ -87,13 +88,10 @@ def _checked_host(host: str) -> str:
 
 
 @certificates_app.command("show")
+@common_options()
 def show(
-    context: typer.Context,
+    invocation: Invocation,
     paths: Annotated[list[Path] | None, typer.Argument(metavar="[FILE|DIR]...", show_default=False)] = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Show when certificates end: those that the nodes use, or those in files.
 
@@ -107,16 +105,20 @@ def show(
     from quorate.cluster.client.access import SecurityStatus
 
     if paths:
-        _show(_in_files(paths), [], json=json)
+        _show(_in_files(paths), [], json=invocation.json)
         return
-    answers = ask_all(context, endpoints, data, timeout, "security")
+    answers = ask_all(invocation, "security")
     nodes = {node: SecurityStatus.decode(reply) for node, reply in answers.given.items()}
     endings = [
         _Ending(node, what, datetime.fromtimestamp(ends, UTC)) for node, its in nodes.items() for what, ends in its.ends_unix_s.items()
     ]
     if not endings:
         raise UsageError('these nodes have no certificates: their tls.mode is "off"')
-    _show(endings, [f"{node} does not use its newest files: {its.problem}" for node, its in nodes.items() if its.problem], json=json)
+    _show(
+        endings,
+        [f"{node} does not use its newest files: {its.problem}" for node, its in nodes.items() if its.problem],
+        json=invocation.json,
+    )
     end_if_incomplete(answers)
 
 

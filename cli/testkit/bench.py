@@ -10,8 +10,12 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.invocation import with_client
-from quorate.cli.options import TIMEOUT_S, ConsistencyOption, DataOption, EndpointsOption, JsonOption, TimeoutOption, consistency
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import (
+    ConsistencyOption,
+    common_options,
+    consistency,
+)
 from quorate.cli.output import Json
 from quorate.errors import QuorateError
 
@@ -89,8 +93,9 @@ async def drive(load: Load, operation: Callable[[Random, int], Awaitable[object]
     return tally
 
 
+@common_options()
 def bench(
-    context: typer.Context,
+    invocation: Invocation,
     kind: Annotated[str, typer.Argument(metavar="put|get|mixed")] = "put",
     ops: Annotated[int, typer.Option("--ops", "-n", min=0, max=OPERATIONS_MAX, help="Stop after so many; 0: after --secs.")] = 0,
     secs: Annotated[
@@ -102,10 +107,6 @@ def bench(
     keys: Annotated[int, typer.Option("--keys", min=1, max=KEYS_MAX, help=f"Random keys among so many, all under {PREFIX}.")] = 10_000,
     size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=VALUE_BYTES_MAX, help="Bytes of a value.")] = 100,
     level: ConsistencyOption = "linearizable",
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Put some load on the cluster; print operations per second and latencies.
 
@@ -136,8 +137,8 @@ def bench(
         await write(Random(0), keys)
         return await drive(load, {"put": write, "get": read, "mixed": either}[kind])
 
-    tally = with_client(context, endpoints, data, timeout, work, heavy=True)
-    _show(tally, load, json=json)
+    tally = invocation.with_client(work, heavy=True)
+    _show(tally, load, json=invocation.json)
     if not tally.latencies_ms:
         raise ExitWith(Exit.UNAVAILABLE)
 

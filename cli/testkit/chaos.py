@@ -4,16 +4,16 @@ No fault stays by accident. Every fault has a time to live; one that needs an ac
 ends the fault when it exits, for whatever reason."""
 
 import asyncio
-from collections.abc import Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from typer.core import TyperGroup
 
-from quorate.cli import invocation, output
+from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.options import DataOption, JsonOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.testkit import chaos_report, chaos_run
 
 if TYPE_CHECKING:
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     from quorate.cluster.local import LocalCluster
 
-T = TypeVar("T")
 HELP = """Break a cluster on purpose, and check what its clients were told.
 
 A run breaks a cluster under load and ends in a verdict. By hand: links fail in the fault proxy (`quorate up --proxy`), disks and clocks
@@ -66,23 +65,11 @@ chaos_run.add_to(chaos_app)
 chaos_report.add_to(chaos_app)
 
 
-def cluster_of(context: typer.Context, data: str | None) -> "LocalCluster":
-    from quorate.cluster.local import LocalCluster
-
-    return LocalCluster.open(invocation.of(context).directory(data), attached=False)
-
-
-def run(work: Coroutine[object, object, T]) -> T:
-    with asyncio.Runner() as runner:
-        return runner.run(work)
-
-
 @chaos_app.command("heal")
+@common_options(endpoints=False, timeout=None)
 def heal(
-    context: typer.Context,
+    invocation: Invocation,
     id: Annotated[str | None, typer.Argument(metavar="[ID]", show_default=False, help="One fault of links. Default: everything.")] = None,
-    data: DataOption = None,
-    json: JsonOption = False,
 ) -> None:
     """Put everything right, whoever broke it, and look whether it worked.
 
@@ -98,8 +85,8 @@ def heal(
     - `quorate chaos heal`
     - `quorate chaos heal isolate-3fa2-1`
     """
-    cluster = cluster_of(context, data)
-    healed = run(_heal_one(cluster, id, json=json) if id is not None else _heal(cluster, json=json))
+    cluster = invocation.local_cluster()
+    healed = asyncio.run(_heal_one(cluster, id, json=invocation.json) if id is not None else _heal(cluster, json=invocation.json))
     if not healed:
         raise ExitWith(Exit.NO)
 
@@ -135,7 +122,8 @@ async def _heal_one(cluster: "LocalCluster", id: str, *, json: bool) -> bool:
 
 
 @chaos_app.command("status")
-def status(context: typer.Context, data: DataOption = None, json: JsonOption = False) -> None:
+@common_options(endpoints=False, timeout=None)
+def status(invocation: Invocation) -> None:
     """Show what each link does, and each node's process, disk and clock.
 
     Examples:
@@ -145,28 +133,27 @@ def status(context: typer.Context, data: DataOption = None, json: JsonOption = F
     """
     from quorate.cli.testkit import chaos_views
 
-    cluster = cluster_of(context, data)
+    cluster = invocation.local_cluster()
 
     async def look() -> None:
         from quorate.testkit.chaos.faults.injector import FaultInjector
 
         async with FaultInjector(cluster) as injector:
             view = await injector.status()
-        if json:
+        if invocation.json:
             output.document(chaos_views.as_json(view))
         else:
             chaos_views.show(view)
 
-    run(look())
+    asyncio.run(look())
 
 
 @chaos_app.command("events")
+@common_options(endpoints=False, timeout=None)
 def events(
-    context: typer.Context,
+    invocation: Invocation,
     since: Annotated[int | None, typer.Option("--since", metavar="N", min=0, help="After event N; 0: all that are kept.")] = None,
     frames: Annotated[bool, typer.Option("--frames", help="Also what becomes of each frame of a faulty link.")] = False,
-    data: DataOption = None,
-    json: JsonOption = False,
 ) -> None:
     """Follow what the fault proxy does, until Ctrl-C.
 
@@ -178,16 +165,16 @@ def events(
     from quorate.cli.testkit.chaos_views import event_line
     from quorate.testkit.chaos.faults.links import ProxyClient, control_address
 
-    address = control_address(cluster_of(context, data).record)
+    address = control_address(invocation.local_cluster().record)
 
     async def follow() -> None:
         async with ProxyClient(address) as control:
             async for event in control.events(since):
                 if frames or event.get("event") != "frame":
-                    output.line(event_line(event, json=json))
+                    output.line(event_line(event, json=invocation.json))
 
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal end
-        run(follow())
+        asyncio.run(follow())
 
 
 def add_to(app: typer.Typer) -> None:

@@ -14,10 +14,10 @@ from typer.main import get_command_from_info
 from typer.models import CommandInfo
 
 from quorate.cli import output
+from quorate.cli.invocation import Invocation
 from quorate.cli.option_values import with_readers
-from quorate.cli.options import DataOption, JsonOption
+from quorate.cli.options import common_options
 from quorate.cli.output import Json
-from quorate.cli.testkit.chaos import cluster_of, run
 from quorate.inputs.values import folded
 from quorate.testkit.chaos.faults import units
 from quorate.testkit.chaos.faults.kinds import Fault, LinkFault, NodeFault
@@ -43,17 +43,16 @@ def command(word: str) -> "Command | None":
     if verb not in VERBS:
         return None
 
+    @common_options(endpoints=False, timeout=None)
     def fault(
-        context: typer.Context,
+        invocation: Invocation,
         words: Annotated[list[str] | None, typer.Argument(metavar="WORD", help=f"Written: {usage(verb)}", show_default=False)] = None,
         ttl: Annotated[str, typer.Option("--for", metavar="TIME", help="How long: 500ms, 10s, 5m; at most 1h.")] = TTL,
         seed: Annotated[int, typer.Option("--seed", min=0, help="Of its dice: which frames, who is `random`.")] = 0,
         hold: Annotated[bool, typer.Option("--hold", help="Stay until it ends, and say what it touched.")] = False,
-        data: DataOption = None,
-        json: JsonOption = False,
     ) -> None:
         ttl_s, said = units.ttl_s("--for", ttl), parse([verb, *(words or [])])
-        run(_inject(cluster_of(context, data), said, ttl_s, seed, hold=hold, json=json))
+        asyncio.run(_inject(invocation.local_cluster(), said, ttl_s, seed, hold=hold, json=invocation.json))
 
     # -h is no option here: clock n3 -1h.
     settings = {"ignore_unknown_options": True, "help_option_names": ["--help"], "max_content_width": 120}

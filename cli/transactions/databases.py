@@ -12,8 +12,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.invocation import of, with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.output import Column
 from quorate.cluster.node.process.hangup import surviving_hangup
 from quorate.inputs.files import SECRET_BYTES_MAX, expand_path, read_text
@@ -44,8 +44,9 @@ class _Mode(StrEnum):
     LOCAL = "local"
 
 
+@common_options()
 def doctor(
-    context: typer.Context,
+    invocation: Invocation,
     databases: DatabasesOption,
     finish_orphans: Annotated[
         bool, typer.Option("--finish-orphans", help="Roll back the orphans that are found; commit those whose transaction was committed.")
@@ -53,10 +54,6 @@ def doctor(
     mode: Annotated[
         _Mode, typer.Option("--mode", metavar="MODE", help="The mode in which programs declare these databases: xa, at or local.")
     ] = _Mode.XA,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Check databases for transactions: settings, privileges, tables, and prepared branches that nobody will finish.
 
@@ -72,7 +69,7 @@ def doctor(
     from quorate.transactions.administration import Administration
     from quorate.transactions.doctor import examine
 
-    addresses = _addresses(context, databases)
+    addresses = _addresses(invocation, databases)
 
     async def examine_all(client: "Client") -> "list[Finding]":
         log = Administration(client)
@@ -82,8 +79,8 @@ def doctor(
             findings += await examine(name, address, log, finish=finish_orphans, mode=mode.value)
         return findings
 
-    findings = with_client(context, endpoints, data, timeout, examine_all)
-    if json:
+    findings = invocation.with_client(examine_all)
+    if invocation.json:
         output.document([finding.as_json() for finding in findings])
     else:
         columns = [Column("DATABASE"), Column("LOOKED AT"), Column(""), Column("FOUND")]
@@ -93,12 +90,10 @@ def doctor(
 
 
 @surviving_hangup()
+@common_options(json=False)
 def work(
-    context: typer.Context,
+    invocation: Invocation,
     databases: DatabasesOption,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
 ) -> None:
     """Finish branches in databases until Ctrl-C, for when no program runs that declares them.
 
@@ -113,7 +108,7 @@ def work(
 
     from quorate.transactions.api.coordinator_client import Coordinator
 
-    addresses = _addresses(context, databases)
+    addresses = _addresses(invocation, databases)
 
     async def finish_branches(client: "Client") -> None:
         coordinator = Coordinator(client)
@@ -124,11 +119,12 @@ def work(
             await asyncio.Event().wait()
 
     with suppress(KeyboardInterrupt):
-        with_client(context, endpoints, data, timeout, finish_branches)
+        invocation.with_client(finish_branches)
 
 
+@common_options(endpoints=False, data=False, timeout=None)
 def explain(
-    context: typer.Context,
+    invocation: Invocation,
     statement: Annotated[
         str, typer.Argument(metavar="STATEMENT", show_default=False, help="As a program runs it; `:name` for a parameter.")
     ],
@@ -141,7 +137,6 @@ def explain(
             help="Its address, if that has no password; else where it is: `env:VARIABLE` or `file:PATH`.",
         ),
     ],
-    json: JsonOption = False,
 ) -> None:
     """Say what a statement would lock and undo in the AT mode, or why it is refused. It is not run.
 
@@ -160,26 +155,27 @@ def explain(
     from quorate.transactions.at.explanation import explained
 
     kind, _, where = database.partition(":")
-    address = _address(context, kind, where, "the database") if kind in ("env", "file") else database
+    address = _address(invocation, kind, where, "the database") if kind in ("env", "file") else database
     if address == database and (":" in address.rpartition("@")[0].partition("://")[2] or "password=" in address):
         raise UsageError("an address with a password can be read by others on a command line: pass env:VARIABLE or file:PATH")
     logging.getLogger("sqlglot").setLevel(logging.ERROR)  # Its warnings repeat the statement, with any control characters in it.
     try:
         found = asyncio.run(explained(address, statement))
     except BadRequest as refusal:
-        if not json:
+        if not invocation.json:
             raise
         output.document({"refused": str(refusal)})
         raise ExitWith(Exit.USAGE) from None
-    if json:
+    if invocation.json:
         output.document(found._asdict())
     else:
         for line in found.lines():
             output.line(printable(line))
 
 
+@common_options(endpoints=False, data=False, timeout=None)
 def outbox(
-    context: typer.Context,
+    invocation: Invocation,
     databases: DatabasesOption,
     retry: Annotated[
         list[str] | None,
@@ -189,7 +185,6 @@ def outbox(
         list[str] | None,
         typer.Option("--drop", metavar="ID", show_default=False, help="Repeatable. Remove this dead letter; `all`: each of them."),
     ] = None,
-    json: JsonOption = False,
 ) -> None:
     """Show local message tables: what waits to be published, which relays have claimed it, and what was given up, with the last error.
 
@@ -206,7 +201,7 @@ def outbox(
     from quorate.transactions.outbox.administration import Administration
     from quorate.transactions.sql.connections import Connections
 
-    addresses = _addresses(context, databases)
+    addresses = _addresses(invocation, databases)
     if retry and drop:
         raise UsageError("--retry and --drop exclude each other")
     chosen = retry or drop or []
@@ -231,7 +226,7 @@ def outbox(
 
     found = asyncio.run(work_on_all())
     count = sum(count for count, _ in found)
-    if json:
+    if invocation.json:
         output.document([survey.as_json() for _, survey in found])
     else:
         if chosen:
@@ -241,7 +236,7 @@ def outbox(
         raise ExitWith(Exit.NO)
 
 
-def _addresses(context: typer.Context, databases: list[str]) -> dict[str, str]:
+def _addresses(invocation: Invocation, databases: list[str]) -> dict[str, str]:
     """By name, from NAME=env:VARIABLE and NAME=file:PATH."""
     found: dict[str, str] = {}
     for each in databases:
@@ -254,14 +249,14 @@ def _addresses(context: typer.Context, databases: list[str]) -> dict[str, str]:
             )
         if name in found:
             raise UsageError(f"--database names {name} twice")
-        found[name] = _address(context, kind, where, name)
+        found[name] = _address(invocation, kind, where, name)
     return found
 
 
-def _address(context: typer.Context, kind: str, where: str, name: str) -> str:
+def _address(invocation: Invocation, kind: str, where: str, name: str) -> str:
     """From an environment variable or a file."""
     try:
-        text = read_text(expand_path(where), bytes_max=SECRET_BYTES_MAX) if kind == "file" else of(context).environment.get(where, "")
+        text = read_text(expand_path(where), bytes_max=SECRET_BYTES_MAX) if kind == "file" else invocation.environment.get(where, "")
     except ValueError as error:
         raise UsageError(f"{name}: its address cannot be read from {where}: {error}") from None
     address = text.strip()

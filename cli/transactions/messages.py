@@ -8,8 +8,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import UsageError
-from quorate.cli.invocation import pass_on, with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.text import counted
 from quorate.units import format_duration, parse_duration
 
@@ -43,33 +43,24 @@ SequencesArgument = Annotated[
 
 
 @messages_app.callback()
+@common_options()
 def messages(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
+    invocation: Invocation,
 ) -> None:
-    if context.invoked_subcommand is not None:
-        pass_on(context, endpoints, data)
-        return
-    found = _with_topics(context, endpoints, data, timeout, lambda topics: topics.survey())
-    if json:
+    found = _with_topics(invocation, lambda topics: topics.survey())
+    if invocation.json:
         output.document(_as_json(found))
     else:
         _show(found, int(time.time() * 1000))
 
 
 @messages_app.command("dead")
+@common_options()
 def dead(
-    context: typer.Context,
+    invocation: Invocation,
     topic: TopicArgument,
     group: GroupArgument,
     after: Annotated[int, typer.Option("--after", metavar="NUMBER", min=0, help="Only those after this one.")] = 0,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """List messages that a group has failed to consume 16 times, 100 at most.
 
@@ -77,8 +68,8 @@ def dead(
 
     - `quorate transactions messages dead orders billing`
     """
-    letters = _with_topics(context, endpoints, data, timeout, lambda topics: topics.dead_letters(topic, group, after=after))
-    if json:
+    letters = _with_topics(invocation, lambda topics: topics.dead_letters(topic, group, after=after))
+    if invocation.json:
         output.document([_letter_json(letter) for letter in letters])
     elif letters:
         columns = [output.Column("NUMBER", number=True), output.Column("ID"), output.Column("WHY"), output.Column("BODY")]
@@ -88,15 +79,12 @@ def dead(
 
 
 @messages_app.command("retry")
+@common_options()
 def retry(
-    context: typer.Context,
+    invocation: Invocation,
     topic: TopicArgument,
     group: GroupArgument,
     numbers: SequencesArgument = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Deliver dead letters again, once their cause is mended.
 
@@ -104,20 +92,17 @@ def retry(
 
     - `quorate transactions messages retry orders billing`
     """
-    count = _with_topics(context, endpoints, data, timeout, lambda topics: topics.revive(topic, group, numbers or ()))
-    _tell_count(count, "delivered again", json=json)
+    count = _with_topics(invocation, lambda topics: topics.revive(topic, group, numbers or ()))
+    _tell_count(count, "delivered again", json=invocation.json)
 
 
 @messages_app.command("drop")
+@common_options()
 def drop(
-    context: typer.Context,
+    invocation: Invocation,
     topic: TopicArgument,
     group: GroupArgument,
     numbers: SequencesArgument = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Forget dead letters for good.
 
@@ -125,19 +110,16 @@ def drop(
 
     - `quorate transactions messages drop orders billing 17`
     """
-    count = _with_topics(context, endpoints, data, timeout, lambda topics: topics.drop(topic, group, numbers or ()))
-    _tell_count(count, "dropped", json=json)
+    count = _with_topics(invocation, lambda topics: topics.drop(topic, group, numbers or ()))
+    _tell_count(count, "dropped", json=invocation.json)
 
 
 @messages_app.command("resolve")
+@common_options()
 def resolve(
-    context: typer.Context,
+    invocation: Invocation,
     transaction: Annotated[str, typer.Argument(metavar="TRANSACTION", show_default=False, help="As the list shows it.")],
     outcome: Annotated[str, typer.Argument(metavar="OUTCOME", case_sensitive=False, show_default=False, help="`publish` or `drop`.")],
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Publish or drop messages that wait for a database that is gone for good. Look first whether it has committed.
 
@@ -147,26 +129,23 @@ def resolve(
     """
     if outcome not in ("publish", "drop"):
         raise UsageError(f"messages are to `publish` or to `drop`, not {outcome!r}")
-    is_published = _with_topics(context, endpoints, data, timeout, lambda topics: topics.resolve(transaction, publish=outcome == "publish"))
-    if json:
+    is_published = _with_topics(invocation, lambda topics: topics.resolve(transaction, publish=outcome == "publish"))
+    if invocation.json:
         output.document({"transaction": transaction, "published": is_published})
     else:
         output.line("published" if is_published else "dropped")
 
 
 @messages_app.command("replay")
+@common_options()
 def replay(
-    context: typer.Context,
+    invocation: Invocation,
     topic: TopicArgument,
     group: GroupArgument,
     start: Annotated[
         int | None, typer.Option("--from", metavar="NUMBER", min=0, help="From this sequence number on, also if that skips some.")
     ] = None,
     since: Annotated[str | None, typer.Option("--since", metavar="TIME", help='Published in the last "30m", "2h" or "1d".')] = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Deliver messages to a group again, as far as they are kept.
 
@@ -177,26 +156,21 @@ def replay(
     if (start is None) == (since is None):
         raise UsageError("say where to begin: --from NUMBER, or --since TIME")
     since_ms = None if since is None else int(time.time() * 1000) - _parsed_ms("--since", since)
-    first = _with_topics(
-        context, endpoints, data, timeout, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms)
-    )
-    if json:
+    first = _with_topics(invocation, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms))
+    if invocation.json:
         output.document({"topic": topic, "group": group, "next": first})
     else:
         output.line(f"the group goes on with message {first}")
 
 
 @messages_app.command("keep")
+@common_options()
 def keep(
-    context: typer.Context,
+    invocation: Invocation,
     topic: TopicArgument,
     period: Annotated[str, typer.Option("--for", metavar="TIME", help='Such as "30m", "12h" or "7d".')] = "1d",
     count: Annotated[int, typer.Option("--count", metavar="N", min=0, help="While the topic has no more messages than this.")] = 100_000,
     mib: Annotated[int, typer.Option("--mib", metavar="MIB", min=0, help="While they take no more memory than this.")] = 32,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Say how long messages are kept that every group is done with. What a group has not done is always kept.
 
@@ -205,22 +179,19 @@ def keep(
     - `quorate transactions messages keep orders --for 2h`
     """
     ms = _parsed_ms("--for", period)
-    _with_topics(context, endpoints, data, timeout, lambda topics: topics.keep(topic, ms=ms, count=count, size=mib << 20))
-    if json:
+    _with_topics(invocation, lambda topics: topics.keep(topic, ms=ms, count=count, size=mib << 20))
+    if invocation.json:
         output.document({"topic": topic, "ms": ms, "count": count, "bytes": mib << 20})
     else:
         output.line(f"kept for {format_duration(ms)}, while there are at most {count:,}, of {mib} MiB")
 
 
 @messages_app.command("forget")
+@common_options()
 def forget(
-    context: typer.Context,
+    invocation: Invocation,
     topic: TopicArgument,
     group: Annotated[str, typer.Argument(metavar="[GROUP]", show_default=False, help="The group. [default: the topic itself]")] = "",
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Remove a group that consumes no more, with its dead letters; or a topic without groups, with its messages.
 
@@ -228,21 +199,19 @@ def forget(
 
     - `quorate transactions messages forget orders old-billing`
     """
-    _with_topics(context, endpoints, data, timeout, lambda topics: topics.forget(topic, group))
-    if json:
+    _with_topics(invocation, lambda topics: topics.forget(topic, group))
+    if invocation.json:
         output.document({"topic": topic, "group": group or None})
     else:
         output.line("removed")
 
 
-def _with_topics(
-    context: typer.Context, endpoints: str | None, data: str | None, timeout: float, work: "Callable[[TopicsAdministration], Awaitable[T]]"
-) -> T:
+def _with_topics(invocation: Invocation, work: "Callable[[TopicsAdministration], Awaitable[T]]") -> T:
     from secrets import token_hex
 
     from quorate.transactions.topics.client.administration import TopicsAdministration
 
-    return with_client(context, endpoints, data, timeout, lambda client: work(TopicsAdministration(client, "", token_hex)))
+    return invocation.with_client(lambda client: work(TopicsAdministration(client, "", token_hex)))
 
 
 def _parsed_ms(option: str, text: str) -> int:

@@ -7,8 +7,8 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.invocation import pass_on, with_client
-from quorate.cli.options import TIMEOUT_S, DataOption, EndpointsOption, JsonOption, TimeoutOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
 from quorate.cli.transactions.databases import doctor, explain, outbox, work
 from quorate.cli.transactions.messages import messages_app
 
@@ -37,21 +37,15 @@ GidArgument = Annotated[str, typer.Argument(metavar="GID", show_default=False, h
 
 
 @transactions_app.callback()
+@common_options()
 def transactions(
-    context: typer.Context,
+    invocation: Invocation,
     limit: Annotated[int, typer.Option("--limit", metavar="N", min=1, max=LIMIT_MAX, help="How many are listed.")] = LIMIT,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
-    if context.invoked_subcommand is not None:
-        pass_on(context, endpoints, data)
-        return
     from quorate.cli.transactions.listing import show_all
 
-    found = _with_log(context, endpoints, data, timeout, lambda log: log.survey(limit=limit, timeout=timeout))
-    if json:
+    found = _with_log(invocation, lambda log: log.survey(limit=limit, timeout=invocation.timeout))
+    if invocation.json:
         output.document(found.as_json())
         return
     if not found.shown:
@@ -63,13 +57,10 @@ def transactions(
 
 
 @transactions_app.command("show")
+@common_options()
 def show(
-    context: typer.Context,
+    invocation: Invocation,
     gid: GidArgument,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Show one transaction: its time line, who is awaited, the next attempt, the last error.
 
@@ -85,11 +76,11 @@ def show(
     _check(gid)
 
     async def ask(log: "Administration") -> "tuple[Known, Survey]":
-        return await log.known(gid, timeout=timeout), await log.survey(gid=gid, limit=1, timeout=timeout)
+        return await log.known(gid, timeout=invocation.timeout), await log.survey(gid=gid, limit=1, timeout=invocation.timeout)
 
-    known, found = _with_log(context, endpoints, data, timeout, ask)
+    known, found = _with_log(invocation, ask)
     is_known = bool(found.shown) or known.answer in (Answer.OK, Answer.CLOSED)
-    if json:
+    if invocation.json:
         told = found.shown[0].as_json() if found.shown else {"gid": gid, "state": known.outcome.value if is_known else None}
         output.document(told | {"finished": not found.shown, "known": is_known})
     elif found.shown:
@@ -105,12 +96,9 @@ def show(
 
 
 @transactions_app.command("locks")
+@common_options()
 def locks(
-    context: typer.Context,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
+    invocation: Invocation,
 ) -> None:
     """Show which transactions hold locks in databases: their branches there are prepared, or about to be. Those of the AT mode come with
     the rows that they have changed.
@@ -122,11 +110,11 @@ def locks(
     from quorate.cli.transactions.listing import locks_of, show_locks
 
     async def ask(log: "Administration") -> "tuple[Survey, dict[tuple[str, str], str]]":
-        return await log.survey(limit=LIMIT_MAX, timeout=timeout), await log.locks(timeout=timeout)
+        return await log.survey(limit=LIMIT_MAX, timeout=invocation.timeout), await log.locks(timeout=invocation.timeout)
 
-    found, rows = _with_log(context, endpoints, data, timeout, ask)
+    found, rows = _with_log(invocation, ask)
     held = locks_of(found, rows)
-    if json:
+    if invocation.json:
         output.document([lock._asdict() for lock in held])
     elif held:
         show_locks(held, found.now_ms)
@@ -137,14 +125,11 @@ def locks(
 
 
 @transactions_app.command("retry")
+@common_options()
 def retry(
-    context: typer.Context,
+    invocation: Invocation,
     gid: Annotated[str | None, typer.Argument(metavar="GID", show_default=False, help="The transaction's id.")] = None,
     database: Annotated[str | None, typer.Option("--database", metavar="NAME", help="All branches in that database.")] = None,
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Try now to finish a transaction, or all branches in a database, instead of at the next attempt.
 
@@ -159,8 +144,8 @@ def retry(
         raise UsageError("name a transaction, or a database with --database")
     if gid is not None:
         _check(gid)
-    count = _with_log(context, endpoints, data, timeout, lambda log: log.retry(gid=gid or "", database=database or "", timeout=timeout))
-    if json:
+    count = _with_log(invocation, lambda log: log.retry(gid=gid or "", database=database or "", timeout=invocation.timeout))
+    if invocation.json:
         output.document({"branches": count})
     else:
         tried = "1 branch is" if count == 1 else f"{count:,} branches are"
@@ -170,14 +155,11 @@ def retry(
 
 
 @transactions_app.command("rollback")
+@common_options()
 def rollback(
-    context: typer.Context,
+    invocation: Invocation,
     gid: GidArgument,
     reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Kept with the transaction.")] = "an operator rolled it back",
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Roll a transaction back that nobody has decided yet.
 
@@ -195,15 +177,15 @@ def rollback(
     _check(gid)
 
     async def roll_back(log: "Administration") -> tuple[bool, Outcome, str]:
-        known = await log.known(gid, timeout=timeout)
+        known = await log.known(gid, timeout=invocation.timeout)
         if known.answer in (Answer.UNKNOWN, Answer.FORGOTTEN):
             return False, known.outcome, known.reason
-        return True, *await log.decide(gid, commit=False, reason=reason, timeout=timeout)
+        return True, *await log.decide(gid, commit=False, reason=reason, timeout=invocation.timeout)
 
-    is_known, outcome, why = _with_log(context, endpoints, data, timeout, roll_back)
+    is_known, outcome, why = _with_log(invocation, roll_back)
     if outcome is Outcome.COMMITTED:
         raise Refused(f"transaction {gid} is committed: that cannot be taken back")
-    if json:
+    if invocation.json:
         output.document({"gid": gid, "known": is_known, "outcome": outcome.value if is_known else None, "reason": why})
     else:
         output.line(f"rolled back{f': {printable(why)}' if why else ''}" if is_known else "no such transaction, or it ended long ago")
@@ -212,16 +194,13 @@ def rollback(
 
 
 @transactions_app.command("resolve")
+@common_options()
 def resolve(
-    context: typer.Context,
+    invocation: Invocation,
     gid: GidArgument,
     branch: Annotated[str, typer.Argument(metavar="BRANCH", show_default=False, help="As `show` names it.")],
     outcome: Annotated[str, typer.Argument(metavar="committed|rolled-back", show_default=False, help="What became of it.")],
     reason: Annotated[str, typer.Option("--reason", metavar="TEXT", show_default=False, help="How you know. Kept in the log.")],
-    endpoints: EndpointsOption = None,
-    data: DataOption = None,
-    timeout: TimeoutOption = TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Say what became of a branch that nobody can finish, or that did otherwise than decided. Nobody works on it afterwards.
 
@@ -237,8 +216,8 @@ def resolve(
         raise UsageError(f"a branch is `committed` or `rolled-back`, not {outcome!r}")
     _check(gid)
     note = f"{outcome.replace('-', ' ')}: {reason}"
-    _with_log(context, endpoints, data, timeout, lambda log: log.resolve(gid, branch, note, timeout=timeout))
-    if json:
+    _with_log(invocation, lambda log: log.resolve(gid, branch, note, timeout=invocation.timeout))
+    if invocation.json:
         output.document({"gid": gid, "branch": branch, "note": note})
     else:
         output.line(f"branch {printable(branch)} is resolved")
@@ -251,12 +230,10 @@ transactions_app.command("outbox")(outbox)
 transactions_app.add_typer(messages_app, name="messages")
 
 
-def _with_log(
-    context: typer.Context, endpoints: str | None, data: str | None, timeout: float, work: "Callable[[Administration], Awaitable[T]]"
-) -> T:
+def _with_log(invocation: Invocation, work: "Callable[[Administration], Awaitable[T]]") -> T:
     from quorate.transactions.administration import Administration
 
-    return with_client(context, endpoints, data, timeout, lambda client: work(Administration(client)))
+    return invocation.with_client(lambda client: work(Administration(client)))
 
 
 def _check(gid: str) -> None:

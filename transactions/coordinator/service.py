@@ -31,7 +31,6 @@ from quorate.transactions.records import GROUP, State
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
     from pydantic import BaseModel
-    from typer import Typer
 
     from quorate.cluster.replica.replica import Replica
     from quorate.transactions.coordinator.connections import Connections
@@ -57,12 +56,6 @@ class TransactionsService(Service):
     @classmethod
     def machine(cls) -> CoordinatorMachine:
         return CoordinatorMachine(cls.rules)
-
-    @classmethod
-    def add_commands(cls, app: "Typer") -> None:
-        from quorate.cli.transactions.unfinished import add_to
-
-        add_to(app)
 
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)

@@ -4,7 +4,6 @@ import errno
 import gc
 import inspect
 import sys
-import tomllib
 from importlib.metadata import EntryPoint
 from random import Random
 
@@ -19,15 +18,12 @@ from quorate.cli.dispatch import (
     PLAIN_COMMANDS,
     SERVICE_COMMANDS,
     add_module,
-    add_plugin,
     application_for,
     root_application,
     run,
 )
-from quorate.cli.keys import keys
+from quorate.cli.invocation import Invocation
 from quorate.cluster.node.process.startup import hiding_module, pause_garbage_collection
-from quorate.cluster.node.services import installed
-from tests.support.paths import ROOT
 
 
 def names_in(app: typer.Typer) -> set[str]:
@@ -42,17 +38,12 @@ def test_the_table_of_commands_lists_what_each_module_adds(module: str) -> None:
     assert set(COMMANDS[module]) == names_in(app)
 
 
-def test_every_command_of_a_built_in_service_has_an_entry_point_that_adds_it() -> None:
-    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]
-    complete = root_application()
-    for name in declared["quorate.services"]:
-        installed()[name].add_commands(complete)
+def test_the_entry_point_of_a_service_command_is_loaded_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    point = EntryPoint("ring", "quorate.cli.primitives.ring:add_to", SERVICE_COMMANDS)
+    monkeypatch.delitem(COMMANDS, "primitives.ring")
+    monkeypatch.setattr("importlib.metadata.entry_points", lambda name: [point])
 
-    assert names_in(complete) == set(declared[SERVICE_COMMANDS])
-    for name, value in declared[SERVICE_COMMANDS].items():
-        alone = root_application()
-        add_plugin(alone, EntryPoint(name, value, SERVICE_COMMANDS))
-        assert name in names_in(alone)
+    assert {"ring"} == names_in(application_for(["ring"]))
 
 
 def test_every_option_of_the_root_is_skipped_with_its_value_or_is_a_known_switch() -> None:
@@ -138,7 +129,7 @@ def test_a_closed_pipe_gives_the_same_exit_code_with_and_without_typer(monkeypat
     def fail(*arguments, **options):
         raise BrokenPipeError(errno.EPIPE, "Broken pipe")
 
-    monkeypatch.setattr(keys, "with_client", fail)
+    monkeypatch.setattr(Invocation, "with_client", fail)
     monkeypatch.setattr(dispatch, "discard_output", lambda: None)
     for stream in ("stdout", "stderr"):  # Typer replaces them.
         monkeypatch.setattr(sys, stream, getattr(sys, stream))

@@ -5,7 +5,7 @@ from importlib.metadata import version
 
 import pytest
 
-from quorate.cli.cluster import upgrades
+from quorate.cli.invocation import Invocation
 from quorate.cluster.client.status import NodeIdentity
 from tests.support.cli.command import Command
 
@@ -44,7 +44,7 @@ def test_the_advice_in_text_and_json(
     quorate: Command, monkeypatch: pytest.MonkeyPatch, kinds: str, step: str, names: str, words: str
 ) -> None:
     members = {f"n{number}": KINDS[kind] for number, kind in enumerate(kinds.split(), 1)}
-    monkeypatch.setattr(upgrades, "with_client", lambda *_: members)
+    monkeypatch.setattr(Invocation, "with_client", lambda *_: members)
 
     text, document = quorate("upgrade", "status").out, json.loads(quorate("upgrade", "status", "--json").out)
 

@@ -74,18 +74,22 @@ def test_an_error_says_what_to_do_next_once() -> None:
 def test_the_cluster_that_is_named_nearest_to_the_command_is_meant(tmp_path: Path) -> None:
     here = Invocation(environment={"QUORATE_ENDPOINTS": "e:1", "QUORATE_LOCAL": str(tmp_path), "HOME": "/nowhere"})
 
-    assert "o:1" == here.named_endpoints("o:1")
-    assert "e:1" == here.named_endpoints(None)
-    assert here.named_endpoints(None, "some/directory") is None
+    def after(invocation: Invocation, endpoints: str | None = None, data: str | None = None) -> Invocation:
+        return invocation.narrowed(endpoints=endpoints, data=data, timeout=1, json=False)
+
+    assert "o:1" == after(here, "o:1").named_endpoints()
+    assert "e:1" == after(here).named_endpoints()
+    assert after(here, data="some/directory").named_endpoints() is None
     here.endpoints = "g:1"
-    assert "g:1" == here.named_endpoints(None)
-    assert tmp_path == here.directory(None)
-    assert Path("/other") == here.directory("/other")
+    assert "g:1" == after(here).named_endpoints()
+    assert after(here, data="some/directory").named_endpoints() is None
+    assert tmp_path == after(here).directory()
+    assert Path("/other") == after(here, data="/other").directory()
 
 
 def test_the_default_directory_follows_the_custom_of_the_system() -> None:
-    assert Path("/h/.local/state/quorate/local") == Invocation(environment={"HOME": "/h"}).directory(None)
-    assert Path("/s/quorate/local") == Invocation(environment={"HOME": "/h", "XDG_STATE_HOME": "/s"}).directory(None)
+    assert Path("/h/.local/state/quorate/local") == Invocation(environment={"HOME": "/h"}).directory()
+    assert Path("/s/quorate/local") == Invocation(environment={"HOME": "/h", "XDG_STATE_HOME": "/s"}).directory()
 
 
 def test_without_any_cluster_the_error_names_all_ways_to_one(quorate: Command) -> None:

@@ -1,0 +1,78 @@
+"""`quorate leader`: shows which node leads, and transfers the leadership."""
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+
+if TYPE_CHECKING:
+    from quorate.cluster.client import Client
+    from quorate.cluster.client.status import NodeStatus
+
+TRANSFER_S = 30.0
+"""A leadership transfer waits for the successor to catch up."""
+
+leader_app = typer.Typer(rich_markup_mode="markdown", invoke_without_command=True)
+
+
+@leader_app.callback()
+@common_options()
+def leader(
+    invocation: Invocation,
+) -> None:
+    """Show who leads, or hand leadership over.
+
+    Exit code 3 if nobody leads.
+
+    Examples:
+
+    - `quorate leader`
+    - `quorate leader transfer n2`
+    """
+    status = invocation.with_client(lambda client: client.status())
+    group = status.groups.get(invocation.group or DEFAULT_GROUP)
+    if group is None or not group.leader:
+        output.error_line("error: no leader\n  next: `quorate status` shows which nodes answer")
+        raise ExitWith(Exit.UNAVAILABLE)
+    if invocation.json:
+        output.document({"leader": group.leader, "address": group.leader_address, "term": group.term})
+    else:
+        where = f" at {group.leader_address}" if group.leader_address else ""
+        output.line(f"{group.leader}{where}, term {group.term}")
+
+
+@leader_app.command("transfer")
+@common_options(timeout=TRANSFER_S)
+def transfer(
+    invocation: Invocation,
+    to: Annotated[str, typer.Argument(metavar="NODE", show_default=False, help="Default: whoever has caught up.")] = "",
+) -> None:
+    """Hand leadership over.
+
+    No election timeout passes; the command returns when the other leads.
+
+    Examples:
+
+    - `quorate leader transfer`
+    - `quorate leader transfer n2`
+    """
+
+    async def work(client: "Client") -> "NodeStatus":
+        await client.transfer_leadership(to=to)
+        return await client.status()
+
+    group = invocation.with_client(work).groups.get(invocation.group or DEFAULT_GROUP)
+    assert group is not None
+    if invocation.json:
+        output.document({"leader": group.leader, "address": group.leader_address, "term": group.term})
+    else:
+        output.line(f"{group.leader} leads now, term {group.term}")
+
+
+def add_to(app: typer.Typer) -> None:
+    app.add_typer(leader_app, name="leader", rich_help_panel="The cluster")

@@ -1,0 +1,34 @@
+"""`quorate snapshot`: makes a node take a snapshot."""
+
+from typing import Annotated
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
+
+
+@common_options(timeout=60.0)
+def snapshot(
+    invocation: Invocation,
+    node: Annotated[str | None, typer.Argument(metavar="NODE", show_default=False, help="Default: the leader.")] = None,
+) -> None:
+    """Let a node take a snapshot now.
+
+    Its log before that is dropped, apart from a margin.
+
+    Examples:
+
+    - `quorate snapshot`
+    - `quorate snapshot n2`
+    """
+    taken = invocation.with_client(lambda client: client.snapshot(node))
+    if invocation.json:
+        output.document({"id": taken.id, "index": taken.index, "term": taken.term, "size": taken.size})
+    else:
+        output.line(f"snapshot {taken.id} up to index {taken.index} (term {taken.term}), {taken.size:,} bytes")
+
+
+def add_to(app: typer.Typer) -> None:
+    app.command("snapshot", rich_help_panel="The cluster")(snapshot)
