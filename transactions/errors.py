@@ -2,7 +2,8 @@
 
 from enum import Enum
 
-from quorate.errors import BadRequest, QuorateError, Refused, Uncertain
+from quorate.errors import BadRequest, QuorateError, Uncertain
+from quorate.errors import Refused as Refused
 
 
 class Outcome(Enum):

@@ -8,33 +8,10 @@
 
 `create` chooses names, ports and a cluster id, and writes cluster.json and one configuration file per node; `open` loads them again.
 Leaving the `with` block kills every node; the directory stays, for its logs, unless `destroy` is called. All calls block; an async test
-calls the slow ones through `asyncio.to_thread`."""
+calls the slow ones through `asyncio.to_thread`.
 
-from importlib import import_module
-from typing import TYPE_CHECKING
+Names are imported on first use, because most commands only read cluster.json."""
 
-from quorate.cluster.local.directory import LocalError, NodeRecord, NoLocalCluster, NotReady
+import lazy_loader
 
-if TYPE_CHECKING:
-    from quorate.cluster.client.probe import call, identity, status
-    from quorate.cluster.local.cluster import LocalCluster
-
-__all__ = [
-    "LocalCluster",
-    "LocalError",
-    "NoLocalCluster",
-    "NodeRecord",
-    "NotReady",
-    "call",
-    "identity",
-    "status",
-]
-
-if not TYPE_CHECKING:  # To a type checker, a module with __getattr__ has every name, even a mistyped one.
-    _MODULES = {"LocalCluster": "local.cluster", "call": "client.probe", "identity": "client.probe", "status": "client.probe"}
-
-    def __getattr__(name: str) -> object:
-        """Imports a name on first use: most commands only read cluster.json."""
-        if name not in _MODULES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"quorate.cluster.{_MODULES[name]}"), name)
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -14,7 +14,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
 
-from quorate.cluster.client.probe import TIMEOUT_S, Silent, call, has_stopped, status
+from quorate.cluster.client.probe import TIMEOUT_S, Silent, has_stopped
+from quorate.cluster.client.probe import call as call
+from quorate.cluster.client.probe import identity as identity
+from quorate.cluster.client.probe import status as status
 from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.local.directory import (
     ADMINISTRATOR,

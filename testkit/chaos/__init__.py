@@ -9,24 +9,6 @@
 A name is imported when it is first used: the command line and the watchdogs need few of them, and have to start fast.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
+import lazy_loader
 
-if TYPE_CHECKING:
-    from quorate.testkit.chaos.faults.injection import Injection
-    from quorate.testkit.chaos.faults.injector import FaultInjector
-    from quorate.testkit.chaos.faults.vocabulary import parse
-
-_MODULES = {
-    "FaultInjector": "faults.injector",
-    "Injection": "faults.injection",
-    "parse": "faults.vocabulary",
-}
-
-__all__ = ["FaultInjector", "Injection", "parse"]
-
-
-def __getattr__(name: str) -> object:
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

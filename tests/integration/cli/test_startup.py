@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -28,21 +29,16 @@ def test_the_package_imports_what_stands_behind_a_name_when_it_is_used() -> None
     assert ("False True True\n", "") == (done.stdout, done.stderr)
 
 
-def test_every_public_name_leads_to_what_type_checkers_see() -> None:
-    from importlib import import_module
-
-    tree = ast.parse(Path(str(quorate.__file__)).read_text())
-    [block] = [node for node in tree.body if isinstance(node, ast.If) and isinstance(node.test, ast.Name)]
+@pytest.mark.parametrize("package", ["quorate", "quorate.transactions", "quorate.cluster.local", "quorate.testkit.chaos"])
+def test_every_public_name_leads_to_what_type_checkers_see(package: str) -> None:
+    module = import_module(package)
     declared = {}
-    for node in block.body:
-        assert isinstance(node, ast.ImportFrom) and node.module is not None
+    for node in ast.parse(Path(module.__file__).with_suffix(".pyi").read_text()).body:
         for alias in node.names:
-            behind = import_module(node.module)
-            module = f"{node.module}.{alias.name}" if alias.asname else ""
-            declared[alias.asname or alias.name] = import_module(module) if module else getattr(behind, alias.name)
+            assert alias.name == alias.asname, "Type checkers export only the form `name as name`."
+            declared[alias.name] = getattr(import_module(f".{node.module}", package), alias.name)
 
-    assert sorted(declared) == sorted(quorate.__all__)
-    assert declared == {name: getattr(quorate, name) for name in quorate.__all__}
+    assert declared == {name: getattr(module, name) for name in module.__all__}
     assert set(quorate.__all__) <= set(dir(quorate))
     assert not hasattr(quorate, "Cliient")
 

@@ -1,0 +1,151 @@
+# The public names of `quorate`. Type checkers read this list, and so does __init__.py at run time.
+
+from .cluster.client import (
+    Client as Client,
+    Connecting as Connecting,
+    Lease as Lease,
+    LeaseRequest as LeaseRequest,
+    Subscription as Subscription,
+    Transaction as Transaction,
+    Watch as Watch,
+    connect as connect,
+    txn as txn,
+)
+from .cluster.client.status import (
+    GroupStatus as GroupStatus,
+    MemberStatus as MemberStatus,
+    NodeFact as NodeFact,
+    NodeIdentity as NodeIdentity,
+    NodeStatus as NodeStatus,
+    SnapshotInfo as SnapshotInfo,
+)
+from .cluster.embedded import embedded as embedded
+from .cluster.kv_api.results import (
+    CompactResult as CompactResult,
+    DeleteResult as DeleteResult,
+    FutureRevision as FutureRevision,
+    GetResult as GetResult,
+    KeyLocked as KeyLocked,
+    KeyValue as KeyValue,
+    LeaseExists as LeaseExists,
+    LeaseInfo as LeaseInfo,
+    LeaseList as LeaseList,
+    LeaseRevoked as LeaseRevoked,
+    LimitReached as LimitReached,
+    PutResult as PutResult,
+    RangeResult as RangeResult,
+    Stats as Stats,
+    SwapResult as SwapResult,
+    TxnResult as TxnResult,
+    WatchEvent as WatchEvent,
+)
+from .cluster.replicated_log import Consistency as Consistency, Leadership as Leadership, ReplicatedLog as ReplicatedLog
+from .cluster.security.tls.credentials import Credentials as Credentials
+from .errors import (
+    BadRequest as BadRequest,
+    ChangeRefused as ChangeRefused,
+    Compacted as Compacted,
+    Forbidden as Forbidden,
+    LeaseNotFound as LeaseNotFound,
+    NotLeader as NotLeader,
+    Overloaded as Overloaded,
+    QuorateError as QuorateError,
+    Refused as Refused,
+    SessionExpired as SessionExpired,
+    Superseded as Superseded,
+    TooLarge as TooLarge,
+    Unavailable as Unavailable,
+    Uncertain as Uncertain,
+)
+from .primitives.backends.interface import Contender as Contender, Hold as Hold, Place as Place, Wanted as Wanted
+from .primitives.backends.memory import Here as Here
+from .primitives.backends.redis.backend import RedisPlace as RedisPlace
+from .primitives.backends.zookeeper.backend import ZooKeeperPlace as ZooKeeperPlace
+from .primitives.balancing.balancer import (
+    Balancer as Balancer,
+    Ejected as Ejected,
+    PanicEnded as PanicEnded,
+    Panicking as Panicking,
+    Pick as Pick,
+    Readmitted as Readmitted,
+)
+from .primitives.balancing.instances import Instance as Instance
+from .primitives.clock import ManualClock as ManualClock, ManualTimer as ManualTimer
+from .primitives.coordination.barrier import Barrier as Barrier
+from .primitives.coordination.counting import Counter as Counter, Latch as Latch
+from .primitives.coordination.election import (
+    Candidacy as Candidacy,
+    Election as Election,
+    LeadershipEnded as LeadershipEnded,
+    LeadershipStarted as LeadershipStarted,
+    Term as Term,
+)
+from .primitives.coordination.locks import (
+    Admission as Admission,
+    Grant as Grant,
+    Lock as Lock,
+    ReadWriteLock as ReadWriteLock,
+    Semaphore as Semaphore,
+)
+from .primitives.coordination.queue import DeadLetter as DeadLetter, Job as Job, Queue as Queue, QueueStats as QueueStats
+from .primitives.discovery.dns.server import DnsServer as DnsServer
+from .primitives.discovery.registration import Registration as Registration
+from .primitives.discovery.service import Service as Service
+from .primitives.errors import (
+    BarrierBroken as BarrierBroken,
+    BreakerOpen as BreakerOpen,
+    BulkheadFull as BulkheadFull,
+    Busy as Busy,
+    JobLost as JobLost,
+    LeadershipLost as LeadershipLost,
+    LockLost as LockLost,
+    RateLimited as RateLimited,
+    Throttled as Throttled,
+)
+from .primitives.gossip.collections import GossipCounter as GossipCounter, GossipMap as GossipMap, GossipSet as GossipSet
+from .primitives.gossip.gossip import Gossip as Gossip
+from .primitives.hashing.maglev import Maglev as Maglev
+from .primitives.hashing.rendezvous import Rendezvous as Rendezvous, jump as jump
+from .primitives.hashing.ring import Ketama as Ketama, Ring as Ring
+from .primitives.ratelimit.asgi import RateLimit as RateLimit, client_host as client_host
+from .primitives.ratelimit.concurrency import (
+    ConcurrencyLimiter as ConcurrencyLimiter,
+    LimitedRequest as LimitedRequest,
+    RequestBlock as RequestBlock,
+)
+from .primitives.ratelimit.limiter import (
+    Decision as Decision,
+    Limiter as Limiter,
+    LimitingEnded as LimitingEnded,
+    LimitingStarted as LimitingStarted,
+)
+from .primitives.ratelimit.rate import Rate as Rate
+from .primitives.ratelimit.shared import (
+    LimiterCutOff as LimiterCutOff,
+    LimiterReconnected as LimiterReconnected,
+    SharedLimiter as SharedLimiter,
+)
+from .primitives.resilience.breaker import Breaker as Breaker, BreakerChanged as BreakerChanged, Call as Call
+from .primitives.resilience.bulkhead import Bulkhead as Bulkhead
+from .primitives.resilience.guard import Guard as Guard
+from .primitives.resilience.retrying import Retry as Retry, RetryBudget as RetryBudget, retry as retry
+from .primitives.resilience.throttle import Throttle as Throttle
+from .protocols.core import (
+    AddLearner as AddLearner,
+    Change as Change,
+    Member as Member,
+    Move as Move,
+    Promote as Promote,
+    PromoteByHand as PromoteByHand,
+    Remove as Remove,
+)
+from .protocols.gossip import (
+    Changed as Changed,
+    Died as Died,
+    GossipOptions as GossipOptions,
+    Joined as Joined,
+    Left as Left,
+    NameTaken as NameTaken,
+    Peer as Peer,
+)
+from .timing import Cancellable as Cancellable, Timing as Timing

@@ -1,0 +1,27 @@
+# The public names of `quorate.transactions`. Type checkers read this list, and so does __init__.py at run time.
+
+from .actions.actions import branch_key as branch_key
+from .api.coordinator_client import Coordinator as Coordinator
+from .api.declared_database import Database as Database
+from .client.http import Join as Join
+from .client.joining import Joined as Joined
+from .client.keys import Keys as Keys
+from .client.transaction import Transaction as Transaction
+from .errors import (
+    Closed as Closed,
+    InDoubt as InDoubt,
+    Mixed as Mixed,
+    NotJoined as NotJoined,
+    NoTransaction as NoTransaction,
+    Outcome as Outcome,
+    Refused as Refused,
+    RolledBack as RolledBack,
+    RollingBack as RollingBack,
+)
+from .outbox.jetstream import JetStream as JetStream
+from .outbox.message import MessageRejected as MessageRejected, OutboxMessage as OutboxMessage
+from .outbox.outbox import Outbox as Outbox
+from .outbox.publisher import Publisher as Publisher
+from .outbox.rabbitmq import RabbitMQ as RabbitMQ
+from .outbox.redis_streams import RedisStreams as RedisStreams
+from .topics.client.topics import Message as Message
