@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import NamedTuple
 
 from quorate.clock import BootClock
-from quorate.primitives.backends.keys.backend import KeyHold
+from quorate.primitives.backends.keys.recipe import KeyHold
 
 PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 TO_END_SHARE = 1 / 4

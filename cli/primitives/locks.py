@@ -169,19 +169,20 @@ def locks(
     - `quorate locks`
     - `quorate locks --break deploy`
     """
+    from quorate.primitives.backends.keys.store import ClientStore
     from quorate.primitives.coordination.survey import KINDS, LISTED_MAX, circles, survey, take_away
 
     if kind not in (None, *KINDS):
         raise UsageError(f"--kind is one of {', '.join(KINDS)}, not {kind!r}")
 
     async def work(client: "Client") -> "tuple[list[Line], bool]":
-        lines, has_more = await survey(client)
+        lines, has_more = await survey(ClientStore(client))
         lines = [line for line in lines if kind in (None, line.kind) and take in (None, line.name)]
         if take is not None:
             if len(lines) > 1:
                 raise UsageError(f"{' and '.join(line.kind for line in lines)} have that name: say which one with --kind")
             for line in lines:
-                await take_away(client, line)
+                await take_away(ClientStore(client), line)
         return lines, has_more
 
     lines, has_more = invocation.with_client(work)
@@ -219,8 +220,9 @@ def _run(
 
         from quorate.cli.primitives.held_command import Signals
         from quorate.primitives.backends.keys.backend import KeyPlace
+        from quorate.primitives.backends.keys.store import ClientStore
 
-        place = KeyPlace(client)
+        place = KeyPlace(ClientStore(client))
         if inherited := os.environ.get(TASK):
             place.id = inherited
         if task := asyncio.current_task():
@@ -255,7 +257,7 @@ def _run(
 async def _run_under(grant: "Grant", command: list[str], ttl: float, task: str, signals: "Signals") -> int | None:
     """Its exit code; None if it was ended because the lock was lost, or nearly so."""
     from quorate.cli.primitives.held_command import run_held
-    from quorate.primitives.backends.keys.backend import KeyHold
+    from quorate.primitives.backends.keys.recipe import KeyHold
 
     assert isinstance(grant.hold, KeyHold), grant
     try:

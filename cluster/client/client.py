@@ -5,7 +5,7 @@ happened. Keys and values are bytes; text is sent as UTF-8. Timeouts are in seco
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,6 +14,7 @@ from types import TracebackType
 
 from quorate.cluster.client.administration import Administration
 from quorate.cluster.client.connection import Connection
+from quorate.cluster.client.internals import Internals
 from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.lease import Lease, LeaseRequest, renew
 from quorate.cluster.client.locked_keys import repeat_while_locked
@@ -49,7 +50,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
-from quorate.errors import BadRequest, Overloaded, TooLarge, Unavailable
+from quorate.errors import BadRequest, TooLarge, Unavailable
 from quorate.forks import call_in_forked_child
 from quorate.protocols.core import Change, Member, Move, Promote, Remove
 
@@ -59,6 +60,8 @@ SESSION_TTL_S = 60.0
 """How long the cluster remembers a client that has gone without closing."""
 CLOSE_MS_MAX = 1_000
 """Closing tells the cluster that the session has ended, but does not wait long for it."""
+COMPATIBLE_ATTRIBUTES = "timing", "rng", "background", "kept", "at_close"
+"""These fields of Internals are also undocumented attributes of each client, because existing programs may use them."""
 
 LINEARIZABLE = Consistency.LINEARIZABLE
 
@@ -137,16 +140,11 @@ class Client(Connecting):
         self._starts_on_enter = False
         """True for the result of `connect` until it has been started."""
         self.group_name = group
-        self.timing = shared.network.timing
-        """The clock and timers of the client, for code that builds on it, such as quorate.primitives."""
-        self.rng = shared.network.rng
-        """The random generator of the client. A forked child draws different numbers than its parent."""
-        self.background = shared.network.tasks
-        """Tasks that are cancelled when the client closes."""
-        self.kept: dict[object, object] = {}
-        """State that other packages attach to this client, each under its own key."""
-        self.at_close: list[Callable[[], Awaitable[None]]] = []
-        """Clean-up functions that run for a limited time whenever the client closes while the cluster is reachable."""
+        """The name of the group that this client's requests go to."""
+        network = shared.network
+        self._internals = Internals(network.timing, network.rng, network.tasks, lambda: self._requests.last_overload)
+        for name in COMPATIBLE_ATTRIBUTES:
+            setattr(self, name, getattr(self._internals, name))
         self._use_network(shared)
 
     def _use_network(self, shared: Shared) -> None:
@@ -215,22 +213,17 @@ class Client(Connecting):
 
     async def _end_session(self) -> None:
         is_reachable = self._leader.connection is not None and not self._network.is_closed
-        if is_reachable and self.at_close:
+        if is_reachable and self._internals.at_close:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_MS_MAX / 1000):
-                    await asyncio.gather(*(close() for close in self.at_close))
-        await self._sessions.close(self.timing.now_ms() + CLOSE_MS_MAX if is_reachable else 0)
+                    await asyncio.gather(*(close() for close in self._internals.at_close))
+        await self._sessions.close(self._now_ms() + CLOSE_MS_MAX if is_reachable else 0)
 
     def abort(self) -> None:
         """Close the connections without telling the cluster; `close` still ends the background work."""
         self._network.close()
         for client in self._groups.values():
             client._leader.close()
-
-    @property
-    def _last_overload(self) -> Overloaded | None:
-        """The latest refusal that the client has retried. It lets a caller that stops waiting tell a busy cluster from an outage."""
-        return self._requests.last_overload
 
     def _on_forked(self) -> None:
         """In a forked child: requests, which find neither leader nor session here, are refused."""
@@ -556,7 +549,7 @@ class Client(Connecting):
     # Helpers
 
     def _deadline_ms(self, timeout: float | None) -> int:
-        return self.timing.now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout))
+        return self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout))
 
     async def _do(self, command: Operation, timeout: float | None) -> bytes:
         self._reopen_if_loop_closed()
@@ -591,6 +584,11 @@ class GroupClient(Client):
 
     def group(self, name: str) -> Client:
         return self._first.group(name)
+
+
+def internals_of(client: Client) -> Internals:
+    """Returns the interface of a client for Quorate's own packages."""
+    return client._internals
 
 
 def _value(value: Text) -> bytes:

@@ -18,7 +18,7 @@ from quorate.errors import BadRequest
 PREFIX = "_quorate/"
 """Of all keys that primitives keep."""
 SUBSCRIBE, UNSUBSCRIBE, ANNOUNCE, DESCRIBE = "locks_subscribe", "locks_unsubscribe", "locks_announce", "locks_describe"
-"""The RPC methods in lock_methods.py."""
+"""The RPC methods in keys/handover/rpc_methods.py."""
 DELETED = 0
 """Reported in place of a token when a waiter's key has left its queue."""
 OBSERVE_S = 1.0

@@ -80,7 +80,7 @@ class ExpiringLease(MemoryLease):
 
 
 class MemoryStore:
-    """See places.store.Store."""
+    """A Store (see keys/store.py) on a key-value machine in this process."""
 
     group_name = DEFAULT_GROUP
 
@@ -220,6 +220,8 @@ class Here(KeyPlace):
     """Each Here is a place of its own: share one among what is to meet. With `clock=ManualClock()` tests let time pass themselves."""
 
     promise = "in this process"
+    rules = None
+    """Unused, and kept for compatibility."""
 
     def __init__(self, *, clock: Timing | None = None) -> None:
         self._memory = MemoryStore(clock or LoopTiming())

@@ -5,7 +5,9 @@ import json
 import os
 import socket
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable
 from functools import cache
+from json.encoder import encode_basestring_ascii as quoted_text
 from typing import Protocol
 
 from quorate.clock import unix_ms
@@ -18,6 +20,9 @@ from quorate.timing import Timing, to_ms
 
 LONG_WAIT_MS = 30_000
 """A wait that takes so long is logged, once."""
+SETTLED_MS = 1_000
+"""After this time a holder records when it acquired the lock, and watches for a force-release. Shorter holds cost nothing more."""
+TAKEN_AWAY = "was taken away by an operator"
 
 DESCRIPTION_START = b'{"who": '
 """Every description of a contender begins with this."""
@@ -53,10 +58,11 @@ class Waiter(ABC):
         self._is_cut_off = False
         self._interruption = Interruption(task)
 
-    async def enter(self) -> Hold:
-        """Busy once the time is over; then, and when it is cancelled, nothing stays behind."""
-        if observer is None:
-            return await self._enter()
+    def enter(self) -> Awaitable[Hold]:
+        """Waits for the turn, and raises Busy after the timeout. A wait that fails or is cancelled leaves nothing behind."""
+        return self._enter() if observer is None else self._enter_observed(observer)
+
+    async def _enter_observed(self, observer: Observer) -> Hold:
         began_ms, hold = self._timing.now_ms(), None
         try:
             hold = await self._enter()
@@ -113,9 +119,10 @@ class Waiter(ABC):
     def description(self) -> str:
         """What others are told of it, as JSON: see contender_of."""
         wanted = self.wanted
-        return (  # json.dumps of a dictionary takes several times as long, for every lock
-            f'{{"who": {quoted(this_process())}, "task": {quoted(self._task)}, "shared": {"true" if wanted.is_shared else "false"}, '
-            f'"asked_ms": {self._asked_ms}, "entered_ms": {self.entered_ms}, "permits": {wanted.permits}, "note": {quoted(self.note)}}}'
+        return (  # Encoding a dictionary takes four times as long, for every lock.
+            f'{{"who": {quoted_text(this_process())}, "task": {quoted_text(self._task)}, '
+            f'"shared": {"true" if wanted.is_shared else "false"}, "asked_ms": {self._asked_ms}, "entered_ms": {self.entered_ms}, '
+            f'"permits": {wanted.permits}, "note": {quoted(self.note)}}}'
         )
 
 

@@ -10,7 +10,9 @@ from typing import TypeVar
 from quorate.cluster.client.scheduling import sleep
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import Wanted, prefix_of
-from quorate.primitives.backends.keys.backend import KeyHold, KeyPlace, describe
+from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.recipe import KeyHold
+from quorate.primitives.backends.keys.wait_queue import describe
 from quorate.primitives.errors import LockLost
 from quorate.primitives.interruption import Interruption
 

@@ -8,8 +8,8 @@ from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.primitives.backends.interface import PREFIX, Contender
-from quorate.primitives.backends.keys.backend import ahead, queue_of
 from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.wait_queue import ahead, queue_of
 
 KINDS = ("lock", "semaphore", "election")
 LISTED_MAX = 20_000

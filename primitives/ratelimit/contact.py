@@ -11,7 +11,7 @@ from math import ceil
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from quorate.cluster.client import Client
+from quorate.cluster.client.client import Client, internals_of
 from quorate.cluster.client.scheduling import Cancellable, Timing, to_ms
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
@@ -51,7 +51,7 @@ class Contact:
         self._timeout = timeout
         self._step_ms = ceil(to_ms(timeout) / CHECKS)
         self._backlog_ms = max(BACKLOG_MS, to_ms(timeout))
-        self._clients = clients
+        self._internals = [internals_of(client) for client in clients]
         self._in_flight = PerLoop(lambda: asyncio.Semaphore(IN_FLIGHT_MAX))
         self._pending_count = 0
         self._verdict: QuorateError | None = None
@@ -110,7 +110,7 @@ class Contact:
 
     def _overloads(self) -> list[Overloaded | None]:
         """A client retries a request that was refused as Overloaded, which from the outside looks like silence."""
-        return [client._last_overload for client in self._clients]
+        return [internals.last_overload() for internals in self._internals]
 
 
 class Watchdog(Interruption):

@@ -17,6 +17,7 @@ from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge
 from quorate.forks import call_in_forked_child
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Place, prefix_of
+from quorate.primitives.backends.keys.store import ClientStore
 from quorate.primitives.coordination.waiting import key_place, time_limit
 from quorate.primitives.decorators import Protection, name_of
 from quorate.primitives.events import Events
@@ -113,14 +114,15 @@ class SharedLimiter(Protection):
         if groups and mode != "owner":
             raise BadRequest(f"groups go with the mode owner, not with {mode}")
         store = self._place.store
-        if mode == "owner" and not isinstance(store, Client):
+        client = store.client if isinstance(store, ClientStore) else None
+        if mode == "owner" and client is None:
             raise BadRequest("in the mode owner the leader of a cluster decides, and there is none here: use another mode in tests")
-        self._owners = {group: store.group(group) for group in groups or [store.group_name]} if isinstance(store, Client) else {}
+        self._owners = {group: client.group(group) for group in groups or [client.group_name]} if client else {}
         """The clients that the mode owner asks, by the name of their group."""
         self._hashing = Rendezvous(list(self._owners))
         self._burst = burst or self.rate.count
         self._share = Share(name, self.rate, self._burst, self._timing)
-        self._contact = Contact(self._timing, timeout, [store] if isinstance(store, Client) else [])
+        self._contact = Contact(self._timing, timeout, [client] if client else [])
         self._group_contacts = {group: Contact(self._timing, timeout, [self._owners[group]]) for group in groups}
         """One for each group, because the answers of one leader say nothing about another."""
         self._members = Members(self._place, name, self._share, self._contact)

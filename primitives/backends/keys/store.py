@@ -6,6 +6,7 @@ from random import Random
 from types import TracebackType
 from typing import Protocol, Self
 
+from quorate.cluster.client.client import Client, internals_of
 from quorate.cluster.client.scheduling import BackgroundTasks, Timing
 from quorate.cluster.kv_api.commands import Comparison, Operation, Text
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
@@ -48,7 +49,7 @@ class Notifications(Protocol):
 
 
 class Store(Protocol):
-    """See Client."""
+    """The requests of Client that the recipes use, with the clock, random generator and background tasks of its internals."""
 
     @property
     def group_name(self) -> str: ...
@@ -94,3 +95,17 @@ class Store(Protocol):
     def notify(self, method: str, *params: object) -> None: ...
 
     def subscribe(self, method: str, *params: object, end: str) -> Notifications: ...
+
+
+class ClientStore:
+    """A client as a Store."""
+
+    def __init__(self, client: Client) -> None:
+        internals = internals_of(client)
+        self.client, self.group_name = client, client.group_name
+        self.timing, self.rng, self.background = internals.timing, internals.rng, internals.background
+        self.transaction, self.delete, self.range, self.watch = client.transaction, client.delete, client.range, client.watch
+        self.lease, self.call, self.notify, self.subscribe = client.lease, client.call, client.notify, client.subscribe
+
+    def __repr__(self) -> str:
+        return repr(self.client)

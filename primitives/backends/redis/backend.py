@@ -1,4 +1,4 @@
-"""Locks in Redis: the backend, its waiters and its holders. The keys and scripts are in redis_scripts.py.
+"""Locks in Redis: the backend, its waiters and its holders. The keys and scripts are in scripts.py.
 
 A holder or waiter renews its entry every third of its ttl. It counts the entry as lost one ttl after it sent the last renewal that was
 answered, which is before Redis removes the entry.

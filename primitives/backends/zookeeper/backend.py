@@ -1,7 +1,7 @@
 """Locks in ZooKeeper: the backend, its waiters and its holders. It follows ZooKeeper's lock recipe, with ephemeral sequential nodes.
 
 Each contender has a node `/quorate/KIND/NAME/PREFIX-0000000042`, which vanishes with its session. The oldest `permits` nodes hold the lock
-(zookeeper_queue.py finds them). A token is the node's czxid: the position in ZooKeeper's log that created it, which grows even when the
+(queue.py finds them). A token is the node's czxid: the position in ZooKeeper's log that created it, which grows even when the
 sequence numbers restart. An ID in the node's data identifies a node whose creation was not acknowledged, so none is left behind.
 """
 
@@ -19,7 +19,7 @@ from quorate.errors import Forbidden, Refused, Unavailable
 from quorate.primitives.backends.interface import OBSERVE_S, Contender, Hold, Place, Wanted
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.silence import SILENCE_S, unless_silent
-from quorate.primitives.backends.waiter import Waiter, refuse_what_only_clusters_have
+from quorate.primitives.backends.waiter import SETTLED_MS, TAKEN_AWAY, Waiter, refuse_what_only_clusters_have
 from quorate.primitives.backends.zookeeper.queue import Position, QueueView, Removed, folder_of, look, nodes, number_of
 from quorate.primitives.backends.zookeeper.queue import in_order as in_order
 from quorate.primitives.backends.zookeeper.session import Call, Node, Session, Sessions
@@ -31,9 +31,6 @@ if TYPE_CHECKING:
 with suppress(ModuleNotFoundError):  # `from quorate import *` works without kazoo; creating the backend does not
     from kazoo import exceptions
 
-SETTLED_MS = 1_000
-"""After this time a holder records when it acquired the lock, and watches for a force-release. Shorter holds cost nothing more."""
-TAKEN_AWAY = "was taken away by an operator"
 SESSION_COUNT_MAX = 3
 """A contender that has not joined the queue yet tries this many sessions, if each of them expires."""
 

@@ -22,7 +22,7 @@ class Gaps:
     folder_id: int
     """The czxid of the folder. A folder that is deleted and created again starts its numbers anew."""
     foreign_count: int = 0
-    """This many of the oldest foreign nodes are gone (see zookeeper_queue.py)."""
+    """This many of the oldest foreign nodes are gone (see queue.py)."""
     ranges: list[Gap] = field(default_factory=list)
     """In ascending order, and never adjacent."""
 

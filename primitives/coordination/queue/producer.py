@@ -17,7 +17,8 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, absent, single
 from quorate.cluster.kv_api.results import GetResult
 from quorate.errors import QuorateError, Unavailable, Uncertain
-from quorate.primitives.backends.keys.backend import KeyHold, KeyPlace
+from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.recipe import KeyHold
 from quorate.primitives.coordination.line import in_line
 from quorate.primitives.coordination.queue.layout import IDS_KEPT, Layout, Overview
 from quorate.primitives.coordination.queue.repair import REPAIRED_MAX, sweep
@@ -187,7 +188,7 @@ class Producer:
                 put.is_sent = True
             result = await self._store.transaction(
                 [version(layout.put).below((before.put_count if is_guess else end - len(batch)) + 1), *(absent(key) for _, key in id_keys)],
-                [*self._writes(batch, before.put_count), *(leaving.removal if leaving else []), layout.overview_query],
+                [*self._writes(batch, before.put_count), *(leaving.entry.removal if leaving else []), layout.overview_query],
                 [*(commands.get(key) for _, key in id_keys), layout.overview_query],
             )
             after = self._latest = layout.overview_of(found_in(result))

@@ -14,7 +14,8 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import absent, prefix
 from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, WatchEvent
 from quorate.errors import LeaseNotFound, Uncertain
-from quorate.primitives.backends.keys.backend import KeyHold, KeyPlace
+from quorate.primitives.backends.keys.backend import KeyPlace
+from quorate.primitives.backends.keys.recipe import KeyHold
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.coordination.line import in_line, in_moving_line
 from quorate.primitives.coordination.queue.claim import Claim
@@ -164,7 +165,7 @@ class Worker:
             conditions, replaced = [exists(job), absent(claim.key)], [layout.free + candidate.name]
         else:  # The placeholder claim is deleted first, so that the new claim's create revision can serve as the fencing token.
             conditions, replaced = [exists(candidate.delayed.key)], [candidate.delayed.key, claim.key]
-        writes = [*map(commands.delete, replaced), commands.put(job + TRIES, b""), *claim.writes, *(line.removal if line else [])]
+        writes = [*map(commands.delete, replaced), commands.put(job + TRIES, b""), *claim.writes, *(line.entry.removal if line else [])]
         reads = [commands.get(layout.returned + candidate.name), commands.get(layout.free + candidate.name)]
         whole = commands.range(job, job + TRIES + b"\0")
         # A worker that loses the race does not need the value, which may be large.

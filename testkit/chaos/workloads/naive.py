@@ -26,5 +26,5 @@ class NaiveClient(Client):
                 return await super().put(key, value, timeout=PATIENCE_S)
             except QuorateError as error:
                 uncertain = uncertain if error.definite else error
-                if self.timing.now_ms() >= deadline_ms:
+                if self._now_ms() >= deadline_ms:
                     raise (uncertain or error) from None

@@ -1,4 +1,4 @@
-"""Tracks the queues of locks, semaphores and elections in a key-value machine, and reports when a contender's turn has come. See keys.py.
+"""Tracks the queues of locks, semaphores and elections in a key-value machine, and reports when a contender's turn has come.
 
 It is a contender's turn when its key is committed and enough older keys have been deleted or announced as released. Neither is ever undone,
 so a report is true even if this node is no longer the leader. Nothing here is replicated: the next leader starts again from the keys, and a

@@ -1,4 +1,4 @@
-"""The RPC methods through which the leader reports the turns of lock waiters and describes their queues. See places/turns.py."""
+"""The RPC methods through which the leader reports the turns of lock waiters and describes their queues. See leader.py."""
 
 from collections.abc import Callable, Mapping
 from functools import partial

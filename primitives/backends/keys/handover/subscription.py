@@ -1,4 +1,4 @@
-"""The client side of turns.py: one subscription for all contenders on a lease, open while any of them has to wait.
+"""The client side of leader.py: one subscription for all contenders on a lease, open while any of them has to wait.
 
 Every waiter gets an answer. None is always a safe answer, because the waiter then reads and watches the queue itself.
 """

@@ -4,8 +4,8 @@ import pytest
 
 from quorate import Election, Lock, LockLost, ReadWriteLock, Semaphore
 from quorate.primitives.backends.interface import PREFIX
-from quorate.primitives.backends.keys.backend import in_order
 from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
+from quorate.primitives.backends.keys.wait_queue import in_order
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 

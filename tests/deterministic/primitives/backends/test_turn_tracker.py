@@ -8,8 +8,8 @@ import pytest
 from quorate import BadRequest, ManualClock
 from quorate.cluster.kv_api import commands
 from quorate.primitives.backends.interface import DELETED, prefix_of
-from quorate.primitives.backends.keys.backend import queue_of
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
+from quorate.primitives.backends.keys.wait_queue import queue_of
 from quorate.primitives.backends.memory import MemoryStore
 from quorate.primitives.coordination.survey import line
 

@@ -7,10 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from quorate import Busy, Lock, LockLost, Semaphore
-from quorate.primitives.backends.keys.backend import in_order, place_of, prefix_of
+from quorate.primitives.backends.interface import prefix_of
+from quorate.primitives.backends.keys.backend import place_of
 from quorate.primitives.backends.keys.handover import rpc_methods
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
+from quorate.primitives.backends.keys.wait_queue import in_order
 from quorate.testkit.engine_simulator.world.network import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
@@ -140,7 +142,8 @@ def test_a_lock_goes_round_in_order_with_one_subscription_for_each_client_and_no
         tasks = []
         for number in range(client_count):
             client, process = cluster.client(f"p{number}")
-            client.watch = client.range = None
+            store = place_of(client).store
+            store.watch = store.range = None
             tasks += [process.spawn(take_often(client)) for _ in range(task_count)]
         for task in tasks:
             cluster.run(task)
@@ -211,16 +214,17 @@ def test_a_subscription_that_arrives_after_its_repetition_does_not_leave_the_wai
     with quiet_cluster(1) as cluster:
         holder, link = contend(cluster, "holder"), [("waiter", cluster.leader())]
         client, process = cluster.client("waiter")
-        subscribe = client.subscribe
+        store = place_of(client).store
+        subscribe = store.subscribe
 
         def delayed_once(*arguments, **more):
-            client.subscribe = subscribe
+            store.subscribe = subscribe
             cluster.set(link, Rule(6 * SECOND, 0))
             return subscribe(*arguments, **more)
 
-        client.subscribe = delayed_once
+        store.subscribe = delayed_once
         grant = process.spawn(lock(client).acquire())
-        assert cluster.run_until(lambda: client.subscribe is subscribe, SECOND)
+        assert cluster.run_until(lambda: store.subscribe is subscribe, SECOND)
         given_up = client._leader.connection
         assert cluster.run_until(lambda: not given_up.is_open, 5 * SECOND)
         cluster.restore(link)
@@ -266,7 +270,7 @@ def test_a_crowd_outlasts_a_failover_without_reading_the_queue(monkeypatch):
     with queue_of_three(semaphore) as (cluster, *contenders):
         cluster.restore(cluster.links())
         client, process = cluster.client("crowd")
-        monkeypatch.setattr("quorate.primitives.backends.keys.backend.read_queue", None)
+        monkeypatch.setattr("quorate.primitives.backends.keys.wait_queue.read_queue", None)
         turns = [process.spawn(take_turn(client)) for _ in range(100)]
         cluster.run_for(SECOND)
         cluster.hosts[cluster.leader()].crash(power_loss=False)

@@ -6,7 +6,6 @@ import asyncio
 from random import Random
 
 from quorate import Client, LockLost, QuorateError, Semaphore
-from quorate.primitives.backends.keys.backend import KeyPlace, Rules, place_of
 from quorate.primitives.coordination.locks import Admission, Grant, Lock
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
@@ -19,10 +18,9 @@ QUIET_NS = 30 * SECOND
 
 
 class World(FailingProcesses):
-    def __init__(self, cluster: SimulatedCluster, seed: int, permits: int, rules: Rules, processes: int = 4, tasks: int = 1) -> None:
+    def __init__(self, cluster: SimulatedCluster, seed: int, permits: int, processes: int = 4, tasks: int = 1) -> None:
         self.tasks = tasks
         """Of each process."""
-        self.rules = rules
         self.permits = permits
         self.inside: dict[Grant, Process] = {}
         self.tokens: list[int] = []
@@ -38,10 +36,6 @@ class World(FailingProcesses):
         return Semaphore("x", permits=self.permits, on=client, ttl=TTL_S, timeout=self.rng.choice((None, 0, 1, 5)))
 
     def begin(self, client: Client, process: Process) -> None:
-        place = place_of(client)
-        assert isinstance(place, KeyPlace)
-        place.rules = self.rules
-
         async def live() -> None:
             while True:
                 try:
@@ -70,10 +64,10 @@ class World(FailingProcesses):
         self.entered_count += 1
 
 
-def run_locks(seed: int, permits: int, faults: int, rules: Rules | None = None, engine: str = "raft", tasks: int = 1) -> World:
+def run_locks(seed: int, permits: int, faults: int, engine: str = "raft", tasks: int = 1) -> World:
     """Some time with faults; then everybody must get in again."""
     with quiet_cluster(seed, RunSettings(engine=engine)) as cluster:
-        world = World(cluster, seed, permits, rules or Rules(), 4 if tasks == 1 else 2, tasks)
+        world = World(cluster, seed, permits, 4 if tasks == 1 else 2, tasks)
         cluster.run_for(SECOND)
         for _ in range(faults):
             world.disturb()

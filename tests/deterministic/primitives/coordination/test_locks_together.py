@@ -6,7 +6,8 @@ import pytest
 
 from quorate import Lock, LockLost, ReadWriteLock, TooLarge, TxnResult
 from quorate.cluster.kv_api.commands import Comparison, Operation, delete_range, put
-from quorate.primitives.backends.keys.backend import in_order, prefix_of
+from quorate.primitives.backends.interface import prefix_of
+from quorate.primitives.backends.keys.wait_queue import in_order
 from tests.deterministic.primitives.log_entries import CountingPlace
 
 

@@ -1,9 +1,13 @@
 """Nobody is in beside somebody who may still believe to be, and everybody gets in again, whatever fails."""
 
+from collections.abc import Callable
+
 import pytest
+from quorate.cluster.kv.commands import RangeResult
 
 from quorate import Lock
-from quorate.primitives.backends.keys.backend import Rules
+from quorate.primitives.backends.keys import backend
+from quorate.primitives.backends.keys.handover import shortcuts
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from tests.deterministic.primitives.coordination.simulated_locks import run_locks
 from tests.support.seeds import campaign_seeds
@@ -35,12 +39,41 @@ def test_they_are_not_on_other_engines(seed: int, engine: str) -> None:
     assert run_locks(seed, 1, faults=20, engine=engine).entered_count > 10
 
 
-@pytest.mark.parametrize("rule", ["waits_for_older", "leaves", pytest.param("counts_time", marks=pytest.mark.full)])
-def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
-    without = type("Without", (Rules,), {rule: lambda self: False})
+def overtaking(patch: pytest.MonkeyPatch) -> None:
+    class Waiter(shortcuts.NotifiedWaiter):
+        async def _wait_for_turn(self, before: RangeResult) -> int:
+            return before.revision
+
+    patch.setattr(backend, "NotifiedWaiter", Waiter)
+
+
+def leaving_the_key_behind(patch: pytest.MonkeyPatch) -> None:
+    class Waiter(shortcuts.NotifiedWaiter):
+        def _leave(self) -> None:
+            self.entry.detach()
+
+    patch.setattr(backend, "NotifiedWaiter", Waiter)
+
+
+def ignoring_the_clock(patch: pytest.MonkeyPatch) -> None:
+    class Timeless:
+        is_certain = True
+
+        def cut_off(self) -> None:
+            pass
+
+    for hold in (shortcuts.WatchedHold, shortcuts.HandedOverHold):
+        patch.setattr(shortcuts, hold.__name__, type(hold.__name__, (Timeless, hold), {}))
+
+
+@pytest.mark.parametrize("ablate", [overtaking, leaving_the_key_behind, pytest.param(ignoring_the_clock, marks=pytest.mark.full)])
+def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(
+    ablate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ablate(monkeypatch)
     for seed in range(17, 50):  # begins at one that finds the rarest of them
         try:
-            run_locks(seed, 1, faults=20, rules=without())
+            run_locks(seed, 1, faults=20)
         except AssertionError:
             return
 

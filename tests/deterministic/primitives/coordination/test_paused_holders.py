@@ -8,7 +8,9 @@ import pytest
 
 from quorate import Grant, Lease, QuorateError, ReadWriteLock
 from quorate.cluster.kv.keyvalue_rpc import KeepAlives
-from quorate.primitives.backends.keys.backend import KeyHold, in_order, place_of
+from quorate.primitives.backends.keys.backend import place_of
+from quorate.primitives.backends.keys.recipe import KeyHold
+from quorate.primitives.backends.keys.wait_queue import in_order
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 
@@ -79,9 +81,9 @@ def no_token(patch):
 def no_owner_check(patch):
     async def release_whoever_holds_it(hold):
         hold.end()
-        store, waiter = hold._place.store, hold._waiter
-        oldest = in_order(await store.range(prefix=waiter.prefix))[:1]
-        for key in [waiter.key] if waiter.wanted.is_shared else [item.key for item in oldest]:
+        store, entry = hold.entry.store, hold.entry
+        oldest = in_order(await store.range(prefix=entry.prefix))[:1]
+        for key in [entry.key] if entry.wanted.is_shared else [item.key for item in oldest]:
             await store.delete(key)
 
     patch.setattr(KeyHold, "release", release_whoever_holds_it)

@@ -1,0 +1,73 @@
+"""Detects that an operator has force-released a lock by deleting its key, and keeps the holder's description up to date."""
+
+import asyncio
+from functools import cached_property
+
+from quorate.cluster.client.transaction import create_revision
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.results import TxnResult
+from quorate.errors import QuorateError
+from quorate.primitives.backends.keys.recipe import KeyHold, KeyWaiter
+from quorate.primitives.backends.waiter import SETTLED_MS, TAKEN_AWAY
+
+
+class WatchedHold(KeyHold):
+    """A hold that starts to watch its key after `settled_ms`. A shorter hold finds out when it is released."""
+
+    def __init__(self, waiter: KeyWaiter, token: int, settled_ms: int) -> None:
+        super().__init__(waiter.entry, token)
+        self._waiter = waiter
+        self._settling = None if waiter.wanted.is_idle else self.entry.store.timing.call_later(settled_ms, self._settle)
+        self._watching: asyncio.Task[None] | None = None
+
+    def end(self) -> None:
+        super().end()
+        if self._settling is not None:
+            self._settling.cancel()
+        if self._watching is not None:
+            self._watching.cancel()
+
+    async def _delete(self) -> bool:
+        timing = self.entry.store.timing
+        began_ms = timing.now_ms()
+        was_gone = await self.entry.delete()
+        # During a slow release the key can also go with its lease, or be deleted by the next holder: see HandedOverHold.
+        if was_gone and self.left_ms and timing.now_ms() - began_ms < SETTLED_MS:
+            self.lose(TAKEN_AWAY)
+        return was_gone
+
+    async def proclaim(self, note: str) -> None:
+        self._waiter.note = note
+        if not (await self._write_description()).succeeded:
+            self.lose(TAKEN_AWAY)
+
+    @cached_property
+    def _writing(self) -> asyncio.Lock:
+        """Each description replaces the previous one, so they are written in order."""
+        return asyncio.Lock()
+
+    async def _write_description(self, *, is_unchanged: bool = False) -> TxnResult:
+        """Writes the holder's description unless it is unchanged. The transaction fails if the key is gone."""
+        async with self._writing:
+            key = self.entry.key
+            writes = [] if is_unchanged else [commands.put(key, self._waiter.description(), keep_lease=True)]
+            return await self.entry.store.transaction([create_revision(key).equals(self.token)], writes)
+
+    def _settle(self) -> None:
+        self._watching = self.entry.store.background.start(self._watch())
+
+    async def _watch(self) -> None:
+        try:
+            result = await self._write_description(is_unchanged=not self._waiter.entered_ms)
+            if result.succeeded:
+                await self._wait_for_deletion(result.revision)
+        except QuorateError:
+            return  # The lease expires if the cluster stays unreachable.
+        self.lose(TAKEN_AWAY)
+
+    async def _wait_for_deletion(self, revision: int) -> None:
+        key = self.entry.key
+        async with self.entry.store.watch(start=key, end=key + b"\0", from_revision=revision + 1) as changes:
+            async for event in changes:
+                if event.current is None:
+                    break

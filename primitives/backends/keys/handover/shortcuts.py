@@ -1,0 +1,112 @@
+"""The shortcuts that let a contender acquire a lock without the reads and watches of recipe.py.
+
+- A contender with `timeout=0` reads first, and writes no key if the lock is held.
+- The reply to its write contains a sample of the queue, which may show that nobody is in the way.
+- The leader notifies a waiter when its turn has come. Nodes of older releases do not, and the waiter then follows the recipe.
+- The holder of a plain lock that had to wait announces its release, and the next waiter acquires without waiting for the commit. This is
+  safe because that waiter's key is committed and the previous holder never returns. Until the released key is deleted, it can only delay
+  other waiters.
+"""
+
+from contextlib import suppress
+
+from quorate.clock import unix_ms
+from quorate.cluster.kv_api.results import RangeResult
+from quorate.errors import QuorateError
+from quorate.primitives.backends.interface import DELETED, QueueState
+from quorate.primitives.backends.keys.entry import QueueEntry
+from quorate.primitives.backends.keys.force_release import WatchedHold
+from quorate.primitives.backends.keys.recipe import KeyHold, KeyWaiter
+from quorate.primitives.backends.keys.wait_queue import blocking_keys, describe, first_of, in_order
+from quorate.primitives.backends.waiter import LONG_WAIT_MS, contender_of
+from quorate.timing import to_ms
+
+
+class NotifiedWaiter(KeyWaiter):
+    """A waiter that takes the shortcuts."""
+
+    def __init__(self, entry: QueueEntry, process: str, settled_ms: int) -> None:
+        super().__init__(entry, process)
+        self._settled_ms = settled_ms
+        self._has_waited = False
+
+    async def _acquire(self) -> int:
+        wanted, entry = self.wanted, self.entry
+        if wanted.timeout == 0:
+            state = await self._describe()
+            if state.exclusive_count if wanted.is_shared else state.contender_count >= wanted.permits:
+                raise self.why_not()
+        try:
+            return await super()._acquire()
+        finally:
+            if entry.has_session:
+                entry.session.turns.forget(entry.key)
+
+    async def _wait_for_turn(self, before: RangeResult) -> int:
+        if before.more or self.entry.is_repeated:
+            self.saw(None, before.total)
+        else:
+            self._older = in_order(before)
+            if not blocking_keys(self._older, self.wanted):
+                return before.revision
+        if self.wanted.timeout == 0:
+            if token := (await self._describe()).token:
+                return token
+            raise self.why_not()
+        self._has_waited = True
+        answer = await self._notification(before.revision)
+        if answer == DELETED:
+            raise self.entry.removed()
+        if answer is not None and self.entry.session.lease.left_ms > 0:
+            return answer
+        return await super()._wait_for_turn(before)
+
+    def _hold(self, token: int) -> KeyHold:
+        if self._has_waited:
+            self.entered_ms = unix_ms()
+            # The release of an election is not announced, because its observers must see the current leader.
+            if self.wanted.kind == "lock" and not self.wanted.is_shared and not self.wanted.delay:
+                return HandedOverHold(self, token, self._settled_ms)
+        return WatchedHold(self, token, self._settled_ms)
+
+    async def _notification(self, revision: int) -> int | None:
+        """Waits for the leader's notification. Halfway to a timeout, finds out who holds the lock, so that the error can say so."""
+        store = self.entry.store
+
+        async def find_holder() -> None:
+            with suppress(QuorateError):
+                state = await describe(store, self.entry.prefix)
+                self.saw(first_of(state), min(self._ahead_count, state.contender_count - 1))
+
+        timeout_ms = min(LONG_WAIT_MS, to_ms(self.wanted.timeout)) if self.wanted.timeout else LONG_WAIT_MS
+        timer = None if self._older else store.timing.call_later(timeout_ms // 2, lambda: store.background.start(find_holder()))
+        try:
+            return await self.entry.session.turns.wait_for_turn(self.entry.key, revision)
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    async def _describe(self) -> QueueState:
+        state = await describe(self.entry.store, self.entry.prefix, self.entry.key)
+        self.saw(first_of(state), state.contender_count - (self.entry.writing is not None))
+        return state
+
+    def why_not(self) -> QuorateError:
+        if self._older:
+            self.saw(contender_of(self._older[0].value, self._older[0].create_revision), len(self._older))
+        return super().why_not()
+
+
+class HandedOverHold(WatchedHold):
+    """The hold of a plain lock that was contended. It announces its release, and the previous holder may have done the same."""
+
+    async def _delete(self) -> bool:
+        self.entry.session.turns.announce(self.entry.key)
+        return await super()._delete()
+
+    async def _wait_for_deletion(self, revision: int) -> None:
+        # A key whose release was announced but never committed would be shown as the holder until its lease expires.
+        with suppress(QuorateError):
+            while 0 < (state := await describe(self.entry.store, self.entry.prefix)).first_token < self.token:
+                await self.entry.store.delete(state.first_key)
+        await super()._wait_for_deletion(revision)

@@ -1,0 +1,47 @@
+"""Lock delay, as in Chubby: after a holder has died without releasing the lock, nobody acquires it for `delay` seconds.
+
+A holder writes a mark beside its key and deletes both together. The mark is on no lease, so a dead holder leaves it behind.
+"""
+
+from collections.abc import Awaitable
+
+from quorate.cluster.client.transaction import create_revision
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import Operation
+from quorate.cluster.kv_api.results import RangeResult, TxnResult
+from quorate.primitives.backends.keys.entry import QueueEntry
+from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
+from quorate.timing import sleep, to_ms
+
+MARK = b"mark"
+"""Follows the prefix of the queue in place of a contender's ID."""
+
+
+class MarkedEntry(QueueEntry):
+    @property
+    def removal(self) -> list[Operation]:
+        return [*super().removal, commands.delete(self.prefix + MARK)]
+
+    def _send_removal(self) -> Awaitable[TxnResult]:
+        return self.store.transaction([], self.removal)
+
+
+class DelayedWaiter(NotifiedWaiter):
+    _may_have_mark = False
+    """False if the write of the key has shown that the queue had no other key, and therefore no mark."""
+
+    async def _wait_for_turn(self, before: RangeResult) -> int:
+        self._may_have_mark = True
+        return await super()._wait_for_turn(before)
+
+    async def _acquire(self) -> int:
+        token = await super()._acquire()
+        store, key, mark = self.entry.store, self.entry.key, self.entry.prefix + MARK
+        if self._may_have_mark and (await store.range(*commands.single(mark))).items:
+            await sleep(store.timing, to_ms(self.wanted.delay))
+        # The mark has no lease to keep. The flag makes this a coordination command, which is accepted above the storage quota.
+        marking = commands.put(mark, key, keep_lease=True)
+        # If an operator has deleted the key during the delay, the next waiter is about to acquire the lock.
+        if not (await store.transaction([create_revision(key).equals(token)], [marking])).succeeded:
+            raise self.entry.removed()
+        return token

@@ -1,0 +1,81 @@
+"""The lock recipe: enqueue a key on a lease, wait until the keys ahead allow it, hold, and delete the key. It follows ZooKeeper's recipe.
+
+The revision that created a key is its position in the queue and its fencing token. The oldest key holds the lock, or the oldest `permits`
+keys do. One deletion therefore both releases the lock and admits the next waiter, and a dead process loses its keys with its lease.
+"""
+
+from abc import abstractmethod
+from collections.abc import Awaitable
+
+from quorate.cluster.kv_api.results import KeyValue, RangeResult
+from quorate.primitives.backends.interface import Hold
+from quorate.primitives.backends.keys.entry import QueueEntry
+from quorate.primitives.backends.keys.wait_queue import blocking_keys, read_since, split_at, wait_for_one_of
+from quorate.primitives.backends.waiter import Waiter
+
+
+class KeyWaiter(Waiter):
+    def __init__(self, entry: QueueEntry, process: str) -> None:
+        super().__init__(entry.wanted, entry.store.timing, process)
+        self.entry = entry
+        self._older: list[KeyValue] = []
+        """The older contenders as last seen, if all of them have been read."""
+
+    async def _line_up(self) -> Hold:
+        return self._hold(await self._acquire())
+
+    async def _acquire(self) -> int:
+        """Enqueues the key, and returns its token when its turn has come."""
+        before = await self.entry.put_on_lease(self)
+        is_free = before.total < self.wanted.permits and not self.entry.is_repeated
+        return before.revision if is_free else await self._wait_for_turn(before)
+
+    async def _wait_for_turn(self, before: RangeResult) -> int:
+        """Safeguard: nobody overtakes an older key, even if its owner seems to be dead."""
+        store, prefix = self.entry.store, self.entry.prefix
+        found = await read_since(store, prefix, before.revision)
+        while (split := split_at(found, self.entry.key)) is not None:
+            self._older, own = split
+            if not (blocking := blocking_keys(self._older, self.wanted)):
+                return own.create_revision
+            found = await wait_for_one_of(store, prefix, blocking, found.revision)
+        raise self.entry.removed()
+
+    @abstractmethod
+    def _hold(self, token: int) -> "KeyHold": ...
+
+    def _leave(self) -> None:
+        """Safeguard: a contender that stops waiting deletes its key."""
+        self.entry.withdraw()
+
+
+class KeyHold(Hold):
+    def __init__(self, entry: QueueEntry, token: int) -> None:
+        super().__init__(token)
+        self.entry = entry
+        entry.attach(self)
+
+    @property
+    def left_ms(self) -> int:
+        return 0 if self.lost.is_set() else self.entry.session.lease.left_ms
+
+    @property
+    def is_certain(self) -> bool:
+        """Safeguard: a holder that cannot renew its lease stops by its own clock, before the cluster admits the next one."""
+        return self.left_ms > 0
+
+    def cut_off(self) -> None:
+        self.lose(f"was not renewed for {self.entry.wanted.ttl:g} s")
+
+    def end(self) -> None:
+        """Stops holding. The caller deletes the key."""
+        self.entry.detach()
+
+    async def release(self) -> None:
+        if self.entry.owner is self:
+            self.end()
+            if not self.lost.is_set():  # Otherwise the key is gone, or goes with the lease, and the cluster may be unreachable.
+                await self._delete()
+
+    def _delete(self) -> Awaitable[bool]:
+        return self.entry.delete()

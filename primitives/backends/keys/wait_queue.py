@@ -1,0 +1,103 @@
+"""Reads and watches the queue of one lock, and decides which keys a contender has to wait for.
+
+A key with an empty value has left its queue. Clients of older releases release a lock in that way.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import lru_cache
+from operator import attrgetter
+
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.commands import Operation
+from quorate.cluster.kv_api.results import KeyValue, RangeResult
+from quorate.cluster.replicated_log import Consistency
+from quorate.errors import BadRequest, Compacted
+from quorate.primitives.backends.interface import DESCRIBE, Contender, QueueState, Wanted
+from quorate.primitives.backends.keys.handover.leader import state_of
+from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.waiter import contender_of
+
+SAMPLE_COUNT = 2
+"""The keys that a newcomer reads together with the length of the queue. If there are more, it asks the leader about them."""
+
+
+@lru_cache(maxsize=128)
+def sample_query(prefix: bytes) -> Operation:
+    """Returns the read that goes with each write of a contender's key. It is cached because building it takes 1 % of an acquisition."""
+    return commands.range(prefix=prefix, limit=SAMPLE_COUNT)
+
+
+async def read_queue(store: Store, prefix: bytes, consistency: Consistency = Consistency.LINEARIZABLE) -> RangeResult:
+    """Reads all keys of a queue. The result has the revision of the first page; later pages may reflect later changes."""
+    start, end = commands.prefix(prefix)
+    found = page = await store.range(start, end, consistency=consistency)
+    while page.more:
+        page = await store.range(page.items[-1].key + b"\0", end)
+        found = found._replace(items=found.items + page.items, more=False)
+    return found
+
+
+async def read_since(store: Store, prefix: bytes, revision: int) -> RangeResult:
+    """Reads a queue as of `revision` or later. Older contenders never return, so a read without a quorum is enough to acquire."""
+    found = await read_queue(store, prefix, Consistency.LEADER)
+    return found if found.revision >= revision else await read_queue(store, prefix)
+
+
+async def wait_for_one_of(store: Store, prefix: bytes, keys: set[bytes], revision: int) -> RangeResult:
+    """Waits until one of `keys` leaves the queue after `revision`, and returns the queue as it is then."""
+    try:
+        async with store.watch(start=min(keys), end=max(keys) + b"\0", from_revision=revision + 1, from_leader=True) as changes:
+            async for event in changes:
+                if event.key in keys and (event.current is None or not event.current.value):
+                    revision = event.revision
+                    break
+    except Compacted:
+        return await read_queue(store, prefix)
+    return await read_since(store, prefix, revision)
+
+
+async def describe(store: Store, prefix: bytes, key: bytes = b"") -> QueueState:
+    """Returns the current state of a queue, as the contender with this key sees it."""
+    found = await store.range(prefix=prefix, limit=SAMPLE_COUNT)
+    if found.more:
+        with suppress(BadRequest):  # a node of an older release
+            reply = await store.call(DESCRIBE, store.group_name, prefix, key, repeatable=True)
+            assert isinstance(reply, list | tuple), reply
+            if (state := QueueState(*reply)).revision >= found.revision:
+                return state
+        found = await read_queue(store, prefix)
+    return state_of(in_order(found), found.revision, key)
+
+
+def first_of(state: QueueState) -> Contender | None:
+    return contender_of(state.first_description, state.first_token) if state.first_key else None
+
+
+def in_order(found: RangeResult) -> list[KeyValue]:
+    """Returns the keys of the contenders that have not left, oldest first. The mark of a lock delay is no contender: it has no lease."""
+    return sorted([item for item in found.items if item.lease and item.value], key=attrgetter("create_revision"))
+
+
+def queue_of(found: RangeResult) -> list[tuple[bytes, Contender]]:
+    return [(item.key, contender_of(item.value, item.create_revision)) for item in in_order(found)]
+
+
+def split_at(found: RangeResult, key: bytes) -> tuple[list[KeyValue], KeyValue] | None:
+    """Returns the contenders that are older than `key`, and its own item, or None if it is not in the queue."""
+    queue = in_order(found)
+    return next(((queue[:index], queue[index]) for index in reversed(range(len(queue))) if queue[index].key == key), None)
+
+
+def ahead(older: Sequence[tuple[bytes, Contender]], wanted: Wanted | Contender) -> set[bytes]:
+    """Returns the older keys of which one has to leave before a contender's turn comes. The set is empty if its turn has come."""
+    if wanted.is_shared:
+        return {key for key, contender in older if not contender.is_shared}
+    return {key for key, _ in older[-wanted.permits :]} if len(older) >= wanted.permits else set()
+
+
+def blocking_keys(older: Sequence[KeyValue], wanted: Wanted) -> set[bytes]:
+    """Like `ahead`, but decodes the descriptions only for a reader, because that takes long in a long queue."""
+    if wanted.is_shared:
+        return {item.key for item in older if not contender_of(item.value, item.create_revision).is_shared}
+    return {item.key for item in older[-wanted.permits :]} if len(older) >= wanted.permits else set()
