@@ -8,7 +8,7 @@ import base64
 import json
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -144,3 +144,26 @@ def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], styles: Sequ
         Console().print(rich_table(columns, rows, styles or [""] * len(rows)))
     else:
         line(plain_table(columns, rows))
+
+
+Show = Callable[[float, str], None]
+"""(how much is done, a few words)"""
+
+
+@contextmanager
+def progress(total: float, *, silent: bool) -> Iterator[Show]:
+    """Shows a progress bar on standard error if that is a terminal. The bar disappears at the end."""
+    if silent or not sys.stderr.isatty():
+        yield lambda done, words: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+
+    columns = (BarColumn(), TextColumn("{task.percentage:>3.0f} %"), TimeRemainingColumn(), TextColumn("{task.description}", markup=False))
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bars:
+        task = bars.add_task("", total=total)
+
+        def show(done: float, words: str) -> None:
+            bars.update(task, completed=min(done, total), description=words)
+
+        yield show

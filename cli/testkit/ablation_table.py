@@ -7,8 +7,7 @@ from dataclasses import dataclass
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.output import Column, Json
-from quorate.cli.progress import progress
+from quorate.cli.output import Column, Json, progress
 from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, Row, rows_of
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.text import counted

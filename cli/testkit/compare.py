@@ -9,7 +9,7 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.progress import progress
+from quorate.cli.output import progress
 from quorate.inputs.values import split_list
 
 if TYPE_CHECKING:

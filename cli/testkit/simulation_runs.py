@@ -10,8 +10,7 @@ from pathlib import Path
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
-from quorate.cli.output import Json
-from quorate.cli.progress import Show, progress
+from quorate.cli.output import Json, Show, progress
 from quorate.cli.testkit import seed_summary
 from quorate.cli.testkit.seed_summary import Tally
 from quorate.cli.testkit.seeds import Job, Outcome, run_here, until

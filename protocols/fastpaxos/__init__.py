@@ -10,7 +10,7 @@ Phases of a ballot
     phase 1        as Multi-Paxos's; reports are kept whole, and rule O4 (picking.py) says what may have been chosen
     taking over    every reported slot gets its value, or a no-op, in the classic round
     classic        the leader gives slots; other nodes refuse proposals, and send it only those that lost in a fast round
-    fast           Any(first slot): from there on the acceptors give slots. Needs a fast quorum alive, three quarters (quorums.py)
+    fast           Any(first slot): from there on the acceptors give slots. Needs a fast quorum alive, three quarters (votes.py)
     collision      coordinated: the votes of a classic quorum are the phase 1b messages of the classic round, which the coordinator
                    begins at once (2.2). Uncoordinated: acceptors see all votes, pick by the same rule and vote in the recovering
                    stage, an odd one (2.3)
@@ -68,7 +68,7 @@ Invariants (simulation/fastpaxos_laws.py): one vote per acceptor, slot and round
 are safe with fast and classic quorums; no fast vote without Any; what a fast round chose is on a fast quorum's disks; one slot per origin.
 Every rule that keeps them is one method in rules.py.
 
-Modules: engine over state; voting (acceptor and learner) with stage, votes and picking; proposer; coordinator with losers; proposing and
+Modules: engine over state; voting (acceptor and learner) with stage, votes and picking; proposer; coordinator; proposing and
 leading (what changes in Multi-Paxos's parts).
 """
 

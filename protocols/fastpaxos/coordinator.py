@@ -1,15 +1,18 @@
 """Coordinator: begin fast rounds and end them, watch for collisions and losses, recover from both.
 
 Fast Paxos, 2.2 (Any), 2.3 (coordinated recovery); when to leave for classic rounds, and when to come back, is section 2.4's matter.
+
+A loser is a value that was voted for in a fast round and won no slot. Nobody votes for it again in that round (package docstring, "One
+slot"), so the round has to end; otherwise the value would wait for as long as the round lasts.
 """
 
 from dataclasses import dataclass, field
 
 from quorate.protocols.core import NO_ORIGIN, Change, Entry, InvalidMessage, Kind, NodeId, Reason, Token, proposed_again
-from quorate.protocols.fastpaxos.losers import Losers
 from quorate.protocols.fastpaxos.messages import Any, Close, Closed, Values
 from quorate.protocols.fastpaxos.proposer import Proposer
 from quorate.protocols.fastpaxos.proposing import FastProposals
+from quorate.protocols.fastpaxos.stage import Stage
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.votes import Value, Vote, vote_of
 from quorate.protocols.fastpaxos.voting import FastVoting
@@ -18,6 +21,31 @@ from quorate.protocols.multipaxos.handover import Handover
 from quorate.protocols.multipaxos.roles import Leader
 from quorate.protocols.shared.log import unpack_votes
 from quorate.protocols.shared.progress import REPLICATE, SNAPSHOT
+
+
+class Losers:
+    """What the coordinator knows of them, in one ballot."""
+
+    def __init__(self, state: FastState) -> None:
+        self.state = state
+        self._before: set[int] = set()
+        """At the last look."""
+        self._look_at = 0
+
+    def remain(self, stage: Stage, *, is_idle: bool) -> bool:
+        """Whether the round should end for them: at once if no slot in it is undecided (`is_idle`), for then nothing will change; else
+        if some had no slot at the last look either."""
+        state = self.state
+        if not stage.data or not (is_idle or state.timer >= self._look_at):
+            return False
+        slots, commit = stage.slots, state.commit
+        losers = {origin for origin in stage.data if origin not in stage.proposed and slots.get(origin, commit + 1) <= commit}
+        if is_idle:
+            return bool(losers)
+        before, self._before = self._before, losers
+        self._look_at = state.timer + state.figures.recovery_ticks
+        return not losers.isdisjoint(before)
+
 
 # The pause after a fast round that lost votes doubles up to this many times.
 PAUSE_DOUBLINGS_MAX = 6

@@ -13,7 +13,7 @@ Messages (messages.py, store.py). All that answer another carry its number
     Claim        any -> three others    something about a member is news                name, boot, address, tags, incarnation, status;
                                                                                         by whom; replaces: the boot that it overrode
     Cell         any -> three others    something in the store is news                  see store.py
-    Heartbeat    any -> three others    every second, with the option phi (accrual.py)  name, boot, number: how many it has sent
+    Heartbeat    any -> three others    every second, with the option phi               name, boot, number: how many it has sent
     Sync         a node -> any other    it joins, something differs, every half minute  claims: all; digest and hashes of its store;
                                                                                         is_answer
     Delta        either -> the other    after a Sync                                    cells that the other lacks; reached: its digest
@@ -25,7 +25,7 @@ Claims and Cells ride on whatever packet leaves next, each a limited number of t
 The rules: of two Claims about a member the greater one counts: alive(i) < suspect(i) < dead(i) < left(i) < alive(i + 1). Only the member
 itself makes an alive one, so if it is accused and lives, it answers with a higher incarnation, and the accusation is void. It is declared
 dead only after a time in which it could have done so; the more members suspect it, the shorter that time. A node that misses answers which
-others get doubts itself first, and waits longer (lifeguard.py).
+others get doubts itself first, and waits longer (suspicion.py).
 """
 
 from quorate.protocols.gossip.membership import Changed, Died, Event, GossipOptions, Joined, Left, NameTaken

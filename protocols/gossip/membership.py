@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
-from quorate.protocols.gossip.lifeguard import Awareness, Suspicion, suspicion_ms
 from quorate.protocols.gossip.messages import Claim, Peer, Status
 from quorate.protocols.gossip.news import NewsQueue
 from quorate.protocols.gossip.store import hash_of
+from quorate.protocols.gossip.suspicion import Awareness, Suspicion, suspicion_ms
 
 BOOT_BITS = 62
 """Enough that no two processes draw the same."""
@@ -42,7 +42,7 @@ class GossipOptions:
     kept_ms: int = 86_400_000
     """How long members that are down are remembered, and tried."""
     phi: float = 0
-    """Above 0: members spread heartbeats, and one is suspected once its silence is so unlikely (accrual.py; 8 is usual), not when it does
+    """Above 0: members spread heartbeats, and one is suspected once its silence is so unlikely (suspicion.py; 8 is usual), not when it does
     not answer."""
 
 

@@ -9,8 +9,6 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from quorate.protocols.core import Message
-from quorate.protocols.gossip.accrual import PhiAccrual
-from quorate.protocols.gossip.lifeguard import transmissions_max
 from quorate.protocols.gossip.membership import Event, GossipOptions, Membership
 from quorate.protocols.gossip.messages import (
     Ack,
@@ -29,6 +27,7 @@ from quorate.protocols.gossip.messages import (
 )
 from quorate.protocols.gossip.news import NEWS_BYTES_MAX, NewsQueue
 from quorate.protocols.gossip.store import Cell, Store
+from quorate.protocols.gossip.suspicion import PhiAccrual, transmissions_max
 
 TICK_MS = 100
 """How often to call `tick`."""

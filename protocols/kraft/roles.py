@@ -7,8 +7,7 @@ from quorate.protocols.kraft.options import KRaftOptions
 from quorate.protocols.kraft.rules import Rules
 from quorate.protocols.shared.progress import CatchUp, SnapshotTransfer
 from quorate.protocols.shared.voting import roles
-from quorate.protocols.shared.voting.roles import Leader
-from quorate.protocols.shared.voting.state import TermState
+from quorate.protocols.shared.voting.state import Leader, TermState
 
 
 @dataclass(slots=True)

@@ -8,7 +8,6 @@ from random import Random
 
 from quorate.protocols.core import Configuration, Effects, Entry, InvalidMessage, Message, NodeId, Progress, Reason, Snapshot, Status, Token
 from quorate.protocols.multipaxos.acceptor import Acceptor
-from quorate.protocols.multipaxos.ballots import next_ballot
 from quorate.protocols.multipaxos.changes import Changes
 from quorate.protocols.multipaxos.election import Elections
 from quorate.protocols.multipaxos.handover import Handover
@@ -26,6 +25,7 @@ from quorate.protocols.multipaxos.messages import (
     Promise,
     Promised,
     TakeOver,
+    next_ballot,
 )
 from quorate.protocols.multipaxos.options import MultiPaxosOptions
 from quorate.protocols.multipaxos.preparing import Prepares

@@ -1,9 +1,18 @@
 """The messages of Multi-Paxos, and what an acceptor persists besides its votes. Tags 150 to 199 are Multi-Paxos's; a tag is never reused.
 
-Lamport, "Paxos Made Simple" (2001), section 3: phase 1 for infinitely many instances at once. Ballots are packed in one int (ballots.py).
+Lamport, "Paxos Made Simple" (2001), section 3: phase 1 for infinitely many instances at once.
+
+A ballot is (round, number of the node that owns it), packed in one int so that ballots compare as pairs do. No two nodes own the same.
 """
 
-from quorate.protocols.core import Message, message
+from quorate.protocols.core import NUMBER_MAX, Message, message
+
+NUMBER_BITS = NUMBER_MAX.bit_length()
+
+
+def next_ballot(seen: int, number: int) -> int:
+    """The lowest ballot of node `number` that is in a later round than `seen`."""
+    return (((seen >> NUMBER_BITS) + 1) << NUMBER_BITS) | number
 
 
 @message(150)

@@ -18,7 +18,7 @@ from quorate.protocols.shared.snapshots import Snapshots
 from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.core import TermCore
 from quorate.protocols.shared.voting.handover import Handover
-from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import Leader
 
 
 class Raft(TermCore[Peer]):

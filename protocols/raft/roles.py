@@ -6,10 +6,9 @@ from quorate.protocols.raft.options import RaftOptions
 from quorate.protocols.raft.rules import Rules
 from quorate.protocols.shared.progress import Peer
 from quorate.protocols.shared.voting import roles
-from quorate.protocols.shared.voting.roles import Candidate as Candidate
-from quorate.protocols.shared.voting.roles import Leader
-from quorate.protocols.shared.voting.roles import PreCandidate as PreCandidate
-from quorate.protocols.shared.voting.state import TermState
+from quorate.protocols.shared.voting.state import Candidate as Candidate
+from quorate.protocols.shared.voting.state import Leader, TermState
+from quorate.protocols.shared.voting.state import PreCandidate as PreCandidate
 
 
 @dataclass(slots=True)

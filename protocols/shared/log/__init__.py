@@ -1,8 +1,7 @@
 """The replicated log as engines share it: packing to bytes, and the log in memory."""
 
-from quorate.protocols.shared.log.blobs import Blobs
 from quorate.protocols.shared.log.memory import Log
-from quorate.protocols.shared.log.packing import HEADER_SIZE, pack, packed_size, unpack
+from quorate.protocols.shared.log.packing import HEADER_SIZE, Blobs, pack, packed_size, unpack
 from quorate.protocols.shared.log.received import unpack_received, unpack_run, unpack_votes
 
 __all__ = ["HEADER_SIZE", "Blobs", "Log", "pack", "packed_size", "unpack", "unpack_received", "unpack_run", "unpack_votes"]

@@ -10,8 +10,7 @@ from quorate.protocols.core import NodeId
 from quorate.protocols.shared.membership import Followers
 from quorate.protocols.shared.progress import CatchUp
 from quorate.protocols.shared.quorum import reached
-from quorate.protocols.shared.voting.roles import Leader, Peer
-from quorate.protocols.shared.voting.state import TermState
+from quorate.protocols.shared.voting.state import Leader, Peer, TermState
 
 
 class CommitTracker(Followers[Leader[Peer]], Generic[Peer]):

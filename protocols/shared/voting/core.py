@@ -19,8 +19,7 @@ from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, Vote,
 from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.election import Elections
 from quorate.protocols.shared.voting.handover import Handover
-from quorate.protocols.shared.voting.roles import Candidate, Follower, Leader, Peer, PreCandidate
-from quorate.protocols.shared.voting.state import TermState
+from quorate.protocols.shared.voting.state import Candidate, Follower, Leader, Peer, PreCandidate, TermState
 from quorate.protocols.shared.voting.succession import Succession
 
 

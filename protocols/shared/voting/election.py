@@ -13,8 +13,7 @@ from quorate.protocols.shared.election_timer import ElectionTimer
 from quorate.protocols.shared.quorum import majority
 from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, Vote, VoteReply
 from quorate.protocols.shared.voting.options import NEVER_ELECTED
-from quorate.protocols.shared.voting.roles import Candidate, Peer, PreCandidate
-from quorate.protocols.shared.voting.state import TermState
+from quorate.protocols.shared.voting.state import Candidate, Peer, PreCandidate, TermState
 
 # JRaft lets the target fall by at least this much, or by a fifth of it.
 PRIORITY_STEP_MIN = 10

@@ -5,8 +5,7 @@ from typing import Generic
 
 from quorate.protocols.core import NodeId
 from quorate.protocols.shared.handover import LeadershipTransfer
-from quorate.protocols.shared.voting.roles import Leader, Peer
-from quorate.protocols.shared.voting.state import TermState
+from quorate.protocols.shared.voting.state import Leader, Peer, TermState
 
 
 class Handover(LeadershipTransfer, Generic[Peer]):

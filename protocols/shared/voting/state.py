@@ -2,19 +2,62 @@
 
 Persistent (durable before it is answered): term, vote, log. All else is rebuilt after a restart; the commit index
 starts at the snapshot. Figure 3.1 of Ongaro's thesis.
+
+Each role holds only its own state, so that a follower cannot have votes.
 """
 
+from dataclasses import dataclass, field
 from random import Random
-from typing import Generic
+from typing import Generic, TypeVar
 
 from quorate.protocols.core import Configuration, Entry, Message, NodeId, Note, Progress, Snapshot, Status
-from quorate.protocols.shared.leadership import ElectedState
-from quorate.protocols.shared.progress import progress_of
+from quorate.protocols.shared.leadership import ElectedState, Leadership
+from quorate.protocols.shared.progress import HeardPeer, progress_of
 from quorate.protocols.shared.state import LogState, lived_before
 from quorate.protocols.shared.voting.ballots import HardState
 from quorate.protocols.shared.voting.options import TermOptions
-from quorate.protocols.shared.voting.roles import CAMPAIGNING, NOT_FOLLOWING, Candidate, Follower, Leader, Peer, PreCandidate
 from quorate.protocols.shared.voting.rules import TermRules
+
+Peer = TypeVar("Peer", bound=HeardPeer)
+"""What the engine's leader knows of a follower."""
+
+
+@dataclass(slots=True)
+class Follower:
+    """Engines add what theirs must remember."""
+
+    leader: NodeId | None = None
+
+
+@dataclass(slots=True)
+class PreCandidate:
+    """Asks whether an election could be won, in no new term."""
+
+    votes: dict[NodeId, int] = field(default_factory=dict)
+    """How often each node's grant arrived."""
+    refusals: set[NodeId] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class Candidate:
+    hand_over: bool
+    votes: dict[NodeId, int] = field(default_factory=dict)
+    """Its own is missing until it is durable."""
+    refusals: set[NodeId] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class Leader(Leadership, Generic[Peer]):
+    """`first_index` is where its own term begins: nothing is committed by counting below it."""
+
+    peers: dict[NodeId, Peer] = field(default_factory=dict)
+    counting_due: bool = False
+    """Something was acknowledged since the last count."""
+
+
+CAMPAIGNING = (PreCandidate, Candidate)
+NOT_FOLLOWING = (Leader, PreCandidate, Candidate)
+"""Tuples, for isinstance builds a union anew with each call, and these are asked for with every message."""
 
 
 class TermState(LogState[Leader[Peer]], ElectedState[Leader[Peer]], Generic[Peer]):

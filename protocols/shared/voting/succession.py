@@ -15,8 +15,7 @@ from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.election import Elections
 from quorate.protocols.shared.voting.handover import Handover
 from quorate.protocols.shared.voting.options import NEVER_ELECTED
-from quorate.protocols.shared.voting.roles import NOT_FOLLOWING, Candidate, Follower, Leader, Peer, PreCandidate
-from quorate.protocols.shared.voting.state import TermState
+from quorate.protocols.shared.voting.state import NOT_FOLLOWING, Candidate, Follower, Leader, Peer, PreCandidate, TermState
 
 
 class Succession(Generic[Peer]):

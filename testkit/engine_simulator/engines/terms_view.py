@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from quorate.protocols.core import Core, Message, NodeId
 from quorate.protocols.shared.voting.ballots import HardState, Vote, VoteReply
 from quorate.protocols.shared.voting.core import TermCore
-from quorate.protocols.shared.voting.roles import CAMPAIGNING, Leader
+from quorate.protocols.shared.voting.state import CAMPAIGNING, Leader
 from quorate.testkit.engine_simulator.engines.view import place
 
 # Short, so that a run of ten thousand events sees many elections; the proportions are those of the defaults.

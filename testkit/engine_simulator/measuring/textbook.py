@@ -10,7 +10,7 @@ from quorate.protocols.core import Configuration, Core, Effects, Entry, Message,
 from quorate.protocols.raft import HardState, Raft, RaftOptions
 from quorate.protocols.raft.messages import Append, Commit, Heartbeat, Rejected
 from quorate.protocols.raft.roles import RaftLeader
-from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import Leader
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 
 

@@ -10,7 +10,7 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
 from quorate.protocols.core import NodeId
 from quorate.protocols.raft.engine import Raft
-from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import Leader
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings

@@ -9,8 +9,7 @@ from quorate.protocols.core import FAST, Configuration, Entry, InvalidMessage, K
 from quorate.protocols.fastpaxos import FastPaxos, FastPaxosOptions, FastPromised, FastRules, fastpaxos
 from quorate.protocols.fastpaxos.messages import Any, Close, Closed, Values, Voted
 from quorate.protocols.fastpaxos.picking import pick
-from quorate.protocols.fastpaxos.quorums import classic, fast, intersect
-from quorate.protocols.fastpaxos.votes import CLASSIC, Value, Vote, fast_vote
+from quorate.protocols.fastpaxos.votes import CLASSIC, Value, Vote, classic, fast, fast_vote, intersect
 from quorate.protocols.multipaxos.messages import Accept
 from quorate.protocols.shared.log import pack, unpack
 

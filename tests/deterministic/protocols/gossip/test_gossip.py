@@ -7,10 +7,9 @@ from random import Random
 import pytest
 
 from quorate.protocols.gossip import Changed, Claim, Died, GossipNode, Joined, Left, NameTaken, Packet, Status
-from quorate.protocols.gossip.accrual import PhiAccrual
-from quorate.protocols.gossip.lifeguard import Awareness, Suspicion, remaining_ms, suspicion_ms, transmissions_max
 from quorate.protocols.gossip.membership import MEMBERS_MAX
 from quorate.protocols.gossip.messages import Ack, Look, Ping, PingRequest, Sync
+from quorate.protocols.gossip.suspicion import Awareness, PhiAccrual, Suspicion, remaining_ms, suspicion_ms, transmissions_max
 
 A = Claim("a", 11, "a:1", (("zone", "x"),), 3, Status.ALIVE, "a")
 SUSPECT, DEAD, LEFT = (replace(A, status=status, by="b") for status in (Status.SUSPECT, Status.DEAD, Status.LEFT))

@@ -7,7 +7,7 @@ from quorate.protocols.core import Configuration, Effects, Entry, Kind, Member, 
 from quorate.protocols.kraft import HardState, KRaft, KRaftOptions, Rules
 from quorate.protocols.kraft.messages import BeginQuorumEpoch, Fetch
 from quorate.protocols.shared.voting.ballots import PreVoteReply, VoteReply
-from quorate.protocols.shared.voting.roles import Leader, PreCandidate
+from quorate.protocols.shared.voting.state import Leader, PreCandidate
 
 OPTIONS = KRaftOptions(election_ticks=20, heartbeat_ticks=4, fetch_retry_ticks=6, lease_ticks=5, margin_entries=0)
 THREE = Configuration(tuple(Member(f"n{number}", number) for number in (1, 2, 3)))

@@ -17,7 +17,7 @@ from quorate.protocols.kraft.messages import (
 )
 from quorate.protocols.shared.log import pack
 from quorate.protocols.shared.voting.ballots import Vote
-from quorate.protocols.shared.voting.roles import Candidate
+from quorate.protocols.shared.voting.state import Candidate
 from tests.deterministic.protocols.kraft.kraft_lone import AMPLE, OPTIONS, THREE, Lone, history
 from tests.deterministic.protocols.rule_ablations import fails_without
 

@@ -22,7 +22,7 @@ from quorate.protocols.raft import HardState, Raft, RaftOptions
 from quorate.protocols.raft.messages import Append
 from quorate.protocols.raft.roles import Follower
 from quorate.protocols.shared.log import unpack
-from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import Leader
 
 TURNS_MAX = 10_000
 """A cluster that has not come to rest after so many turns never will."""

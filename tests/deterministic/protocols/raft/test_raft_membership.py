@@ -5,7 +5,7 @@ from dataclasses import replace
 from quorate.protocols.core import AddLearner, Change, Kind, Member, Promote, PromoteByHand, Reason, Remove
 from quorate.protocols.raft.messages import HeartbeatReply, TimeoutNow, Vote
 from quorate.protocols.raft.roles import Follower
-from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import Leader
 from tests.deterministic.protocols.raft.raft_cluster import Cluster, configuration
 from tests.deterministic.protocols.rule_ablations import fails_without
 

@@ -7,7 +7,7 @@ from quorate.protocols.raft import RaftOptions
 from quorate.protocols.raft.messages import Append, Appended
 from quorate.protocols.shared.log import HEADER_SIZE, pack
 from quorate.protocols.shared.progress import PROBE, REPLICATE
-from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import Leader
 from tests.deterministic.protocols.raft.raft_cluster import Cluster, appends
 
 

@@ -4,7 +4,7 @@ from quorate.protocols.core import Message, NodeId, ReadReady, Reason
 from quorate.protocols.raft import RaftOptions
 from quorate.protocols.raft.messages import Appended, Heartbeat, HeartbeatReply
 from quorate.protocols.shared.reads import ReadIndex, ReadIndexReply
-from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import Leader
 from tests.deterministic.protocols.raft.raft_cluster import Cluster
 from tests.deterministic.protocols.rule_ablations import fails_without
 

@@ -4,7 +4,7 @@ from quorate.protocols.core import Entry, Kind, Reason
 from quorate.protocols.raft import HardState, RaftOptions
 from quorate.protocols.raft.messages import Append, Appended, Commit, Heartbeat, HeartbeatReply, Rejected
 from quorate.protocols.shared.log import pack
-from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import Leader
 from tests.deterministic.protocols.raft.raft_cluster import Cluster, appends
 from tests.deterministic.protocols.rule_ablations import fails_without
 

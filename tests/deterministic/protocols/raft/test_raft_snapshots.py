@@ -11,7 +11,7 @@ from quorate.protocols.raft import HardState, RaftOptions, raft
 from quorate.protocols.raft.messages import Append, Appended, Heartbeat
 from quorate.protocols.shared.log import pack
 from quorate.protocols.shared.progress import PROBE, SNAPSHOT
-from quorate.protocols.shared.voting.roles import Leader
+from quorate.protocols.shared.voting.state import Leader
 from tests.deterministic.protocols.raft.raft_cluster import Cluster, appends, configuration
 from tests.deterministic.protocols.rule_ablations import fails_without
 
