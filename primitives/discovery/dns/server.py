@@ -10,9 +10,21 @@ The rules:
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
-from importlib.util import find_spec
 from random import Random
 from types import TracebackType
+
+from dns.edns import EDECode, EDEOption, Option
+from dns.exception import DNSException, TooBig
+from dns.flags import AA, QR, TC
+from dns.message import Message, from_wire, make_response
+from dns.name import Name, from_text
+from dns.opcode import QUERY
+from dns.rcode import BADVERS, FORMERR, NOTIMP, NXDOMAIN, REFUSED, SERVFAIL
+from dns.rdataclass import ANY as ANY_CLASS
+from dns.rdataclass import IN
+from dns.rdatatype import AAAA, ANY, SRV, A
+from dns.rdtypes.IN.SRV import SRV as Srv  # noqa: N811  # the class of what the type SRV has
+from dns.rrset import RRset, from_rdata_list
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import LoopTiming, Timing, sleep
@@ -22,23 +34,8 @@ from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Place
 from quorate.primitives.coordination.waiting import key_place
 from quorate.primitives.discovery.directory import directory_of
+from quorate.primitives.discovery.dns.names import NEGATIVE_TTL_S, Domain, Records, ip_of
 from quorate.primitives.gossip.gossip import Gossip
-
-with suppress(ModuleNotFoundError):  # `from quorate import *` works without it; to make a server does not
-    from dns.edns import EDECode, EDEOption, Option
-    from dns.exception import DNSException, TooBig
-    from dns.flags import AA, QR, TC
-    from dns.message import Message, from_wire, make_response
-    from dns.name import Name, from_text
-    from dns.opcode import QUERY
-    from dns.rcode import BADVERS, FORMERR, NOTIMP, NXDOMAIN, REFUSED, SERVFAIL
-    from dns.rdataclass import ANY as ANY_CLASS
-    from dns.rdataclass import IN
-    from dns.rdatatype import AAAA, ANY, SRV, A
-    from dns.rdtypes.IN.SRV import SRV as Srv  # noqa: N811  # the class of what the type SRV has
-    from dns.rrset import RRset, from_rdata_list
-
-    from quorate.primitives.discovery.dns.names import NEGATIVE_TTL_S, Domain, Records, ip_of
 
 CONFIRM_MS = 2_000
 """So often the cluster is asked whether what is known is still so."""
@@ -78,8 +75,6 @@ class DnsServer:
         stale_nodes_max: float = 300,
         rng: Random | None = None,
     ) -> None:
-        if find_spec("dns") is None:
-            raise ModuleNotFoundError('a DnsServer needs dnspython: pip install "quorate[dns]"')
         try:
             self._host, self._port = split_address(listen)
             self._origin = from_text(domain.lower())

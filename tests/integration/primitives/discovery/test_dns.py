@@ -2,8 +2,6 @@
 
 import asyncio
 import shutil
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from random import Random
@@ -220,20 +218,3 @@ async def test_connections_end_with_the_server(here: Here, monkeypatch: pytest.M
         assert b"" == await reader.read()
     writer.close()
     assert ["127.0.0.1"] == answers(dns.message.from_wire(answer))
-
-
-WITHOUT_DNSPYTHON = """
-import sys
-sys.modules["dns"] = None
-from quorate import *
-try:
-    DnsServer("internal", listen="127.0.0.1:0", on=Here())
-except ModuleNotFoundError as error:
-    print(error)
-"""
-
-
-def test_without_dnspython_all_names_can_be_imported_and_a_server_says_what_to_install() -> None:
-    ended = subprocess.run([sys.executable, "-c", WITHOUT_DNSPYTHON], capture_output=True, text=True, check=False)
-
-    assert ('a DnsServer needs dnspython: pip install "quorate[dns]"\n', "") == (ended.stdout, ended.stderr)
