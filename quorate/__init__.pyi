@@ -108,7 +108,7 @@ from .primitives.hashing.maglev import Maglev as Maglev
 from .primitives.hashing.rendezvous import Rendezvous as Rendezvous, jump as jump
 from .primitives.hashing.ring import Ketama as Ketama, Ring as Ring
 from .primitives.ratelimit.asgi import RateLimit as RateLimit, client_host as client_host
-from .primitives.ratelimit.concurrency import (
+from .primitives.resilience.concurrency import (
     ConcurrencyLimiter as ConcurrencyLimiter,
     LimitedRequest as LimitedRequest,
     RequestBlock as RequestBlock,

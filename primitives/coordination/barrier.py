@@ -25,12 +25,12 @@ from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, Tx
 from quorate.errors import Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.backends.interface import Place, prefix_of
 from quorate.primitives.backends.keys.sessions import Session
+from quorate.primitives.backends.keys.waiting import change, found_in, key_place, time_limit
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.blocks import Blocks
+from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.coordination.line import in_line
 from quorate.primitives.coordination.locks import TTL_S
-from quorate.primitives.coordination.waiting import change, found_in, key_place, time_limit
-from quorate.primitives.counts import checked_count
 from quorate.primitives.errors import BarrierBroken, Busy
 from quorate.primitives.interruption import Interruption
 

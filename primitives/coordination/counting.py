@@ -13,8 +13,8 @@ from quorate.cluster.kv_api.commands import Operation, single
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.backends.interface import Place, prefix_of
-from quorate.primitives.coordination.waiting import change, key_place, time_limit
-from quorate.primitives.counts import checked_count
+from quorate.primitives.backends.keys.waiting import change, key_place, time_limit
+from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.errors import Busy
 
 AMOUNT_BITS_MAX = 63

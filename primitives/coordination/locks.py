@@ -19,7 +19,7 @@ from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import Hold, Place, Wanted
 from quorate.primitives.backends.keys.backend import place_of
 from quorate.primitives.blocks import BlockCancellation, Blocks
-from quorate.primitives.counts import checked_count
+from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.decorators import BlockProtection, protecting_block
 from quorate.primitives.errors import LockLost
 from quorate.timing import to_ms

@@ -17,8 +17,8 @@ from quorate.cluster.kv_api.results import KeyValue, WatchEvent
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable
 from quorate.primitives.backends.interface import Place
 from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.waiting import is_running, key_place, time_limit
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.coordination.waiting import is_running, key_place, time_limit
 from quorate.primitives.discovery.records import SERVICES, Record, by_service, check_address, check_service, decode
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.protocols.gossip import Peer

@@ -22,9 +22,9 @@ from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Place
 from quorate.primitives.backends.keys.sessions import Joined, Session
+from quorate.primitives.backends.keys.waiting import key_place
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.coordination.waiting import key_place
 from quorate.primitives.discovery.checks import check_of
 from quorate.primitives.discovery.records import SERVICES, Record, check_address, check_service
 from quorate.primitives.hashing.nodes import check_weight

@@ -11,8 +11,8 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, single
 from quorate.primitives.backends.keys.sessions import Session
 from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.waiting import found_in
 from quorate.primitives.coordination.queue.layout import CLAIM, Layout
-from quorate.primitives.coordination.waiting import found_in
 
 
 class Claim:

@@ -8,14 +8,14 @@ from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
 from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.keys.waiting import key_place, time_limit
+from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.coordination.queue.dead_letters import DeadLetter, DeadLetters
 from quorate.primitives.coordination.queue.job import Job
 from quorate.primitives.coordination.queue.layout import JOB_BYTES_MAX, Layout, due_ms_after
 from quorate.primitives.coordination.queue.producer import Producer
 from quorate.primitives.coordination.queue.worker import Worker
-from quorate.primitives.coordination.waiting import key_place, time_limit
-from quorate.primitives.counts import checked_count
 from quorate.primitives.errors import Busy
 
 SIZE_MAX = 10_000

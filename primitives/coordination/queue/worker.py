@@ -16,12 +16,12 @@ from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, Watch
 from quorate.errors import LeaseNotFound, Uncertain
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.keys.recipe import KeyHold
+from quorate.primitives.backends.keys.waiting import change, found_in, time_limit
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.coordination.line import in_line, in_moving_line
 from quorate.primitives.coordination.queue.claim import Claim
 from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, TRIES, Layout, Overview, now_ms
 from quorate.primitives.coordination.queue.repair import scan, sweep
-from quorate.primitives.coordination.waiting import change, found_in, time_limit
 from quorate.primitives.errors import Busy
 
 CLOCK_CHECK_MS = 60_000
