@@ -6,8 +6,7 @@ A test can switch off exactly one safeguard by overriding one method, and show t
 
 from collections.abc import Mapping
 
-from quorate.protocols.fastpaxos import quorums
-from quorate.protocols.fastpaxos.votes import Value
+from quorate.protocols.fastpaxos.votes import Value, classic_quorum_size, fast_quorum_size
 from quorate.protocols.multipaxos.rules import Rules
 
 
@@ -18,11 +17,11 @@ class FastRules(Rules):
 
     def fast_quorum(self, count: int) -> int:
         """Any two fast quorums and any classic one have an acceptor in common (2.2, Fast Quorum Requirement)."""
-        return quorums.fast(count)
+        return fast_quorum_size(count)
 
     def recovery_quorum(self, count: int) -> int:
         """To recover from a collision, or to end a fast round, takes the votes of a classic quorum (2.2, 2.3)."""
-        return quorums.classic(count)
+        return classic_quorum_size(count)
 
     # Voting in a fast round
 

@@ -43,16 +43,16 @@ def vote_of(entry: Entry) -> Vote:
     return Vote((entry.term, stage_of(entry)), (first_term(entry), entry.origin))
 
 
-def classic(count: int) -> int:
+def classic_quorum_size(count: int) -> int:
     """How many of `count` acceptors decide a classic round, and answer a recovery."""
     return majority(count)
 
 
 @cache
-def fast(count: int) -> int:
+def fast_quorum_size(count: int) -> int:
     """How many of `count` acceptors decide a fast round: 3 of 3, 4 of 5, 6 of 7."""
     needed = -(-3 * count // 4)
-    assert intersect(count, classic(count), needed), count
+    assert intersect(count, classic_quorum_size(count), needed), count
     return needed
 
 

@@ -6,12 +6,12 @@ from quorate.protocols.kraft.messages import Fetch
 from quorate.protocols.kraft.options import KRaftOptions
 from quorate.protocols.kraft.rules import Rules
 from quorate.protocols.shared.progress import CatchUp, SnapshotTransfer
-from quorate.protocols.shared.voting import roles
+from quorate.protocols.shared.voting import state
 from quorate.protocols.shared.voting.state import Leader, TermState
 
 
 @dataclass(slots=True)
-class Follower(roles.Follower):
+class Follower(state.Follower):
     fetch: Fetch | None = None
     """The last that was sent."""
     unanswered: bool = False

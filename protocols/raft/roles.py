@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from quorate.protocols.raft.options import RaftOptions
 from quorate.protocols.raft.rules import Rules
 from quorate.protocols.shared.progress import Peer
-from quorate.protocols.shared.voting import roles
+from quorate.protocols.shared.voting import state
 from quorate.protocols.shared.voting.state import Candidate as Candidate
 from quorate.protocols.shared.voting.state import Leader, TermState
 from quorate.protocols.shared.voting.state import PreCandidate as PreCandidate
 
 
 @dataclass(slots=True)
-class Follower(roles.Follower):
+class Follower(state.Follower):
     ack: int | None = None
     """What the next Appended will say, one for all appends of a turn."""
     ack_round: int = 0

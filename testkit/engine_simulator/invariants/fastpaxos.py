@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from quorate.protocols.core import Configuration, Core, Effects, Entry, NodeId, first_term
-from quorate.protocols.fastpaxos import FastPaxos, FastPromised, quorums
-from quorate.protocols.fastpaxos.votes import CLASSIC, Round, Value, Vote, stage_of, vote_of
+from quorate.protocols.fastpaxos import FastPaxos, FastPromised
+from quorate.protocols.fastpaxos.votes import CLASSIC, Round, Value, Vote, classic_quorum_size, fast_quorum_size, stage_of, vote_of
 from quorate.protocols.multipaxos.roles import Leader
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
 
@@ -168,7 +168,7 @@ class FastPaxosInvariants:
                     fast[vote_of(vote).round] = fast.get(vote_of(vote).round, 0) + 1
         if classic or not fast:
             return  # majorities are every engine's invariant
-        if held < quorums.fast(len(configuration.voters)):
+        if held < fast_quorum_size(len(configuration.voters)):
             raise Violation(FAST_QUORUM, f"{node} commits {slot} by the fast votes {fast} among {sorted(configuration.voters)}")
 
 
@@ -180,4 +180,4 @@ def promised(node: "Node") -> Round:
 
 def needed(round_: Round, configuration: Configuration) -> int:
     count = len(configuration.voters)
-    return quorums.classic(count) if round_[1] == CLASSIC else quorums.fast(count)
+    return classic_quorum_size(count) if round_[1] == CLASSIC else fast_quorum_size(count)
