@@ -9,7 +9,7 @@ from quorate.protocols.core import FAST, Configuration, Entry, InvalidMessage, K
 from quorate.protocols.fastpaxos import FastPaxos, FastPaxosOptions, FastPromised, FastRules, fastpaxos
 from quorate.protocols.fastpaxos.messages import Any, Close, Closed, Values, Voted
 from quorate.protocols.fastpaxos.picking import pick
-from quorate.protocols.fastpaxos.votes import CLASSIC, Value, Vote, classic, fast, fast_vote, intersect
+from quorate.protocols.fastpaxos.votes import CLASSIC, Value, Vote, classic_quorum_size, fast_quorum_size, fast_vote, intersect
 from quorate.protocols.multipaxos.messages import Accept
 from quorate.protocols.shared.log import pack, unpack
 
@@ -45,13 +45,13 @@ def told(core: FastPaxos) -> list[Message]:
 
 
 def test_fast_quorums_are_three_quarters() -> None:
-    assert [1, 2, 3, 3, 4, 5, 6] == [fast(count) for count in range(1, 8)]
+    assert [1, 2, 3, 3, 4, 5, 6] == [fast_quorum_size(count) for count in range(1, 8)]
 
 
 @pytest.mark.parametrize("count", range(1, 60))
 def test_two_fast_quorums_and_a_classic_one_meet_and_smaller_ones_would_not(count: int) -> None:
-    assert intersect(count, classic(count), fast(count))
-    assert not intersect(count, classic(count), fast(count) - 1)
+    assert intersect(count, classic_quorum_size(count), fast_quorum_size(count))
+    assert not intersect(count, classic_quorum_size(count), fast_quorum_size(count) - 1)
 
 
 # --- picking (2.2, O4) ---
