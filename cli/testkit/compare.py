@@ -120,9 +120,9 @@ def compare(
     from quorate.testkit.chaos.workloads import named
     from quorate.testkit.comparison import engines as known_engines
     from quorate.testkit.comparison.live import Plan
-    from quorate.testkit.comparison.machine_facts import facts
     from quorate.testkit.comparison.results import LAGS, Results
     from quorate.testkit.comparison.simulated import Effort, steps
+    from quorate.testkit.machine import facts
 
     if live_only and (simulated_only or quick):
         raise UsageError("--live-only leaves the simulator out, --simulated-only and --quick the live nodes: give one of them")
@@ -170,10 +170,10 @@ def _check(file: Path | None) -> None:
 def _elections(engines: tuple[str, ...], seeds: int, workers: int | None) -> "Results":
     """The algorithms that elect without a log beside those engines that elect."""
     from quorate.testkit.comparison.engines import elects, timing
-    from quorate.testkit.comparison.machine_facts import facts
     from quorate.testkit.comparison.results import ELECTIONS, Results
     from quorate.testkit.comparison.simulated import Effort, election_steps
     from quorate.testkit.engine_simulator.measuring.agreement import ALGORITHMS
+    from quorate.testkit.machine import facts
 
     results = Results((*ALGORITHMS, *filter(elects, engines)), facts=facts() | {"timing": timing()}, about=ELECTIONS)
     results.facts["simulated"] = f"seeds 0 to {seeds - 1}, fewer where a seed costs more"

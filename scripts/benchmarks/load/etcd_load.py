@@ -1,10 +1,10 @@
-"""Load generator for etcd through its asyncio client from PyPI, aetcd: etcd_load.py ENDPOINTS. See closed_loop for the requests."""
+"""Load generator for etcd through its asyncio client from PyPI, aetcd: etcd_load.py ENDPOINTS. See generator.py for the requests."""
 
 import sys
 
 import aetcd
 import uvloop
-from closed_loop import KEY_COUNT, VALUE, Client, key, serve
+from generator import KEY_COUNT, VALUE, Client, key, serve
 
 # One gRPC channel per member; with eight this client answered no faster at 64 and at 256 in flight.
 CONNECTIONS = 3

@@ -2,7 +2,7 @@
 
 With "spread", linearizable reads go to all nodes in turn instead of the leader.
 
-Requests, one a line on standard input, are those of closed_loop and
+Requests, one a line on standard input, are those of generator.py and
   failover WRITERS KILL_AT_S SECONDS TIMELINE    prints @kill and a JSON row; the times (us) of successful writes go to TIMELINE
   task-handover IN_FLIGHT WARM_S SECONDS         as handover, where each contender has a client, but among the tasks of one
   held-handover IN_FLIGHT WARM_S SECONDS         as handover, but each holds the lock for 5 ms
@@ -24,7 +24,7 @@ from random import randrange
 from time import perf_counter
 
 import uvloop
-from closed_loop import KEY_COUNT, VALUE, Cell, answer, key, lock_loops, walk
+from generator import KEY_COUNT, VALUE, Cell, answer, key, lock_loops, walk
 from ledger import REFUSED, UNCERTAIN, Ledger, Write
 
 from quorate import Client, Lock, QuorateError, connect

@@ -1,4 +1,4 @@
-"""Load generator for Redis through redis-py's asyncio client with hiredis: redis_load.py ENDPOINT. See closed_loop for the requests.
+"""Load generator for Redis through redis-py's asyncio client with hiredis: redis_load.py ENDPOINT. See generator.py for the requests.
 
 As with the other systems there are at most eight connections. redis-py sends one command at a time on each, so with more in flight
 the loops wait for a free connection, and that wait counts.
@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager
 
 import redis.asyncio
 import uvloop
-from closed_loop import CONNECTIONS_MAX, KEY_COUNT, VALUE, Client, key, lock_loops, serve
+from generator import CONNECTIONS_MAX, KEY_COUNT, VALUE, Client, key, lock_loops, serve
 
 KEYS = [key(number).encode() for number in range(KEY_COUNT)]
 

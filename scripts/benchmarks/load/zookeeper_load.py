@@ -1,4 +1,4 @@
-"""Load generator for ZooKeeper through kazoo, its client from PyPI: zookeeper_load.py SERVERS. See closed_loop for the requests.
+"""Load generator for ZooKeeper through kazoo, its client from PyPI: zookeeper_load.py SERVERS. See generator.py for the requests.
 
 kazoo works with threads: its asynchronous calls are the fastest way to use it, each answer starting the next request on kazoo's own
 callback thread. A read is sync followed by get on one session, which keeps their order.
@@ -10,7 +10,7 @@ import threading
 import time
 from time import perf_counter
 
-from closed_loop import KEY_COUNT, LOCKS_OF_A_LOOP, VALUE, Cell, answer, key, walk
+from generator import KEY_COUNT, LOCKS_OF_A_LOOP, VALUE, Cell, answer, key, walk
 from kazoo.client import KazooClient
 
 SESSIONS_MAX = 3  # one a server; with eight kazoo answered no faster, and used more of the one interpreter

@@ -12,13 +12,13 @@ import uvloop
 from quorate.cluster.local import LocalCluster
 from quorate.testkit.comparison.live import Plan, Show
 from quorate.testkit.comparison.load import WARM_S, OperationTimes
-from quorate.testkit.comparison.machine_facts import facts
 from quorate.testkit.comparison.measurements import of
 from quorate.testkit.comparison.results import Results
 from quorate.testkit.comparison.transactions.observations import ACCOUNTS, Observer
 from quorate.testkit.comparison.transactions.rows import ABOUT, IN_FLIGHT, claims, never
 from quorate.testkit.comparison.transactions.transfers import KINDS, Transfers
 from quorate.testkit.databases.servers import PostgreSQL, running
+from quorate.testkit.machine import facts
 from quorate.transactions.api.coordinator_client import Coordinator
 
 LOOKS = 10
