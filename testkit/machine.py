@@ -1,4 +1,4 @@
-"""What a run was measured on: machine, versions, the commit of a checkout."""
+"""Describes what a benchmark, comparison or chaos run was made on: the machine, the versions and the commit."""
 
 import os
 import platform
@@ -12,17 +12,22 @@ GIT_S = 10.0
 
 
 def facts() -> dict[str, str]:
+    """Returns the facts that the results of a comparison begin with."""
     return {
-        "date": datetime.now().astimezone().isoformat(timespec="seconds"),
-        "machine": f"{os.cpu_count()} x {_processor()}, kernel {platform.release()}",
+        "date": timestamp(),
+        "machine": f"{os.cpu_count()} x {processor()}, kernel {platform.release()}",
         "load average": f"{os.getloadavg()[0]:.2f} when it began",
         "Python": platform.python_version(),
         "packages": ", ".join(f"{name} {_version(name)}" for name in PACKAGES),
-        "commit": _commit(),
+        "commit": commit() or "not a checkout",
     }
 
 
-def _processor() -> str:
+def timestamp() -> str:
+    return datetime.now().astimezone().isoformat(timespec="seconds")
+
+
+def processor() -> str:
     try:
         lines = Path("/proc/cpuinfo").read_text("utf-8").splitlines()
     except OSError:
@@ -37,11 +42,11 @@ def _version(name: str) -> str:
         return "of this folder"
 
 
-def _commit() -> str:
-    """The commit of the checkout that this runs from."""
-    command = ["git", "describe", "--always", "--dirty", "--abbrev=12"]
+def commit(dirty_suffix: str = "-dirty") -> str | None:
+    """Returns the commit of the checkout that this code runs from, with the suffix if files have changed, or None outside a checkout."""
+    command = ["git", "describe", "--always", "--exclude=*", f"--dirty={dirty_suffix}", "--abbrev=12"]
     try:
         done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=GIT_S, check=True)
     except (OSError, subprocess.SubprocessError):
-        return "not a checkout"
+        return None
     return done.stdout.strip()

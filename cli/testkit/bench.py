@@ -1,8 +1,7 @@
 """`quorate bench`: a small load, for a first impression of a cluster's speed. For comparisons use scripts/bench."""
 
-import time
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from collections.abc import Awaitable
+from itertools import islice
 from random import Random
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,9 +17,11 @@ from quorate.cli.options import (
 )
 from quorate.cli.output import Json
 from quorate.errors import QuorateError
+from quorate.quantiles import quantile
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
+    from quorate.testkit.closed_loop import Driver
 
 KINDS = ("put", "get", "mixed")
 SECONDS_DEFAULT = 5.0
@@ -28,69 +29,10 @@ KEYS_MAX = 10_000_000
 VALUE_BYTES_MAX = 1 << 20
 IN_FLIGHT_MAX = 4096
 OPERATIONS_MAX = 50_000_000
-"""Every latency is kept, in eight bytes."""
+"""Bounds the memory of a run, which keeps the times of every operation."""
 PREFIX = "bench/"
 MIXED_WRITES = 0.5
 ERRORS_SHOWN = 3
-
-
-@dataclass(slots=True)
-class Tally:
-    """What a run did."""
-
-    latencies_ms: list[float] = field(default_factory=list)
-    errors: dict[str, int] = field(default_factory=dict)
-    seconds: float = 0.0
-
-    def quantile(self, q: float) -> float:
-        """Of the sorted latencies, by rank."""
-        ranked = self.latencies_ms
-        return ranked[min(len(ranked) - 1, int(q * len(ranked)))] if ranked else 0.0
-
-    @property
-    def rate(self) -> float:
-        return len(self.latencies_ms) / self.seconds if self.seconds else 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class Load:
-    """What to do, and for how long: `ops` operations, or `seconds`."""
-
-    kind: str
-    ops: int
-    seconds: float
-    in_flight: int
-    keys: int
-    value: bytes
-
-
-async def drive(load: Load, operation: Callable[[Random, int], Awaitable[object]], now: Callable[[], float] = time.perf_counter) -> Tally:
-    """Keep `in_flight` operations going until the load is done. An operation that fails is counted, and the load continues."""
-    import asyncio
-
-    tally = Tally()
-    left = load.ops or OPERATIONS_MAX
-    began = now()
-    ends = began + load.seconds if not load.ops else float("inf")
-
-    async def worker(seed: int) -> None:
-        nonlocal left
-        rng = Random(seed)
-        while left > 0 and (started := now()) < ends:
-            left -= 1
-            try:
-                await operation(rng, load.keys)
-            except QuorateError as error:
-                tally.errors[error.code] = tally.errors.get(error.code, 0) + 1
-            else:
-                tally.latencies_ms.append((now() - started) * 1000)
-
-    async with asyncio.TaskGroup() as group:
-        for seed in range(load.in_flight):
-            group.create_task(worker(seed))
-    tally.seconds = now() - began
-    tally.latencies_ms.sort()
-    return tally
 
 
 @common_options()
@@ -121,53 +63,53 @@ def bench(
     if kind not in KINDS:
         raise UsageError(f"bench takes one of {', '.join(KINDS)}, not {kind!r}")
     wanted = consistency(level)
-    load = Load(kind, ops, secs, in_flight, keys, b"x" * size)
+    value, rng = b"x" * size, Random(0)
 
-    async def work(client: "Client") -> Tally:
-        async def write(rng: Random, count: int) -> object:
-            return await client.put(f"{PREFIX}{rng.randrange(count):08}", load.value)
+    async def work(client: "Client") -> "Driver":
+        from quorate.testkit.closed_loop import Driver
 
-        async def read(rng: Random, count: int) -> object:
-            return await client.get(f"{PREFIX}{rng.randrange(count):08}", consistency=wanted)
+        def write() -> Awaitable[object]:
+            return client.put(f"{PREFIX}{rng.randrange(keys):08}", value)
 
-        async def either(rng: Random, count: int) -> object:
-            return await (write if rng.random() < MIXED_WRITES else read)(rng, count)
+        def read() -> Awaitable[object]:
+            return client.get(f"{PREFIX}{rng.randrange(keys):08}", consistency=wanted)
 
-        # Connect, open the session and find the leader before the measurement starts.
-        await write(Random(0), keys)
-        return await drive(load, {"put": write, "get": read, "mixed": either}[kind])
+        def either() -> Awaitable[object]:
+            return write() if rng.random() < MIXED_WRITES else read()
 
-    tally = invocation.with_client(work, heavy=True)
-    _show(tally, load, json=invocation.json)
-    if not tally.latencies_ms:
-        raise ExitWith(Exit.UNAVAILABLE)
+        await write()  # connects, opens the session and finds the leader before the measurement starts
+        requests = islice(iter({"put": write, "get": read, "mixed": either}[kind], None), ops or OPERATIONS_MAX)
+        driver = Driver(QuorateError, error_pause_s=0)
+        await driver.measure((driver.repeat(requests) for _ in range(in_flight)), None if ops else secs, drain=True)
+        return driver
 
-
-def _show(tally: Tally, load: Load, *, json: bool) -> None:
-    p50, p99, worst = tally.quantile(0.5), tally.quantile(0.99), tally.quantile(1.0)
-    done = len(tally.latencies_ms)
-    failed = sum(tally.errors.values())
-    if json:
-        errors: dict[str, Json] = dict(tally.errors)
+    driver = invocation.with_client(work, heavy=True)
+    latencies_ms = driver.latencies_ms()
+    done, seconds = len(latencies_ms), driver.measured_s
+    p50, p99, worst = (quantile(latencies_ms or [0.0], fraction) for fraction in (0.5, 0.99, 1.0))
+    if invocation.json:
+        errors: dict[str, Json] = dict(driver.errors)
         output.document(
             {
-                "kind": load.kind,
-                "in_flight": load.in_flight,
+                "kind": kind,
+                "in_flight": in_flight,
                 "operations": done,
-                "seconds": round(tally.seconds, 3),
-                "ops_per_s": round(tally.rate, 1),
+                "seconds": round(seconds, 3),
+                "ops_per_s": round(done / seconds, 1),
                 "p50_ms": round(p50, 3),
                 "p99_ms": round(p99, 3),
                 "max_ms": round(worst, 3),
                 "errors": errors,
             }
         )
-        return
-    output.line(f"{done:,} {load.kind} in {tally.seconds:.1f} s, {load.in_flight} in flight: {tally.rate:,.0f} per second")
-    output.line(f"latency  p50 {p50:.2f} ms   p99 {p99:.2f} ms   max {worst:.1f} ms")
-    if failed:
-        worst_first = sorted(tally.errors.items(), key=lambda each: -each[1])[:ERRORS_SHOWN]
-        output.error_line(f"{failed:,} failed: " + ", ".join(f"{code} {count:,}" for code, count in worst_first))
+    else:
+        output.line(f"{done:,} {kind} in {seconds:.1f} s, {in_flight} in flight: {done / seconds:,.0f} per second")
+        output.line(f"latency  p50 {p50:.2f} ms   p99 {p99:.2f} ms   max {worst:.1f} ms")
+        if driver.errors:
+            commonest = ", ".join(f"{code} {count:,}" for code, count in driver.errors.most_common(ERRORS_SHOWN))
+            output.error_line(f"{driver.errors.total():,} failed: {commonest}")
+    if not done:
+        raise ExitWith(Exit.UNAVAILABLE)
 
 
 def add_to(app: typer.Typer) -> None:

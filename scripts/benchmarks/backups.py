@@ -18,7 +18,7 @@ from asyncio.subprocess import Process
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
-from random import Random
+from random import randrange
 from statistics import mean
 
 import uvloop
@@ -26,6 +26,7 @@ import uvloop
 from quorate import Client, connect
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.local import LocalCluster
+from quorate.testkit import closed_loop
 from scripts.benchmarks.processes import cpu_seconds
 
 VALUE = b"v" * 100
@@ -65,16 +66,8 @@ async def fill(client: Client, key_count: int) -> None:
 
 async def turn(client: Client, key_count: int) -> float:
     """Writes a second."""
-    rng, began = Random(), time.monotonic()
-
-    async def write() -> int:
-        count = 0
-        while time.monotonic() < began + TURN_S:
-            await client.put(key(rng.randrange(key_count)), VALUE)
-            count += 1
-        return count
-
-    return sum(await asyncio.gather(*(write() for _ in range(IN_FLIGHT)))) / (time.monotonic() - began)
+    puts = iter(lambda: client.put(key(randrange(key_count)), VALUE), None)
+    return (await closed_loop.measure(puts, IN_FLIGHT, TURN_S, drain=True)).rate()
 
 
 @contextmanager

@@ -3,18 +3,21 @@
 One cluster may serve several systems: etcd's is driven by its Go client ("etcd") and by a Python one ("etcd-python").
 """
 
-import itertools
 import json
 import subprocess
 import time
+import urllib.request
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks.processes import BenchError, Children, LoadGenerator, cpu_seconds
+from quorate.testkit import closed_loop
 
 READY_WITHIN_S = 60.0  # three JVMs on a busy machine
 FILL_WITHIN_S = 120.0
+ANSWER_WITHIN_S = 5.0
 MEMBERS = 3
 WRITERS_IN_FAILOVER = 16
 # A closed loop stops at once; the rest is connections, sorting a million latencies, and a busy machine.
@@ -121,6 +124,25 @@ class Cluster(ABC):
         return {"leader": leader, "follower1": followers[0], "follower2": followers[1]}
 
 
+def call(url: str, body: object = None) -> str:
+    """GET, or POST of a JSON body. OSError (of which URLError is one) if there is no good answer."""
+    data = None if body is None else json.dumps(body).encode()
+    with urllib.request.urlopen(urllib.request.Request(url, data), timeout=ANSWER_WITHIN_S) as answer:
+        text: str = answer.read().decode()
+    return text
+
+
+def samples(page: str, names: Iterable[str], label: str = "") -> float:
+    """The sum of all samples with one of these names; with `label`, such as `group="default"`, only those that have it."""
+    wanted = set(names)
+    total = 0.0
+    for line in page.splitlines():
+        name, _, rest = line.partition("{") if "{" in line else line.partition(" ")
+        if name in wanted and label in rest:
+            total += float(rest.rsplit("}", 1)[-1].split()[0])
+    return total
+
+
 def fill(system: System) -> None:
     """Write every key once, so that reads find something and the first cell is not slower than the others."""
     for _ in system.client.ask("fill", within_s=FILL_WITHIN_S):
@@ -200,6 +222,4 @@ def longest_gap_ms(successes: list[float], killed_at: float, ended_at: float) ->
     """
     if not successes or successes[0] > killed_at:
         raise BenchError("no write succeeded before the kill of the leader")
-    times = [*successes, max(ended_at, successes[-1])]
-    gaps = [later - earlier for earlier, later in itertools.pairwise(times) if later > killed_at - BEFORE_KILL_S]
-    return round(max(gaps) * 1000, 1)
+    return round(closed_loop.longest_gap_ms(successes, killed_at - BEFORE_KILL_S, max(ended_at, successes[-1])), 1)

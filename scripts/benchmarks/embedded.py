@@ -11,6 +11,7 @@ from pathlib import Path
 import uvloop
 
 from quorate import Client, embedded
+from quorate.testkit import closed_loop
 
 STARTS = 20
 WRITES = {1: 3_000, 64: 60_000}
@@ -21,15 +22,8 @@ VALUE = "x" * 100
 
 async def write(client: Client, count: int, in_flight: int) -> float:
     """Writes a second."""
-    numbers = iter(range(count))
-
-    async def work() -> None:
-        for number in numbers:
-            await client.put(f"k{number % 1000}", VALUE)
-
-    began = time.perf_counter()
-    await asyncio.gather(*(work() for _ in range(in_flight)))
-    return count / (time.perf_counter() - began)
+    puts = (client.put(f"k{number % 1000}", VALUE) for number in range(count))
+    return (await closed_loop.measure(puts, in_flight)).rate()
 
 
 def wake_ups() -> int:

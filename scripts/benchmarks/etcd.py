@@ -4,8 +4,7 @@ import json
 import subprocess
 from pathlib import Path
 
-from benchmarks.cluster import MEMBERS, Cluster
-from benchmarks.http import call, samples
+from benchmarks.cluster import MEMBERS, Cluster, call, samples
 from benchmarks.processes import Children
 from quorate.cluster.local.ports import free_ports
 

@@ -3,12 +3,14 @@
 import os
 import platform
 import time
-from datetime import datetime
 from pathlib import Path
+
+from quorate.quantiles import quantile
+
+from quorate.testkit.machine import processor, timestamp
 
 SYNCS = 200
 BLOCK = b"\0" * 4096
-MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
 
 
 def file_system(path: Path) -> str:
@@ -38,17 +40,15 @@ def sync_times_ms(folder: Path) -> tuple[float, float]:
     finally:
         os.close(descriptor)
         path.unlink()
-    took.sort()
-    return took[SYNCS // 2], took[SYNCS * 99 // 100]
+    return quantile(took, 0.5), quantile(took, 0.99)
 
 
 def describe(folder: Path) -> dict[str, object]:
     """The environment of a run whose data lies in `folder`."""
-    models = [line.partition(":")[2].strip() for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
     p50, p99 = sync_times_ms(folder)
     return {
-        "date": datetime.now().astimezone().isoformat(timespec="seconds"),
-        "cpu": models[0] if models else platform.machine(),
+        "date": timestamp(),
+        "cpu": processor(),
         "cores": os.cpu_count(),
         "kernel": platform.release(),
         "python": platform.python_version(),

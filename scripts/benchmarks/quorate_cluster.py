@@ -7,8 +7,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.cluster import MEMBERS, Cluster
-from benchmarks.http import call, samples
+from benchmarks.cluster import MEMBERS, Cluster, call, samples
 from benchmarks.processes import Children
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.replicated_log import DEFAULT_GROUP

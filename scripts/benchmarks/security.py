@@ -10,6 +10,7 @@ import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
+from itertools import cycle, repeat
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import median
@@ -24,6 +25,7 @@ from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.rights import Grant
 from quorate.cluster.security.tls import authority
 from quorate.services import Verb
+from quorate.testkit import closed_loop
 
 IN_FLIGHT = (1, 64, 256)
 TURN_S = 0.5
@@ -45,16 +47,8 @@ async def add_user(cluster: LocalCluster) -> Credentials:
 
 
 async def writes_per_s(client: Client, in_flight: int) -> float:
-    count, began = 0, time.perf_counter()
-
-    async def work() -> None:
-        nonlocal count
-        while time.perf_counter() - began < TURN_S:
-            count += 1
-            await client.put(KEYS[count % len(KEYS)], VALUE)
-
-    await asyncio.gather(*(work() for _ in range(in_flight)))
-    return count / (time.perf_counter() - began)
+    puts = map(client.put, cycle(KEYS), repeat(VALUE))
+    return (await closed_loop.measure(puts, in_flight, TURN_S, drain=True)).rate()
 
 
 def crowd(address: str, credentials: Credentials) -> float:

@@ -10,14 +10,14 @@ stands beside the longest without an acknowledged write.
 import asyncio
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable
-from itertools import pairwise
+from itertools import repeat
 from pathlib import Path
 from statistics import median
 from time import perf_counter
 
 from quorate import Client, Lock, connect
 from quorate.cluster.local import LocalCluster
+from quorate.testkit.closed_loop import Driver, longest_gap_ms
 
 TTL_S = 2.0
 AROUND_S = 1.0
@@ -59,40 +59,29 @@ async def after_the_holder(endpoints: str) -> float:
 
 async def after_the_leader(cluster: LocalCluster) -> tuple[float, float]:
     """The longest time in seconds without a grant, and without an acknowledged write."""
-    granted: list[float] = []
-    written: list[float] = []
-
-    async def repeat(work: Callable[[], Awaitable[object]], times: list[float]) -> None:
-        while True:
-            await work()
-            times.append(perf_counter())
+    grants, writes = Driver(), Driver()
 
     async def take(client: Client) -> None:
         async with Lock("handed over", on=client):
             pass
 
     async with connect(cluster.endpoints) as one, connect(cluster.endpoints) as other, connect(cluster.endpoints) as writer:
-        load = [
-            repeat(lambda: take(one), granted),
-            repeat(lambda: take(other), granted),
-            repeat(lambda: writer.put("key", "value"), written),
-        ]
-        tasks = [asyncio.create_task(each) for each in load]
+        grants.start(grants.repeat(map(take, repeat(client))) for client in (one, other))
+        writes.start([writes.repeat(iter(lambda: writer.put("key", "value"), None))])
         await asyncio.sleep(AROUND_S)
         leader = (await one.status()).node
         await asyncio.to_thread(cluster.kill, leader)
         await one.put("replaced", "")
         await asyncio.sleep(AROUND_S)
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
+        await asyncio.gather(grants.stop(), writes.stop())
     await asyncio.to_thread(cluster.start, leader)
     await asyncio.to_thread(cluster.wait_ready)
-    return longest(granted), longest(written)
+    return longest_gap_s(grants), longest_gap_s(writes)
 
 
-def longest(times: list[float]) -> float:
-    return max(then - before for before, then in pairwise(times))
+def longest_gap_s(driver: Driver) -> float:
+    successes = [ended for _, ended in driver.spans()]
+    return longest_gap_ms(successes, min(successes), max(successes)) / 1000
 
 
 def row(what: str, seconds: list[float]) -> None:

@@ -15,11 +15,10 @@
 Usage: python scripts/transactions/messages.py [IN_FLIGHT] [SECONDS] [ROUNDS]
 """
 
-import asyncio
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from statistics import median
 
@@ -27,6 +26,7 @@ import uvloop
 
 from quorate import connect
 from quorate.cluster.local import LocalCluster
+from quorate.testkit import closed_loop
 from quorate.transactions import Coordinator
 from quorate.transactions.resources import BranchId, DecidingResource, Finished, Work
 from quorate.transactions.topics.records import Operation
@@ -71,21 +71,6 @@ class MemoryWork(Work):
     async def abandon(self) -> None: ...
 
 
-async def rate(work: Callable[[], Awaitable[object]], in_flight: int, lasts_s: float) -> float:
-    """So many at once, each followed by the next."""
-    begin = time.perf_counter() + WARM_S
-    end, count = begin + lasts_s, 0
-
-    async def repeat() -> None:
-        nonlocal count
-        while (now := time.perf_counter()) < end:
-            await work()
-            count += now >= begin
-
-    await asyncio.gather(*(repeat() for _ in range(in_flight)))
-    return count / lasts_s
-
-
 async def measure(endpoints: str, in_flight: int, lasts_s: float, rounds: int) -> None:
     async with connect(endpoints) as client:
         tx, memory = Coordinator(client), Memory()
@@ -117,7 +102,8 @@ async def measure(endpoints: str, in_flight: int, lasts_s: float, rounds: int) -
         async with tx:
             for round_ in range(rounds):
                 for name, load in loads.items():
-                    found[name].append(await rate(load, in_flight, lasts_s))
+                    driver = await closed_loop.measure(iter(load, None), in_flight, lasts_s, warm_s=WARM_S)
+                    found[name].append(driver.rate())
                 found["consumed"].append(await consume(tx, f"round{round_}"))
         print(f"{'LOAD':10} {'A SECOND':>10} {'OF THE WRITES':>15}")
         for name, rates in found.items():

@@ -14,11 +14,12 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from statistics import quantiles
 
 import uvloop
+from quorate.quantiles import quantile
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.testkit import closed_loop
 from quorate.testkit.databases.servers import PostgreSQL, running
 from quorate.transactions import Outbox, OutboxMessage
 from quorate.transactions.outbox.relay import RelaySettings
@@ -84,15 +85,8 @@ async def backlog(url: str) -> None:
 async def at_once(url: str) -> None:
     consumer = Consumer()
     async with program(url, consumer) as outbox:
-
-        async def sender() -> None:
-            for _ in range(SENT // SENDERS):
-                await send(outbox)
-
         began = time.perf_counter()
-        async with asyncio.TaskGroup() as senders:
-            for _ in range(SENDERS):
-                senders.create_task(sender())
+        await closed_loop.measure((send(outbox) for _ in range(SENT)), SENDERS)
         await consumer.until(SENT)
         tell("sent and published at once", f"{SENT / (time.perf_counter() - began):,.0f} a second")
 
@@ -106,8 +100,7 @@ async def delay(outbox: Outbox, consumer: Consumer, where: str) -> None:
         committed = time.perf_counter()
         await consumer.until(awaited)
         delays.append((consumer.last_at - committed) * 1000)
-    percentiles = quantiles(delays, n=100)
-    tell(f"delay, {where}", f"p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms")
+    tell(f"delay, {where}", f"p50 {quantile(delays, 0.5):.1f} ms, p99 {quantile(delays, 0.99):.1f} ms")
 
 
 async def delays(url: str) -> None:

@@ -2,30 +2,19 @@
 
 import os
 import shlex
-import subprocess
 from importlib.metadata import version
 from pathlib import Path
 
 from quorate.cluster.local import LocalCluster
 from quorate.testkit.chaos.record import CLIENTS, PROXY, Held, Ms
+from quorate.testkit.machine import commit
 
-GIT_S = 5.0
 KIB_PER_MIB = 1024
 
 
 def source() -> str:
     """The commit, if this is a checkout, and whether it was changed since; else the version."""
-    here = Path(__file__).resolve().parent
-
-    def git(*arguments: str) -> str:
-        return subprocess.run(
-            ["git", "-C", str(here), *arguments], capture_output=True, text=True, check=True, timeout=GIT_S
-        ).stdout.strip()
-
-    try:
-        return git("rev-parse", "--short=12", "HEAD") + ("+changes" if git("status", "--porcelain", "--untracked-files=no") else "")
-    except (OSError, subprocess.SubprocessError):
-        return f"version {version('quorate')}"
+    return commit("+changes") or f"version {version('quorate')}"
 
 
 def command(scenario: str, engine: str, seed: int, duration_s: float, data: Path | None = None, workload: str = "") -> str:

@@ -8,6 +8,8 @@ do not decide is "not decided", and what was not measured is listed with the rea
     results         the rows of the table and what was measured for each
     simulated       what the simulator measures, on all cores
     live            what is measured on real nodes: load, latency, failover
+    load            the writes or the workload that live nodes are measured under
     claims          what is claimed of the engines, and the rules by which measurements confirm or refute it
     table, plots, page, serialization    the results for people and programs
+    transactions    the same transfer in every transaction mode
 """

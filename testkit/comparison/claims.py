@@ -7,34 +7,28 @@ before they are compared. A claim without measurements is listed with the reason
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from enum import Enum
 
 from quorate.protocols.shared.quorum import majority
 from quorate.testkit.comparison.measurements import SAMPLES_MIN, Measurement, counted, exact, in_words, number
-from quorate.testkit.comparison.results import ALONE, CRASHES, LAG_NODES, LAGS, PAXOS, TEXTBOOK, TEXTBOOK_LAG_MAX, Results, shape_key
+from quorate.testkit.comparison.results import (
+    ALONE,
+    CRASHES,
+    LAG_NODES,
+    LAGS,
+    PAXOS,
+    TEXTBOOK,
+    TEXTBOOK_LAG_MAX,
+    Claim,
+    Results,
+    Verdict,
+    shape_key,
+)
 from quorate.testkit.engine_simulator.measuring.partitions import NOBODY, SHAPES
 
 STRONG = ("zab", "kraft", "multipaxos")
 RATIO_AIM = 0.8
 """Of Raft's writes per second."""
 BUSY = (64, 256)
-
-
-class Verdict(Enum):
-    CONFIRMED = "confirmed"
-    REFUTED = "refuted"
-    NOT_DECIDED = "not decided"
-
-
-@dataclass(frozen=True, slots=True)
-class Claim:
-    """One claim under one condition, with its verdict."""
-
-    note: str
-    """The claim in general."""
-    case: str
-    verdict: Verdict
-    evidence: str
 
 
 @dataclass(frozen=True, slots=True)

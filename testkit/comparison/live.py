@@ -10,17 +10,18 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import uvloop
+from quorate.quantiles import quantile
 
 from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.workloads.workload import Workload
+from quorate.testkit.closed_loop import Driver, longest_gap_ms
 from quorate.testkit.comparison.engines import REFERENCE, elects
-from quorate.testkit.comparison.load import WARM_S, LoadTimes, run_workload, write
+from quorate.testkit.comparison.load import WARM_S, run_workload, write
 from quorate.testkit.comparison.measurements import of, ratios
 from quorate.testkit.comparison.results import Results
 from quorate.testkit.comparison.simulated import MANUAL_FAILOVER
@@ -73,19 +74,11 @@ def counters(cluster: LocalCluster) -> dict[str, float]:
     return sums
 
 
-def figures(times: LoadTimes, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
+def figures(load: Driver, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
     """The figures of one load. The counters `before` and `after` include the warm-up, so its operations share the cost."""
-    measured = times.measured
-    operations = len(measured.took_ms) + len(times.others.took_ms)
+    latencies_ms, operations = load.latencies_ms(), sum(1 for _ in load.spans())
     costs = {key: (after[key] - before[key]) / operations for key in before}
-    rate = len(measured.took_ms) / (times.ends - times.begins)
-    return {"rate": rate, "p50": measured.quantile(0.5), "p99": measured.quantile(0.99), **costs}
-
-
-def longest_gap_ms(ended: list[float], killed: float, until: float) -> float:
-    """The longest time without a success that ended after the kill."""
-    times = [*(at for at in sorted(ended) if at < until), until]
-    return max((later - earlier for earlier, later in pairwise(times) if later > killed), default=until - killed) * 1000
+    return {"rate": load.rate(), "p50": quantile(latencies_ms, 0.5), "p99": quantile(latencies_ms, 0.99), **costs}
 
 
 class LiveMeasurement:
@@ -150,14 +143,14 @@ class LiveMeasurement:
     def _measure_load(self, engine: str, in_flight: int) -> None:
         cluster, seconds = self._clusters[engine], self._plan.seconds
         before = counters(cluster)
-        times = self._load(cluster, in_flight, seconds)
+        load = self._load(cluster, in_flight, seconds)
         after = counters(cluster)
-        if not times.measured.took_ms:
+        if not load.rate():
             raise QuorateError(f"not one operation in {seconds:g} s with {in_flight} in flight")
-        for key, figure in figures(times, before, after).items():
+        for key, figure in figures(load, before, after).items():
             self._add_sample(f"{self._rows}.{key}.{in_flight}", engine, figure)
 
-    def _load(self, cluster: LocalCluster, in_flight: int, seconds: float, meanwhile: Callable[[], None] = lambda: None) -> LoadTimes:
+    def _load(self, cluster: LocalCluster, in_flight: int, seconds: float, meanwhile: Callable[[], None] = lambda: None) -> Driver:
         addresses, workload = {name: cluster.client_address(name) for name in cluster.names}, self._plan.workload
         if workload is None:
             return uvloop.run(write(addresses, in_flight, seconds, meanwhile))
@@ -174,8 +167,9 @@ class LiveMeasurement:
             killed = time.perf_counter()
             cluster.kill(leader)
 
-        times = self._load(cluster, WRITERS, BEFORE_KILL_S + AFTER_KILL_S, kill)
-        self._add_sample(f"{self._rows}.gap", engine, longest_gap_ms(times.measured.ended, killed, killed + AFTER_KILL_S))
+        load = self._load(cluster, WRITERS, BEFORE_KILL_S + AFTER_KILL_S, kill)
+        successes = (ended for _, ended in load.spans())
+        self._add_sample(f"{self._rows}.gap", engine, longest_gap_ms(successes, killed, killed + AFTER_KILL_S))
         cluster.start(leader)
         cluster.wait_ready()
 

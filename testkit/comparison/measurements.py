@@ -42,11 +42,6 @@ class Measurement:
     def greatest(self) -> float:
         return max(self.samples)
 
-    def quantile(self, part: float) -> float:
-        """By rank."""
-        ranked = sorted(self.samples)
-        return ranked[min(len(ranked) - 1, int(part * len(ranked)))]
-
     @property
     def interval(self) -> tuple[float, float]:
         """The confidence interval of the median."""

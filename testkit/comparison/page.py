@@ -11,9 +11,9 @@ from markupsafe import Markup
 
 from quorate.cluster.http import templating
 from quorate.testkit.comparison import plots
-from quorate.testkit.comparison.claims import BUSY, Claim, count_verdicts, evaluate
+from quorate.testkit.comparison.claims import BUSY, count_verdicts, evaluate
 from quorate.testkit.comparison.measurements import Measurement
-from quorate.testkit.comparison.results import CRASHES, ELECTORATES, LAG_NODES, LAGS, SUCCESSION, TEXTBOOK, Results, shape_key
+from quorate.testkit.comparison.results import CRASHES, ELECTORATES, LAG_NODES, LAGS, SUCCESSION, TEXTBOOK, Claim, Results, shape_key
 from quorate.testkit.comparison.table import Line, lines_of
 from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT
 from quorate.testkit.engine_simulator.measuring.partitions import SHAPES

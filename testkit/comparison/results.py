@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from enum import Enum
 
 from quorate.testkit.comparison.measurements import Cell, Measurement
 from quorate.testkit.engine_simulator.measuring.agreement import PARTED_NS
@@ -12,9 +12,6 @@ from quorate.testkit.engine_simulator.measuring.loops import WRITERS
 from quorate.testkit.engine_simulator.measuring.partitions import SHAPES
 from quorate.testkit.engine_simulator.measuring.textbook import TEXTBOOK_RAFT
 from quorate.testkit.engine_simulator.world.schedule import SECOND
-
-if TYPE_CHECKING:
-    from quorate.testkit.comparison.claims import Claim
 
 PAXOS = "paxos"
 """The column of single-decree Paxos, which has no log and is no engine."""
@@ -221,6 +218,23 @@ ELECTIONS = (SUCCESSION, RIVALRY)
 """What `quorate compare --elections` measures."""
 
 
+class Verdict(Enum):
+    CONFIRMED = "confirmed"
+    REFUTED = "refuted"
+    NOT_DECIDED = "not decided"
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """One claim under one condition, with its verdict."""
+
+    note: str
+    """The claim in general."""
+    case: str
+    verdict: Verdict
+    evidence: str
+
+
 @dataclass(slots=True)
 class Results:
     """All that was measured, and why the rest was not."""
@@ -234,7 +248,7 @@ class Results:
     """Machine, versions, options."""
     about: tuple[Section, ...] = SECTIONS
     """What this run is to measure."""
-    judges: "tuple[Callable[[Results], Iterator[Claim]], ...]" = ()
+    judges: tuple[Callable[["Results"], Iterator[Claim]], ...] = ()
     """Of claims about what is measured here alone."""
 
     def put(self, key: str, engine: str, cell: Cell) -> None:

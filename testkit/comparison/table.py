@@ -4,6 +4,8 @@ import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from quorate.quantiles import quantile
+
 from quorate.testkit.comparison.claims import count_verdicts, evaluate
 from quorate.testkit.comparison.measurements import Cell, Measurement, number
 from quorate.testkit.comparison.results import Results, Row
@@ -44,7 +46,7 @@ def shown(cell: Cell | None, row: Row) -> str:
             return cell
         case Measurement():
             middle = number(cell.median, row.digits)
-            tail = cell.quantile(HIGH) if row.spread else cell.greatest if row.worst else None
+            tail = quantile(cell.samples, HIGH) if row.spread else cell.greatest if row.worst else None
             return middle if tail is None else f"{middle} / {number(tail, row.digits)}"
 
 

@@ -2,7 +2,10 @@
 
 One request a line: `fill`, `write|read|lock|handover IN_FLIGHT WARM_S SECONDS`, and what a generator adds. Answers: @start and @end around
 the measured time, then one JSON row. `lock` takes and releases locks that nobody else wants; `handover` is the time from the release of one
-lock that all want until the next one is in. Standard library only: these programs run in an environment that holds just a peer's client.
+lock that all want until the next one is in.
+
+A generator runs in an environment that holds only a peer's client, or with another checkout's Quorate. It therefore imports the load driver
+and the quantile function through the symbolic links closed_loop.py and quantiles.py in this folder, and never from the package.
 """
 
 import asyncio
@@ -10,10 +13,13 @@ import itertools
 import json
 import random
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from time import perf_counter
 from typing import Protocol
+
+from closed_loop import Driver
+from quantiles import quantile
 
 KEY_COUNT = 10_000
 VALUE = b"v" * 100
@@ -23,9 +29,6 @@ HELD_S = 0.005
 """The hold time in held-handover: long enough for the previous holder to rejoin the queue before the lock is released."""
 # Each loop walks a fixed random walk of this length again and again: picking a key costs nothing while measuring.
 WALK_LENGTH = 4_096
-
-Request = Callable[[int], Awaitable[object]]
-"""Takes the number of a key."""
 
 
 def key(number: int) -> str:
@@ -40,74 +43,32 @@ def answer(**fields: object) -> None:
     print(json.dumps(fields), flush=True)
 
 
-class Cell:
-    """One measurement: loops note when each request began and ended; afterwards only the measured time counts."""
+class Cell(Driver):
+    """One measurement. It tells the harness when the measured time begins and ends."""
 
-    def __init__(self, warm_s: float, measured_s: float) -> None:
-        self.warm_s = warm_s
-        self.measured_s = measured_s
-        self.stopped = False
-        self.spans: list[tuple[float, float]] = []
-        self.errors = 0
-        self._start = 0.0
-        self._end = 0.0
-
-    def failed(self, error: Exception) -> None:
-        if not self.errors:
-            print(f"first error: {error!r}", file=sys.stderr, flush=True)
-        self.errors += 1
-
-    def start(self) -> None:
+    def begin_measuring(self) -> None:
         print("@start", flush=True)
-        self._start = perf_counter()
+        super().begin_measuring()
 
-    def end(self) -> None:
-        self._end = perf_counter()
+    def end_measuring(self) -> None:
+        super().end_measuring()
         print("@end", flush=True)
-        self.stopped = True
-
-    async def run(self) -> None:
-        await asyncio.sleep(self.warm_s)
-        self.start()
-        await asyncio.sleep(self.measured_s)
-        self.end()
 
     def longest_ms(self, start: float, end: float) -> float:
-        """Of the requests that were under way at any time between the two."""
-        took = (ended - begun for begun, ended in self.spans if begun <= end and ended >= start)
+        """Returns the longest latency among the requests that were in flight at any time between `start` and `end`."""
+        took = (ended - begun for begun, ended in self.spans() if begun <= end and ended >= start)
         return round(max(took, default=0.0) * 1000, 1)
 
+    def error_count(self) -> int:
+        """Returns the number of failed requests, and logs the first error."""
+        if self.errors:
+            print(f"first error: {self.first_error!r}", file=sys.stderr, flush=True)
+        return self.errors.total()
+
     def report(self) -> None:
-        took = sorted(end - begin for begin, end in self.spans if self._start <= end <= self._end)
-        row: dict[str, object] = {"errors": self.errors, "ops_per_s": len(took) / (self._end - self._start)}
-        if took:
-            row |= {"p50_ms": took[len(took) // 2] * 1000, "p99_ms": took[len(took) * 99 // 100] * 1000, "max_ms": took[-1] * 1000}
-        answer(**row)
-
-
-async def loop(cell: Cell, request: Request, numbers: Iterator[int]) -> None:
-    """One request in flight after the other until the cell stops."""
-    note = cell.spans.append
-    for number in numbers:
-        if cell.stopped:
-            return
-        begin = perf_counter()
-        try:
-            await request(number)
-        except Exception as error:  # whatever a client raises is an error of the cell
-            cell.failed(error)
-            await asyncio.sleep(0.01)
-        else:
-            note((begin, perf_counter()))
-
-
-async def closed_loops(requests: list[Request], in_flight: int, warm_s: float, measured_s: float) -> None:
-    """`in_flight` loops spread over `requests` (one per connection), measured and reported."""
-    cell = Cell(warm_s, measured_s)
-    loops = [asyncio.create_task(loop(cell, requests[i % len(requests)], itertools.cycle(walk()))) for i in range(in_flight)]
-    await cell.run()
-    await asyncio.gather(*loops)
-    cell.report()
+        took = self.latencies_ms()
+        latencies = {"p50_ms": quantile(took, 0.5), "p99_ms": quantile(took, 0.99), "max_ms": took[-1]} if took else {}
+        answer(errors=self.error_count(), ops_per_s=self.rate(), **latencies)
 
 
 Lock = Callable[[str], AbstractAsyncContextManager[object]]
@@ -115,22 +76,19 @@ Lock = Callable[[str], AbstractAsyncContextManager[object]]
 
 
 async def take_own_locks(cell: Cell, lock: Lock, loop_number: int) -> None:
-    note = cell.spans.append
-    for number in itertools.cycle(range(LOCKS_OF_A_LOOP)):
-        if cell.stopped:
-            return
-        begin = perf_counter()
+    async def take(number: int) -> None:
         async with lock(f"{loop_number}/{number}"):
             pass
-        note((begin, perf_counter()))
+
+    await cell.repeat(map(take, itertools.cycle(range(LOCKS_OF_A_LOOP))))
 
 
 async def hand_over(cell: Cell, lock: Lock, released: list[float], held_s: float) -> None:
-    """`released`: when the last one began to release the lock."""
-    while not cell.stopped:
+    """Times each acquisition from `released[0]`, the moment at which the previous holder began to release the lock."""
+    cell.recorded.append(spans := [])
+    while not cell.stopping.is_set():
         async with lock("one"):
-            now = perf_counter()
-            cell.spans.append((released[0], now))
+            spans.append((released[0], perf_counter()))
             if held_s:
                 await asyncio.sleep(held_s)
             released[0] = perf_counter()
@@ -138,15 +96,11 @@ async def hand_over(cell: Cell, lock: Lock, released: list[float], held_s: float
 
 async def lock_loops(op: str, locks: list[Lock], in_flight: int, warm_s: float, measured_s: float) -> None:
     """Measure and report the `lock` load or a hand-over load, spread over `locks` (one per connection)."""
-    cell, released = Cell(warm_s, measured_s), [perf_counter()]
+    cell, released = Cell(), [perf_counter()]
     held_s = HELD_S if op == "held-handover" else 0.0
-    chosen = [locks[number % len(locks)] for number in range(in_flight)]
-    loops = [
-        asyncio.create_task(take_own_locks(cell, lock, number) if op == "lock" else hand_over(cell, lock, released, held_s))
-        for number, lock in enumerate(chosen)
-    ]
-    await cell.run()
-    await asyncio.gather(*loops)
+    chosen = zip(range(in_flight), itertools.cycle(locks))
+    loops = (take_own_locks(cell, lock, number) if op == "lock" else hand_over(cell, lock, released, held_s) for number, lock in chosen)
+    await cell.measure(loops, measured_s, warm_s=warm_s)
     cell.report()
 
 
@@ -164,7 +118,10 @@ Connect = Callable[[int], Coroutine[None, None, Client]]
 
 async def _measure(connect: Connect, connections_max: int, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
     clients = [await connect(i) for i in range(min(in_flight, connections_max))]
-    await closed_loops([client.write if op == "write" else client.read for client in clients], in_flight, warm_s, measured_s)
+    requests = itertools.cycle(client.write if op == "write" else client.read for client in clients)
+    cell = Cell(Exception)  # whatever a peer's client raises counts as a failed request
+    await cell.measure((cell.repeat(map(next(requests), itertools.cycle(walk()))) for _ in range(in_flight)), measured_s, warm_s=warm_s)
+    cell.report()
     for client in clients:
         await client.close()
 

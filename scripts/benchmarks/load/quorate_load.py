@@ -24,6 +24,7 @@ from random import randrange
 from time import perf_counter
 
 import uvloop
+from closed_loop import Loop, Spans, measure
 from generator import KEY_COUNT, VALUE, Cell, answer, key, lock_loops, walk
 from ledger import REFUSED, UNCERTAIN, Ledger, Write
 
@@ -35,7 +36,6 @@ FILLERS = 64
 GROWERS = 256
 SMALL_VALUE = b"x" * 16
 PROBE_EVERY_S = 0.01
-PAUSE_ON_ERROR_S = 0.01
 LOST_SHOWN = 5
 SNAPSHOT_WITHIN_S = 120.0
 QUIET_S = 5.0
@@ -48,65 +48,35 @@ class Writer:
     def __init__(self, name: bytes, keys: list[int]) -> None:
         self._head = name.ljust(len(VALUE) - NUMBER_BYTES, b".")
         self._walk = keys
-        self._begun: list[float] = []
-        self._ended: list[float] = []
+        self._acknowledged = Spans()
+        self._failed: dict[int, float] = {}
+        """REFUSED or UNCERTAIN, by the number of the write."""
 
     def value(self, number: int) -> bytes:
         return self._head + number.to_bytes(NUMBER_BYTES, "big")
 
-    async def run(self, cell: Cell, client: Client) -> None:
-        put, head, begun, ended = client.put, self._head, self._begun.append, self._ended.append
-        for number, chosen in enumerate(itertools.cycle(self._walk)):
-            if cell.stopped:
-                return
-            begun(perf_counter())
-            try:
-                await put(KEYS[chosen], head + number.to_bytes(NUMBER_BYTES, "big"))
-            except QuorateError as error:
-                self.failed(cell, error)
-                await asyncio.sleep(PAUSE_ON_ERROR_S)
-            else:
-                ended(perf_counter())
+    def run(self, cell: Cell, client: Client, count: int | None = None) -> Loop:
+        """Returns the loop, which ends after `count` writes or with the cell."""
+        put, head, chosen = client.put, self._head, itertools.islice(itertools.cycle(self._walk), count)
+        puts = (put(KEYS[index], head + number.to_bytes(NUMBER_BYTES, "big")) for number, index in enumerate(chosen))
+        return cell.repeat(puts, self._acknowledged, self._on_error)
 
-    async def probe(self, cell: Cell, client: Client) -> None:
-        """The only write of a writer used once."""
-        self._begun.append(perf_counter())
-        try:
-            await client.put(KEYS[self._walk[0]], self.value(0))
-        except QuorateError as error:
-            self.failed(cell, error)
-        else:
-            self._ended.append(perf_counter())
+    def _count(self) -> int:
+        return len(self._acknowledged.ended) + len(self._failed)
 
-    def failed(self, cell: Cell, error: QuorateError) -> None:
-        self._ended.append(REFUSED if error.definite else UNCERTAIN)
-        cell.failed(error)
-
-    def spans(self) -> Iterator[tuple[float, float]]:
-        """Of the writes that were acknowledged."""
-        return (span for span in zip(self._begun, self._ended, strict=True) if REFUSED < span[1] < UNCERTAIN)
+    def _on_error(self, error: QuorateError) -> None:
+        self._failed[self._count()] = REFUSED if error.definite else UNCERTAIN
 
     def writes(self) -> Iterator[Write]:
-        for number, (begun, ended) in enumerate(zip(self._begun, self._ended, strict=True)):
-            yield Write(self._walk[number % len(self._walk)], self.value(number), begun, ended)
+        acknowledged = iter(self._acknowledged)
+        for number in range(self._count()):
+            span = (0.0, self._failed[number]) if number in self._failed else next(acknowledged)
+            yield Write(self._walk[number % len(self._walk)], self.value(number), *span)
 
 
-async def read_on(cell: Cell, client: Client) -> None:
-    """One loop of linearizable reads."""
-    get, begun, ended = client.get, [], []
-    for chosen in itertools.cycle([KEYS[number] for number in walk()]):
-        if cell.stopped:
-            break
-        begin = perf_counter()
-        try:
-            await get(chosen)
-        except QuorateError as error:
-            cell.failed(error)
-            await asyncio.sleep(PAUSE_ON_ERROR_S)
-        else:
-            begun.append(begin)
-            ended.append(perf_counter())
-    cell.spans.extend(zip(begun, ended, strict=True))
+def read_on(cell: Cell, client: Client) -> Loop:
+    """Returns one loop of linearizable reads."""
+    return cell.repeat(map(client.get, itertools.cycle([KEYS[number] for number in walk()])))
 
 
 class Load:
@@ -123,27 +93,22 @@ class Load:
     def _writer(self, keys: list[int]) -> Writer:
         return Writer(b"writer-%d" % next(self._names), keys)
 
-    def _settle(self, cell: Cell, writers: list[Writer]) -> None:
-        """All writers have ended: take their writes into the ledger and their times into the cell."""
-        cell.spans.extend(itertools.chain.from_iterable(writer.spans() for writer in writers))
+    def _settle(self, writers: list[Writer]) -> None:
+        """Enters the writes into the ledger. All writers must have ended."""
         self._ledger.settle(itertools.chain.from_iterable(writer.writes() for writer in writers))
 
     async def write(self, in_flight: int, warm_s: float, measured_s: float) -> None:
-        cell = Cell(warm_s, measured_s)
+        cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(in_flight)]
         async with connect(self._endpoints) as client:
-            loops = [asyncio.create_task(writer.run(cell, client)) for writer in writers]
-            await cell.run()
-            await asyncio.gather(*loops)
-        self._settle(cell, writers)
+            await cell.measure((writer.run(cell, client) for writer in writers), measured_s, warm_s=warm_s)
+        self._settle(writers)
         cell.report()
 
     async def read(self, in_flight: int, warm_s: float, measured_s: float) -> None:
-        cell = Cell(warm_s, measured_s)
+        cell = Cell(QuorateError)
         async with connect(self._endpoints, spread_reads=self._spread_reads) as client:
-            loops = [asyncio.create_task(read_on(cell, client)) for _ in range(in_flight)]
-            await cell.run()
-            await asyncio.gather(*loops)
+            await cell.measure((read_on(cell, client) for _ in range(in_flight)), measured_s, warm_s=warm_s)
         cell.report()
 
     async def lock(self, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
@@ -164,43 +129,34 @@ class Load:
 
         The times of successful writes in microseconds of the clock, one a line.
         """
-        cell = Cell(0.0, 0.0)
+        cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(count)]
         offset = time.time() - perf_counter()
-        async with connect(self._endpoints) as client:
-            tasks = [asyncio.create_task(writer.run(cell, client)) for writer in writers]
+        async with connect(self._endpoints) as client, cell.running(writer.run(cell, client) for writer in writers):
             begun, killed = perf_counter(), False
             while (elapsed := perf_counter() - begun) < seconds:
                 if not killed and elapsed > kill_at_s:
                     killed = True
                     print("@kill", flush=True)
                 writers.append(self._writer([randrange(KEY_COUNT)]))
-                tasks.append(asyncio.create_task(writers[-1].probe(cell, client)))
+                cell.start([writers[-1].run(cell, client, count=1)])
                 await asyncio.sleep(PROBE_EVERY_S)
-            cell.stopped = True
-            await asyncio.gather(*tasks)
-        self._settle(cell, writers)
-        self.errors = cell.errors
-        return "".join(f"{round((end + offset) * 1e6)}\n" for _, end in cell.spans)
+        self._settle(writers)
+        self.errors = cell.error_count()
+        return "".join(f"{round((end + offset) * 1e6)}\n" for _, end in cell.spans())
 
     async def grow(self, count: int) -> None:
-        numbers = iter(range(count))
-
-        async def grow_some(client: Client) -> None:
-            for number in numbers:  # shared: each number is taken once
-                await client.put(b"small-%08d" % number, SMALL_VALUE)
-
         async with connect(self._endpoints) as client:
-            await asyncio.gather(*(grow_some(client) for _ in range(GROWERS)))
+            await measure((client.put(b"small-%08d" % number, SMALL_VALUE) for number in range(count)), GROWERS)
         answer(raw_bytes=count * (len(b"small-%08d" % 0) + len(SMALL_VALUE)))
 
     async def snapshot(self, in_flight: int) -> None:
         """Half of the loops write, half read. First without a snapshot, then while each node takes one, the leader's last."""
-        cell = Cell(0.0, 0.0)
+        cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(in_flight // 2)]
         async with connect(self._endpoints) as client, connect(self._endpoints, timeout=SNAPSHOT_WITHIN_S) as asker:
-            loops = [asyncio.create_task(writer.run(cell, client)) for writer in writers]
-            loops += [asyncio.create_task(read_on(cell, client)) for _ in writers]
+            cell.start(writer.run(cell, client) for writer in writers)
+            cell.start(read_on(cell, client) for _ in writers)
             await asyncio.sleep(SETTLE_S)
             quiet = (perf_counter(), perf_counter() + QUIET_S)
             await asyncio.sleep(QUIET_S)
@@ -211,11 +167,10 @@ class Load:
                 await asker.snapshot(name)
                 taken["leader" if name == leader else name] = (begun, perf_counter())
                 await asyncio.sleep(SETTLE_S)
-            cell.stopped = True
-            await asyncio.gather(*loops)
-        self._settle(cell, writers)
+            await cell.stop()
+        self._settle(writers)
         answer(
-            errors=cell.errors,
+            errors=cell.error_count(),
             longest_quiet_ms=cell.longest_ms(*quiet),
             longest_during_snapshot_ms={name: cell.longest_ms(*span) for name, span in taken.items()},
             snapshot_s={name: round(end - begun, 2) for name, (begun, end) in taken.items()},

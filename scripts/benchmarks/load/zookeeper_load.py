@@ -10,6 +10,7 @@ import threading
 import time
 from time import perf_counter
 
+from closed_loop import ERROR_PAUSE_S
 from generator import KEY_COUNT, LOCKS_OF_A_LOOP, VALUE, Cell, answer, key, walk
 from kazoo.client import KazooClient
 
@@ -27,10 +28,12 @@ class Loop:
         self._writes = writes
         self._numbers = itertools.cycle(walk())
         self._begin = 0.0
+        self._spans: list[tuple[float, float]] = []
+        cell.recorded.append(self._spans)
         self.finished = threading.Event()
 
     def next(self) -> None:
-        if self._cell.stopped:
+        if self._cell.stopping.is_set():
             self.finished.set()
             return
         path = KEYS[next(self._numbers)]
@@ -43,26 +46,31 @@ class Loop:
 
     def _done(self, result: object) -> None:
         if result.successful():  # type: ignore[attr-defined]
-            # The pair as one append: several callback threads share the cell.
-            self._cell.spans.append((self._begin, perf_counter()))
+            self._spans.append((self._begin, perf_counter()))
         else:
-            self._cell.errors += 1
-            time.sleep(0.01)
+            self._cell.count_error(result.exception)  # type: ignore[attr-defined]
+            time.sleep(ERROR_PAUSE_S)
         self.next()
+
+
+def measure_threads(cell: Cell, warm_s: float, measured_s: float) -> None:
+    """Does what `Cell.measure` does for loops that run in threads."""
+    time.sleep(warm_s)
+    cell.begin_measuring()
+    time.sleep(measured_s)
+    cell.end_measuring()
+    cell.stopping.set()
 
 
 def measure(servers: list[str], op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
     clients = [KazooClient(servers[i % len(servers)]) for i in range(min(in_flight, SESSIONS_MAX))]
     for client in clients:
         client.start(timeout=30)
-    cell = Cell(warm_s, measured_s)
+    cell = Cell()
     loops = [Loop(cell, clients[i % len(clients)], op == "write") for i in range(in_flight)]
     for each in loops:
         each.next()
-    time.sleep(warm_s)
-    cell.start()
-    time.sleep(measured_s)
-    cell.end()
+    measure_threads(cell, warm_s, measured_s)
     for each in loops:
         each.finished.wait(30)
     for client in clients:
@@ -76,31 +84,29 @@ def measure_locks(servers: list[str], op: str, in_flight: int, warm_s: float, me
     clients = [KazooClient(servers[i % len(servers)]) for i in range(min(in_flight, SESSIONS_MAX))]
     for client in clients:
         client.start(timeout=30)
-    cell, released = Cell(warm_s, measured_s), [perf_counter()]
+    cell, released = Cell(), [perf_counter()]
+    cell.recorded.append(spans := [])
 
     def take_own(client: KazooClient, loop: int) -> None:
         for number in itertools.cycle(range(LOCKS_OF_A_LOOP)):
-            if cell.stopped:
+            if cell.stopping.is_set():
                 return
             begin = perf_counter()
             with client.Lock(f"/lock/{loop}-{number}"):
                 pass
-            cell.spans.append((begin, perf_counter()))
+            spans.append((begin, perf_counter()))
 
     def hand_over(client: KazooClient, _: int) -> None:
-        while not cell.stopped:
+        while not cell.stopping.is_set():
             with client.Lock("/lock/one"):
-                cell.spans.append((released[0], perf_counter()))
+                spans.append((released[0], perf_counter()))
                 released[0] = perf_counter()
 
     work = take_own if op == "lock" else hand_over
     threads = [threading.Thread(target=work, args=(clients[i % len(clients)], i), daemon=True) for i in range(in_flight)]
     for thread in threads:
         thread.start()
-    time.sleep(warm_s)
-    cell.start()
-    time.sleep(measured_s)
-    cell.end()
+    measure_threads(cell, warm_s, measured_s)
     for thread in threads:
         thread.join(30)
     for client in clients:

@@ -85,7 +85,7 @@ class Workers(ClientTasks):
             await client.close()
 
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
-        yield self.compactor.work(self._stopping)
+        yield self.compactor.work(self._driver.stopping)
         count = len(self._addresses)
         for number in range(self._load.clients):
             if number == len(self._workers):

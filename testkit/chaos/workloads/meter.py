@@ -7,6 +7,8 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from quorate.quantiles import quantile
+
 from quorate.testkit.chaos.record import BUCKET_MS, Bucket
 from quorate.testkit.checkers.histories.history import Outcome
 
@@ -71,5 +73,5 @@ def _bucket(at: int, seen: list[MeasuredOperation]) -> Bucket:
     answered, failed, unknown = (sum(each.outcome is outcome for each in seen) for outcome in OUTCOMES)
     if not took:
         return Bucket(at * BUCKET_MS, answered, failed, unknown)
-    middle, tail = (round(took[len(took) * percent // 100], 3) for percent in (50, 99))
+    middle, tail = (round(quantile(took, fraction), 3) for fraction in (0.5, 0.99))
     return Bucket(at * BUCKET_MS, answered, failed, unknown, middle, tail, round(took[-1], 3))

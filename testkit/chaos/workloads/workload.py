@@ -4,7 +4,6 @@ are tasks of this process. The keys' workload is in load.py.
 A service names its own in `workloads()`; `quorate chaos run SCENARIO --workload NAME` and `quorate compare --workload NAME` run one.
 """
 
-import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from random import Random
@@ -17,6 +16,7 @@ from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.meter import Meter
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Verdict
+from quorate.testkit.closed_loop import Driver
 
 
 class Clock(Protocol):
@@ -96,41 +96,21 @@ class ClientTasks(Workload):
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
-        self._stopping = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._driver = Driver()
 
     @abstractmethod
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
         """What the clients do, each until `turns` is over."""
 
     def start(self) -> None:
-        self._stopping.clear()
-        self._tasks += map(asyncio.create_task, self._work())
+        self._driver.start(self._work())
 
     async def stop(self) -> None:
-        self._stopping.set()
-        tasks, self._tasks = self._tasks, []
-        if not tasks:
-            return
-        _, late = await asyncio.wait(tasks, timeout=None if self.patience_s is None else self._load.timeout_s + self.patience_s)
-        for task in late:
-            task.cancel()
-        for ended in await asyncio.gather(*tasks, return_exceptions=True):
-            if isinstance(ended, BaseException) and not isinstance(ended, asyncio.CancelledError):
-                raise ended
+        await self._driver.stop(None if self.patience_s is None else self._load.timeout_s + self.patience_s)
 
     def check(self) -> None:
-        for task in self._tasks:
-            if task.done() and not task.cancelled():
-                task.result()
+        self._driver.check()
 
-    async def turns(self, rng: Random) -> AsyncIterator[None]:
-        """One for each request of a client, not faster than its share of the rate. A late answer builds up no backlog."""
-        interval_s, loop = self._load.clients / self._load.rate, asyncio.get_running_loop()
-        at_s = loop.time() + interval_s * rng.random()
-        while not self._stopping.is_set():
-            if (pause_s := at_s - loop.time()) > 0:
-                await asyncio.sleep(pause_s)
-                continue
-            yield
-            at_s = max(at_s + interval_s * 2 * rng.random(), loop.time())
+    def turns(self, rng: Random) -> AsyncIterator[None]:
+        """Yields once for each request of a client, no faster than the client's share of the rate."""
+        return self._driver.paced(self._load.clients / self._load.rate, rng)

@@ -5,13 +5,14 @@ from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from time import perf_counter
 
 import uvloop
+from quorate.quantiles import quantile
 
 from quorate.cluster.local import LocalCluster
+from quorate.testkit.closed_loop import Driver, Requests
 from quorate.testkit.comparison.live import Plan, Show
-from quorate.testkit.comparison.load import WARM_S, OperationTimes
+from quorate.testkit.comparison.load import WARM_S
 from quorate.testkit.comparison.measurements import of
 from quorate.testkit.comparison.results import Results
 from quorate.testkit.comparison.transactions.observations import ACCOUNTS, Observer
@@ -87,21 +88,16 @@ class Run:
 
     async def _load(self, transfers: Transfers, in_flight: int) -> None:
         """Each in a closed loop over accounts of its own: so they do not wait for each other."""
-        times = OperationTimes()
-        begins = perf_counter() + WARM_S
-        until = begins + self._plan.seconds
 
-        async def repeat(first: int) -> None:
-            accounts = range(first, ACCOUNTS, in_flight)
-            while (begun := perf_counter()) < until or not times.ended:
-                await transfers.move(self._rng.choice(accounts), 1)
-                if begun >= begins:
-                    times.add(begun, perf_counter())
+        def moves(accounts: range) -> Requests:
+            return iter(lambda: transfers.move(self._rng.choice(accounts), 1), None)
 
-        await asyncio.gather(*map(repeat, range(in_flight)))
-        self._add(f"transfer.rate.{in_flight}", transfers.name, len(times.ended) / (max(times.ended) - begins))
-        for part, words in ((0.5, "p50"), (0.99, "p99")):
-            self._add(f"transfer.{words}.{in_flight}", transfers.name, times.quantile(part))
+        driver = Driver()
+        loops = (driver.repeat(moves(range(first, ACCOUNTS, in_flight))) for first in range(in_flight))
+        await driver.measure(loops, self._plan.seconds, warm_s=WARM_S, drain=True)
+        self._add(f"transfer.rate.{in_flight}", transfers.name, driver.rate())
+        for fraction, name in ((0.5, "p50"), (0.99, "p99")):
+            self._add(f"transfer.{name}.{in_flight}", transfers.name, quantile(driver.latencies_ms(), fraction))
 
     async def _measure_crashes(self, results: Results) -> None:
         for name, observer in self._observers.items():

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from quorate.testkit.comparison.claims import Claim, Verdict, below
+from quorate.testkit.comparison.claims import below
 from quorate.testkit.comparison.measurements import SAMPLES_MIN, counted, in_words, number
-from quorate.testkit.comparison.results import Results, Row, Section
+from quorate.testkit.comparison.results import Claim, Results, Row, Section, Verdict
 
 IN_FLIGHT = (1, 16)
 

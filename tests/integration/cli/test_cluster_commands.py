@@ -1,15 +1,12 @@
 """Leases, members, the leader, snapshots and bench: against a cluster in a thread."""
 
-import asyncio
 import json
-from random import Random
 
 import pytest
 
 from quorate.cli.cluster import local_cluster
-from quorate.cli.testkit.bench import Load, Tally, drive
 from quorate.cluster.wire.rpc import ServerConnection
-from quorate.errors import ChangeRefused, Overloaded
+from quorate.errors import ChangeRefused
 from quorate.protocols.engines import ENGINES
 from tests.support.cli.command import Command, Served
 from tests.support.waiting import PATIENCE_S
@@ -166,33 +163,6 @@ def test_bench_counts_what_it_did(typed: Command) -> None:
     assert (50, 4, {}) == (figures["operations"], figures["in_flight"], figures["errors"])
     text = typed("bench", "get", "--ops", "10").out
     assert text.startswith("10 get in ") and "p99" in text
-
-
-async def test_a_load_keeps_so_many_in_flight_and_counts_failures() -> None:
-    running = peak = calls = 0
-
-    async def operation(rng: Random, keys: int) -> None:
-        nonlocal running, peak, calls
-        running += 1
-        calls += 1
-        peak = max(peak, running)
-        failing = calls == 3
-        await asyncio.sleep(0)
-        running -= 1
-        if failing:
-            raise Overloaded
-
-    tally = await drive(Load("put", 20, 0, 5, 10, b""), operation)
-
-    assert (20, 5) == (calls, peak)
-    assert (19, {"Overloaded": 1}) == (len(tally.latencies_ms), tally.errors)
-
-
-def test_quantiles_are_by_rank() -> None:
-    tally = Tally([float(number) for number in range(100)], seconds=2.0)
-
-    assert (50.0, 99.0, 99.0, 50.0) == (tally.quantile(0.5), tally.quantile(0.99), tally.quantile(1.0), tally.rate)
-    assert 0.0 == Tally().quantile(0.5)
 
 
 def test_a_promotion_by_hand_has_to_be_meant(typed: Command, served: Served) -> None:

@@ -11,14 +11,13 @@ from quorate.testkit.comparison.claims import (
     MAJORITY,
     PROMISE_ONCE,
     SERVES_FIRST,
-    Verdict,
     below,
     comparisons,
     count_verdicts,
     evaluate,
 )
 from quorate.testkit.comparison.measurements import Measurement, exact, of
-from quorate.testkit.comparison.results import SECTIONS, Results
+from quorate.testkit.comparison.results import SECTIONS, Results, Verdict
 from tests.support.testkit.comparison.made import results
 
 YES, NO, OPEN = Verdict.CONFIRMED, Verdict.REFUTED, Verdict.NOT_DECIDED

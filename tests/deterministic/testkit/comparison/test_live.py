@@ -2,16 +2,16 @@
 
 import pytest
 
-from quorate.testkit.comparison.live import figures, longest_gap_ms
-from quorate.testkit.comparison.load import LoadTimes
+from quorate.testkit.closed_loop import Driver, longest_gap_ms
+from quorate.testkit.comparison.live import figures
 
 
 def test_speed_is_that_of_the_measured_time_and_costs_are_shared_by_all_operations() -> None:
-    times = LoadTimes(begins=10.0, ends=12.0)
-    for begun, ended in ((5.0, 9.0), (9.75, 10.0), (10.0, 10.5), (10.5, 11.5), (11.5, 16.0)):
-        times.add(begun, ended)
+    load = Driver()
+    load.measured_from, load.measured_until = 10.0, 12.0
+    load.recorded.append([(5.0, 9.0), (9.75, 10.0), (10.0, 10.5), (10.5, 11.5), (11.5, 16.0)])
 
-    found = figures(times, before={"messages": 100, "fsyncs": 7}, after={"messages": 120, "fsyncs": 22})
+    found = figures(load, before={"messages": 100, "fsyncs": 7}, after={"messages": 120, "fsyncs": 22})
 
     assert {"rate": 1.5, "p50": 500, "p99": 1000, "messages": 4, "fsyncs": 3} == found
 
@@ -25,4 +25,4 @@ def test_speed_is_that_of_the_measured_time_and_costs_are_shared_by_all_operatio
     ],
 )
 def test_the_gap_of_a_failover_is_the_longest_pause_after_the_kill(ended: list[float], gap_ms: float) -> None:
-    assert gap_ms == pytest.approx(longest_gap_ms(ended, killed=3.2, until=6.0))
+    assert gap_ms == pytest.approx(longest_gap_ms(ended, since=3.2, until=6.0))

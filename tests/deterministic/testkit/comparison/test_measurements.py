@@ -3,6 +3,7 @@
 from math import comb
 
 import pytest
+from quorate.quantiles import quantile
 
 from quorate.testkit.comparison.measurements import Measurement, exact, in_words, of, ratios
 
@@ -33,7 +34,7 @@ def test_the_order_of_samples_means_nothing() -> None:
 def test_a_quantile_is_one_of_the_samples() -> None:
     figure = of([1, 2, 3, 4, 100])
 
-    assert (1, 3, 100, 100) == tuple(figure.quantile(part) for part in (0, 0.5, 0.95, 1))
+    assert (1, 3, 100, 100) == tuple(quantile(figure.samples, part) for part in (0, 0.5, 0.95, 1))
 
 
 def test_ratios_are_made_round_by_round() -> None:

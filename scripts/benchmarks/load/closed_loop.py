@@ -1,0 +1,1 @@
+../../../testkit/closed_loop.py

@@ -1,0 +1,166 @@
+"""The closed-loop load driver of all benchmarks, comparisons and chaos runs.
+
+Each loop sends its next request only after the previous one has ended, so the number of loops bounds the requests in flight, and an outage
+builds up no backlog. This module imports only the standard library: the load generators of scripts/bench also use it beside the clients of
+other systems and of other checkouts.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import asynccontextmanager
+from itertools import chain, pairwise
+from math import inf
+from random import Random
+from time import perf_counter
+
+ERROR_PAUSE_S = 0.01
+"""The default pause after a failed request, which keeps a loop from spinning while its server is down."""
+
+Loop = Coroutine[object, object, object]
+Requests = Iterable[Awaitable[object]]
+"""Creates each request when a loop asks for it, as `iter(function, None)` or a generator does. Loops may share one iterator."""
+
+
+class Spans:
+    """When successful requests began and ended, by `perf_counter`. Unlike tuples, plain floats cause no garbage collections."""
+
+    def __init__(self) -> None:
+        self.begun: list[float] = []
+        self.ended: list[float] = []
+
+    def __iter__(self) -> Iterator[tuple[float, float]]:
+        return zip(self.begun, self.ended, strict=True)
+
+
+class Driver:
+    """Runs loops and records their requests. An error of the `tolerated` classes is counted; any other ends its loop and propagates."""
+
+    def __init__(self, *tolerated: type[Exception], error_pause_s: float = ERROR_PAUSE_S) -> None:
+        self.stopping = asyncio.Event()
+        self.recorded: list[Iterable[tuple[float, float]]] = []
+        """The spans of each loop. A loop that times its requests itself adds its own list."""
+        self.errors: Counter[str] = Counter()
+        """Counts by the error's `code`, or by its class name if it has none."""
+        self.first_error: Exception | None = None
+        self.measured_from, self.measured_until = 0.0, inf
+        self._tolerated = tolerated
+        self._error_pause_s = error_pause_s
+        self._tasks: list[asyncio.Task[object]] = []
+
+    async def repeat(self, requests: Requests, spans: Spans | None = None, on_error: Callable[[Exception], None] | None = None) -> None:
+        """One loop: awaits the requests in turn until they run out or the driver stops. Its overhead is part of every measured figure."""
+        spans = spans or Spans()
+        self.recorded.append(spans)
+        note_begun, note_ended, is_stopping = spans.begun.append, spans.ended.append, self.stopping.is_set
+        now = perf_counter()
+        for request in requests:
+            try:
+                await request
+            except self._tolerated as error:
+                self.count_error(error)
+                if on_error is not None:
+                    on_error(error)
+                await asyncio.sleep(self._error_pause_s)
+                now = perf_counter()
+            else:
+                note_begun(now)
+                note_ended(now := perf_counter())
+            if is_stopping():
+                return
+
+    async def paced(self, interval_s: float, rng: Random) -> AsyncIterator[None]:
+        """Yields once for each request of a loop, at random intervals of `interval_s` on average, until the driver stops."""
+        loop = asyncio.get_running_loop()
+        at_s = loop.time() + interval_s * rng.random()
+        while not self.stopping.is_set():
+            if (pause_s := at_s - loop.time()) > 0:
+                await asyncio.sleep(pause_s)
+                continue
+            yield
+            at_s = max(at_s + interval_s * 2 * rng.random(), loop.time())
+
+    def count_error(self, error: Exception) -> None:
+        self.errors[str(getattr(error, "code", type(error).__name__))] += 1
+        self.first_error = self.first_error or error
+
+    def start(self, loops: Iterable[Loop]) -> None:
+        self.stopping.clear()
+        self._tasks += map(asyncio.create_task, loops)
+
+    def check(self) -> None:
+        """Raises the error that has ended a loop, if there is one."""
+        for task in self._tasks:
+            if task.done() and not task.cancelled():
+                task.result()
+
+    async def stop(self, timeout_s: float | None = None) -> None:
+        """Waits for the requests in flight, cancels those that outlast `timeout_s`, and raises the error that ended a loop, if any."""
+        self.stopping.set()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=timeout_s)
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            task.cancel()
+        for outcome in await asyncio.gather(*tasks, return_exceptions=True):
+            if isinstance(outcome, BaseException) and not isinstance(outcome, asyncio.CancelledError):
+                raise outcome
+
+    @asynccontextmanager
+    async def running(self, loops: Iterable[Loop]) -> AsyncIterator[None]:
+        """Runs the loops during the block. If the block raises, the requests in flight are cancelled instead of awaited."""
+        self.start(loops)
+        try:
+            yield
+            await self.stop()
+        finally:
+            await self.stop(timeout_s=0)
+
+    async def measure(self, loops: Iterable[Loop], seconds: float | None, *, warm_s: float = 0.0, drain: bool = False) -> None:
+        """Runs the loops for `warm_s`, and then for a measured time of `seconds` or until their requests run out.
+
+        With `drain`, the measured time also includes the requests that are still in flight at its end.
+        """
+        async with self.running(loops):
+            if warm_s:
+                await asyncio.sleep(warm_s)
+            self.begin_measuring()
+            await asyncio.wait(self._tasks, timeout=seconds, return_when=asyncio.FIRST_EXCEPTION)
+            if drain:
+                await self.stop()
+            self.end_measuring()
+
+    def begin_measuring(self) -> None:
+        self.measured_from = perf_counter()
+
+    def end_measuring(self) -> None:
+        self.measured_until = perf_counter()
+
+    @property
+    def measured_s(self) -> float:
+        return self.measured_until - self.measured_from
+
+    def spans(self) -> Iterator[tuple[float, float]]:
+        """Yields when each successful request began and ended, also outside the measured time."""
+        return chain.from_iterable(self.recorded)
+
+    def latencies_ms(self) -> list[float]:
+        """Returns the sorted latencies of the successful requests that ended in the measured time."""
+        return sorted((ended - begun) * 1000 for begun, ended in self.spans() if self.measured_from <= ended <= self.measured_until)
+
+    def rate(self) -> float:
+        """Returns the successful requests per second of the measured time."""
+        return sum(self.measured_from <= ended <= self.measured_until for _, ended in self.spans()) / self.measured_s
+
+
+async def measure(requests: Requests, in_flight: int, seconds: float | None = None, *, warm_s: float = 0.0, drain: bool = False) -> Driver:
+    """Measures `in_flight` loops that share `requests` and tolerate no error. `Driver.measure` explains the other arguments."""
+    driver = Driver()
+    await driver.measure((driver.repeat(requests) for _ in range(in_flight)), seconds, warm_s=warm_s, drain=drain)
+    return driver
+
+
+def longest_gap_ms(successes: Iterable[float], since: float, until: float) -> float:
+    """Returns the longest interval without a success that ends after `since`. An interval that is still open ends at `until`."""
+    times = [*(at for at in sorted(successes) if at < until), until]
+    return max((later - earlier for earlier, later in pairwise(times) if later > since), default=until - since) * 1000
