@@ -6,7 +6,6 @@ import time
 from pathlib import Path
 
 from quorate.quantiles import quantile
-
 from quorate.testkit.machine import processor, timestamp
 
 SYNCS = 200

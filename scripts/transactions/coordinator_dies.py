@@ -15,7 +15,7 @@ import asyncio
 import sys
 from pathlib import Path
 
-from laboratory import UPDATE, Laboratory, naive_payment, run, table
+from bank_and_shop import UPDATE, Laboratory, naive_payment, run, table
 from sqlalchemy import text
 
 from quorate import connect

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
-from laboratory import UPDATE, Laboratory, naive_payment, run, table
+from bank_and_shop import UPDATE, Laboratory, naive_payment, run, table
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 

@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 
-from laboratory import BALANCE, UPDATE, Laboratory, run, table
+from bank_and_shop import BALANCE, UPDATE, Laboratory, run, table
 from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession

@@ -16,9 +16,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import uvloop
-from quorate.quantiles import quantile
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.quantiles import quantile
 from quorate.testkit import closed_loop
 from quorate.testkit.databases.servers import PostgreSQL, running
 from quorate.transactions import Outbox, OutboxMessage

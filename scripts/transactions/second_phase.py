@@ -16,7 +16,7 @@ import asyncio
 from contextlib import suppress
 
 import asyncpg
-from laboratory import UPDATE, Laboratory, naive_payment, run, table
+from bank_and_shop import UPDATE, Laboratory, naive_payment, run, table
 from sqlalchemy import text
 
 from quorate.transactions import Coordinator

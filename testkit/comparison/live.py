@@ -14,10 +14,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import uvloop
-from quorate.quantiles import quantile
 
 from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError
+from quorate.quantiles import quantile
 from quorate.testkit.chaos.workloads.workload import Workload
 from quorate.testkit.closed_loop import Driver, longest_gap_ms
 from quorate.testkit.comparison.engines import REFERENCE, elects

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from quorate.quantiles import quantile
-
 from quorate.testkit.comparison.claims import count_verdicts, evaluate
 from quorate.testkit.comparison.measurements import Cell, Measurement, number
 from quorate.testkit.comparison.results import Results, Row

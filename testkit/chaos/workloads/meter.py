@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from quorate.quantiles import quantile
-
 from quorate.testkit.chaos.record import BUCKET_MS, Bucket
 from quorate.testkit.checkers.histories.history import Outcome
 

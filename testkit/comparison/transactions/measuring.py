@@ -7,9 +7,9 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 import uvloop
-from quorate.quantiles import quantile
 
 from quorate.cluster.local import LocalCluster
+from quorate.quantiles import quantile
 from quorate.testkit.closed_loop import Driver, Requests
 from quorate.testkit.comparison.live import Plan, Show
 from quorate.testkit.comparison.load import WARM_S

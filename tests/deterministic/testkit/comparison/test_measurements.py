@@ -3,8 +3,8 @@
 from math import comb
 
 import pytest
-from quorate.quantiles import quantile
 
+from quorate.quantiles import quantile
 from quorate.testkit.comparison.measurements import Measurement, exact, in_words, of, ratios
 
 
