@@ -182,6 +182,7 @@ def cell(system: System, op: str, in_flight: int, pace: Pace) -> Row:
         "max_ms": round(answer.get("max_ms", float("inf")), 4),
         "errors": int(answer["errors"]),
         "cpu_cores": cores,
+        "cpu_us_per_op": round(sum(cores.values()) / answer["ops_per_s"] * 1e6, 1) if answer["ops_per_s"] else float("inf"),
     }
     if op == "write" and answer["ops_per_s"] > 0:
         row["cpu_us_per_write"] = {role: round(used / answer["ops_per_s"] * 1e6, 1) for role, used in cores.items()}

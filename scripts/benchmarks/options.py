@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.checkouts import checkout_path
 from benchmarks.cluster import Pace
 from quorate.protocols.engines import ENGINES
 
@@ -36,6 +37,7 @@ examples:
   scripts/bench --against etcd,zookeeper                 the whole comparison; takes an hour
   scripts/bench --against etcd --clients native --ops write --in-flight 64,256 --rounds 3
   scripts/bench --engines zab,kraft,multipaxos --ops write --in-flight 64,256     engines beside Raft, with their ratios to it
+  scripts/bench --quick --baseline ../baseline           this checkout beside another one, with its ratios to it
   scripts/bench --transactions --in-flight 1,16,64       two-phase commit on PostgreSQL beside its ceiling
   scripts/bench --locks --against etcd,zookeeper,redis --in-flight 1,16,64,128    locks, and how fast one is handed over
   scripts/bench --local                                  what needs no cluster, beside libraries from PyPI; half a minute
@@ -50,6 +52,7 @@ class Options:
 
     against: list[str]
     engines: list[str]
+    baseline: Path | None
     clients: list[str]
     ops: list[str]
     in_flight: list[int]
@@ -108,6 +111,7 @@ def parse(words: list[str]) -> Options:
     add = parser.add_argument
     add("--against", type=_names(PEERS), default=[], metavar="LIST", help=f"peers to compare with: {','.join(PEERS)}")
     add("--engines", type=_names(ENGINES), default=["raft"], metavar="LIST", help=f"Quorate's engines beside raft: {','.join(ENGINES)}")
+    add("--baseline", type=checkout_path, metavar="DIR", help="another checkout, whose nodes and client take turns with this one's")
     add("--clients", type=_names(KINDS), default=list(KINDS), metavar="LIST", help="the peers' clients: native,python (both)")
     add(
         "--ops",
@@ -136,6 +140,8 @@ def parse(words: list[str]) -> Options:
         parser.error("--only-peers needs --against, and goes with neither --state nor --soak")
     if given.only_peers and given.engines != ["raft"]:
         parser.error("--only-peers leaves all of Quorate out: give it without --engines")
+    if given.baseline and (given.only_peers or given.transactions or given.local or given.state or given.soak):
+        parser.error("--baseline cannot be combined with --only-peers, --transactions, --local, --state or --soak")
     if given.data is not None and not given.data.is_dir():
         parser.error(f"--data: {given.data} is not an existing folder")
     if given.locks and given.ops:
@@ -155,6 +161,7 @@ def parse(words: list[str]) -> Options:
     return Options(
         against=given.against,
         engines=[] if given.only_peers else list(dict.fromkeys(["raft", *given.engines])),
+        baseline=given.baseline,
         clients=given.clients,
         ops=ops,
         in_flight=given.in_flight,

@@ -1,21 +1,21 @@
 """Quorate: three node processes with default settings, started as the command line starts them."""
 
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from benchmarks.checkouts import ROOT, Checkout
 from benchmarks.cluster import MEMBERS, Cluster, call, samples
 from benchmarks.processes import Children
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.testkit.comparison.engines import REFERENCE
 
-ROOT = Path(__file__).resolve().parents[2]
-NODE = (sys.executable, "-m", "quorate.cluster.cli.main", "node", "--config")
 CLIENT = (sys.executable, Path(__file__).parent / "load" / "quorate_load.py")
+BASELINE = "baseline"
+"""The name of the system that runs the checkout given with --baseline."""
 SYNC_COUNTER = "quorate_log_sync_count_total"
 
 
@@ -24,17 +24,12 @@ def system_name(engine: str) -> str:
     return "quorate" if engine == REFERENCE else f"quorate-{engine}"
 
 
-def environment() -> dict[str, str]:
-    """The checkout importable, and none of the caller's settings for nodes."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
-    return kept | {"PYTHONPATH": f"{ROOT}{os.pathsep}{kept.get('PYTHONPATH', '')}".rstrip(os.pathsep)}
-
-
 class Quorate(Cluster):
-    def __init__(self, children: Children, data: Path, engine: str = REFERENCE, groups: Sequence[str] = ()) -> None:
-        """`groups`: beside the default one."""
+    def __init__(self, children: Children, data: Path, engine: str = REFERENCE, groups: Sequence[str] = (), root: Path = ROOT) -> None:
+        """The nodes host `groups` beside the default group, and run the code of the checkout at `root`."""
         super().__init__(children, data)
-        self.name = system_name(engine)
+        self.name = data.name
+        self.checkout = Checkout(root, data)
         ports = free_ports(3 * MEMBERS, data)
         self._clients, peers, self._http = ports[:MEMBERS], ports[MEMBERS : 2 * MEMBERS], ports[2 * MEMBERS :]
         members = "".join(
@@ -57,7 +52,8 @@ class Quorate(Cluster):
         return [f"127.0.0.1:{port}" for port in self._clients]
 
     def start_member(self, number: int, *, again: bool) -> subprocess.Popen[bytes]:
-        return self.children.spawn([*NODE, self.config(number)], self.log, env=environment())
+        command = *self.checkout.quorate, "node", "--config", self.config(number)
+        return self.children.spawn(command, self.log, env=self.checkout.environment)
 
     def ready(self, number: int) -> bool:
         try:

@@ -11,6 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.cluster import Row
+from benchmarks.quorate_cluster import BASELINE
 from benchmarks.results import Results
 from benchmarks.targets import judge
 
@@ -71,6 +72,7 @@ class Report:
             if results.systems(op):
                 self._cells(results, op, title)
                 self._engines(results, op, title)
+                self._baseline(results, op, title)
                 self._ratios(results, op, title)
                 self._costs(results, op, title)
         if results.systems("failover"):
@@ -123,7 +125,7 @@ class Report:
         self._console.print(table)
 
     def _ratios(self, results: Results, op: str, title: str) -> None:
-        others = [system for system in results.systems(op) if not system.startswith("quorate")]
+        others = [system for system in results.systems(op) if not system.startswith(("quorate", BASELINE))]
         if not others or "quorate" not in results.systems(op):
             return
         counts = results.in_flight(op)
@@ -145,6 +147,15 @@ class Report:
         for engine in engines:
             quotients = [results.quotients(field, op, (engine, "quorate"), count) for field in ("ops_per_s", "p50_ms") for count in counts]
             table.add_row(engine.removeprefix("quorate-"), *(spread(each, 2) for each in quotients))
+        self._console.print(table)
+
+    def _baseline(self, results: Results, op: str, title: str) -> None:
+        if BASELINE not in results.systems(op):
+            return
+        fields = {"rate": "ops_per_s", "p50 time": "p50_ms", "p99 time": "p99_ms", "CPU of nodes and client": "cpu_us_per_op"}
+        table = self._table(f"{title}: this checkout / baseline, in the same round", "in flight", *fields)
+        for count in results.in_flight(op):
+            table.add_row(str(count), *(spread(results.ratios(field, op, BASELINE, count), 2) for field in fields.values()))
         self._console.print(table)
 
     def _failovers(self, results: Results) -> None:

@@ -16,12 +16,13 @@ from types import FrameType
 from typing import TextIO
 
 from benchmarks import machine, peers
+from benchmarks.checkouts import ROOT
 from benchmarks.cluster import Cluster, Row, System, cell, failover, fill
 from benchmarks.endurance import measure_state, soak
 from benchmarks.local import running as local
 from benchmarks.options import LOCK_CLIENTS, LOCK_OPS, QUORATE_OPS, Options
 from benchmarks.processes import BenchError, Children, LoadGenerator
-from benchmarks.quorate_cluster import CLIENT, Quorate, environment, system_name
+from benchmarks.quorate_cluster import BASELINE, CLIENT, Quorate, system_name
 from benchmarks.report import Report
 from quorate.testkit.comparison.engines import REFERENCE, elects
 
@@ -55,7 +56,9 @@ class Run:
         options = self._options
         there, notes = peers.prepare(options.against, options.clients)
         for engine in options.engines:
-            self._start_quorate(engine)
+            self._start_quorate(system_name(engine), engine)
+        if options.baseline:
+            self._start_quorate(BASELINE, root=options.baseline)
         for peer in there:
             cluster = self._begin(peer.make(self._children, self._data / peer.clients[0][0]))
             for name, command, fails_over in peer.clients:
@@ -75,10 +78,9 @@ class Run:
         cluster.start()
         return cluster
 
-    def _start_quorate(self, engine: str = REFERENCE) -> System:
-        name = system_name(engine)
-        cluster = self._begin(Quorate(self._children, self._data / name, engine))
-        return self._attach(cluster, name, list(CLIENT), environment(), elects(engine))
+    def _start_quorate(self, name: str = "quorate", engine: str = REFERENCE, root: Path = ROOT) -> System:
+        cluster = Quorate(self._children, self._data / name, engine, root=root)
+        return self._attach(self._begin(cluster), name, list(CLIENT), cluster.checkout.environment, elects(engine))
 
     def _attach(self, cluster: Cluster, name: str, command: peers.Command, env: dict[str, str] | None, fails_over: bool) -> System:
         log = self._data / f"client-{name}.log"

@@ -22,21 +22,18 @@ from statistics import median
 
 from quorate import QuorateError
 from quorate.cluster.local import LocalCluster
+from scripts.benchmarks.checkouts import ROOT, Checkout, checkout_path
 from scripts.benchmarks.processes import BenchError
 
-CHECKOUT = Path(__file__).resolve().parents[2]
-QUORATE = str(Path(sys.executable).with_name("quorate"))
 REFERENCE = 'python -c "import asyncio"'
 POLL_S = 0.05
 """Long enough that answering the probes is a negligible part of a node's CPU time."""
 READY_TIMEOUT_S = 60.0
 
 
-def spawn(command: list[str], checkout: Path, directory: Path) -> "subprocess.Popen[bytes]":
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("QUORATE_", "PYTHON"))}
-    environment["PYTHONPATH"] = str(checkout)
+def spawn(command: list[str], checkout: Checkout, directory: Path) -> "subprocess.Popen[bytes]":
     with (directory / "output").open("wb") as output:
-        return subprocess.Popen(command, cwd=directory, env=environment, stdout=output, stderr=output)
+        return subprocess.Popen(command, cwd=directory, env=checkout.environment, stdout=output, stderr=output)
 
 
 def wait_for_cpu_s(process: "subprocess.Popen[bytes]") -> float:
@@ -46,7 +43,7 @@ def wait_for_cpu_s(process: "subprocess.Popen[bytes]") -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def command_cpu_s(command: list[str], checkout: Path, directory: Path) -> float:
+def command_cpu_s(command: list[str], checkout: Checkout, directory: Path) -> float:
     process = spawn(command, checkout, directory)
     cpu_s = wait_for_cpu_s(process)
     if process.returncode:
@@ -54,9 +51,9 @@ def command_cpu_s(command: list[str], checkout: Path, directory: Path) -> float:
     return cpu_s
 
 
-def node_cpu_s(cluster: LocalCluster, is_ready: Callable[[LocalCluster], bool], checkout: Path, directory: Path) -> float:
+def node_cpu_s(cluster: LocalCluster, is_ready: Callable[[LocalCluster], bool], checkout: Checkout, directory: Path) -> float:
     cluster.wipe("n1")
-    process = spawn([QUORATE, "node", "--config", str(cluster.directory.config_path("n1"))], checkout, directory)
+    process = spawn([*checkout.quorate, "node", "--config", str(cluster.directory.config_path("n1"))], checkout, directory)
     deadline = time.monotonic() + READY_TIMEOUT_S
     try:
         while not is_ready(cluster):
@@ -87,13 +84,13 @@ def is_ready_by_http(cluster: LocalCluster) -> bool:
         connection.close()
 
 
-def measure(serving: LocalCluster, stopped: LocalCluster, checkout: Path, directory: Path) -> Iterator[tuple[str, float]]:
+def measure(serving: LocalCluster, stopped: LocalCluster, checkout: Checkout, directory: Path) -> Iterator[tuple[str, float]]:
     """Runs each program of the checkout once, and yields its name and its CPU time in seconds."""
     commands = {
         REFERENCE: [sys.executable, "-c", "import asyncio"],
-        "quorate --version": [QUORATE, "--version"],
-        "quorate get": [QUORATE, "get", "key", "--data", str(serving.directory.path)],
-        "quorate lock": [QUORATE, "lock", "name", "--data", str(serving.directory.path), "--", "true"],
+        "quorate --version": [*checkout.quorate, "--version"],
+        "quorate get": [*checkout.quorate, "get", "key", "--data", str(serving.directory.path)],
+        "quorate lock": [*checkout.quorate, "lock", "name", "--data", str(serving.directory.path), "--", "true"],
         "from quorate import connect": [sys.executable, "-c", "from quorate import connect"],
         "from quorate.transactions import Coordinator": [sys.executable, "-c", "from quorate.transactions import Coordinator"],
     }
@@ -104,10 +101,10 @@ def measure(serving: LocalCluster, stopped: LocalCluster, checkout: Path, direct
 
 
 def report(samples: dict[str, dict[Path, list[float]]], baseline: Path | None) -> None:
-    reference_s = median(samples[REFERENCE][CHECKOUT])
+    reference_s = median(samples[REFERENCE][ROOT])
     print(f"{'':46}{'CPU ms':>8}{'/ asyncio':>11}" + (f"{'baseline ms':>13}{'/ baseline':>12}" if baseline else ""))
     for name, by_checkout in samples.items():
-        cpu_s = median(by_checkout[CHECKOUT])
+        cpu_s = median(by_checkout[ROOT])
         row = f"{name:46}{cpu_s * 1000:8.0f}{cpu_s / reference_s:11.2f}"
         if baseline:
             baseline_s = median(by_checkout[baseline])
@@ -117,29 +114,29 @@ def report(samples: dict[str, dict[Path, list[float]]], baseline: Path | None) -
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--baseline", type=lambda path: Path(path).resolve(), metavar="CHECKOUT", help="another checkout to compare with")
+    parser.add_argument("--baseline", type=checkout_path, metavar="CHECKOUT", help="another checkout to compare with")
     parser.add_argument("--rounds", type=int, default=15)
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error(f"--rounds must be at least 1, got {options.rounds}")
-    if options.baseline and not (options.baseline / "quorate" / "__init__.py").exists():
-        parser.error(f"--baseline must be a checkout of Quorate, got {options.baseline}")
     samples: dict[str, dict[Path, list[float]]] = defaultdict(lambda: defaultdict(list))
     with (
         tempfile.TemporaryDirectory() as folder,
         LocalCluster.create(Path(folder, "serving")) as serving,
         LocalCluster.create(Path(folder, "stopped"), nodes=1) as stopped,
     ):
+        checkouts = {root: Checkout(root, Path(folder)) for root in (ROOT, options.baseline) if root}
         stopped.start()  # This writes the node's configuration file.
         stopped.kill()
         serving.start()
         serving.wait_ready()
-        command_cpu_s([QUORATE, "put", "key", "value", "--data", str(serving.directory.path)], CHECKOUT, Path(folder))
+        put = [*checkouts[ROOT].quorate, "put", "key", "value", "--data", str(serving.directory.path)]
+        command_cpu_s(put, checkouts[ROOT], Path(folder))
         for round_index in range(1 + options.rounds):
-            for checkout in filter(None, (CHECKOUT, options.baseline)):
+            for root, checkout in checkouts.items():
                 for name, cpu_s in measure(serving, stopped, checkout, Path(folder)):
                     if round_index > 0:
-                        samples[name][checkout].append(cpu_s)
+                        samples[name][root].append(cpu_s)
     report(samples, options.baseline)
 
 

@@ -1,7 +1,9 @@
 """scripts/bench: its rows are what others read, and its ledger is what would notice a lost write."""
 
 import importlib
+import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +13,7 @@ from tests.support.paths import ROOT
 # The harness lies beside the package, not in it.
 sys.path.insert(0, str(ROOT / "scripts"))
 ledger = importlib.import_module("benchmarks.load.ledger")
+checkouts = importlib.import_module("benchmarks.checkouts")
 cluster = importlib.import_module("benchmarks.cluster")
 processes = importlib.import_module("benchmarks.processes")
 options = importlib.import_module("benchmarks.options")
@@ -32,6 +35,32 @@ def test_an_unknown_engine_lists_the_known_ones() -> None:
 
     assert 2 == done.returncode
     assert "unknown: 'chain'; known: raft, zab, " in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "message"), [([str(ROOT / "docs")], "must be a checkout of Quorate"), ([str(ROOT), "--transactions"], "cannot be combined")]
+)
+def test_a_baseline_that_cannot_be_measured_is_refused(words: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        options.parse(["--baseline", *words])
+
+    assert message in capsys.readouterr().err
+
+
+def test_a_checkout_runs_its_own_code_with_its_own_entry_points(tmp_path: Path) -> None:
+    (tmp_path / "quorate").mkdir()
+    (tmp_path / "quorate" / "__init__.py").write_text(
+        "from importlib.metadata import entry_points\ndef main(): print(*entry_points(group='quorate.services').names)"
+    )
+    (tmp_path / "pyproject.toml").write_text(
+        '[project]\nversion = "1"\nscripts.quorate = "quorate:main"\nentry-points."quorate.services".other = "quorate:Other"'
+    )
+    checkout = checkouts.Checkout(tmp_path, tmp_path)
+
+    services = subprocess.check_output(checkout.quorate, env=checkout.environment, cwd=ROOT, text=True).split()
+
+    assert "other" in services
+    assert "keyvalue" not in services
 
 
 def test_engines_run_beside_raft_which_is_always_there() -> None:

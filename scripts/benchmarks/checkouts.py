@@ -1,0 +1,36 @@
+"""Runs the code of any checkout with this interpreter and its libraries, so that two checkouts differ in nothing but their code."""
+
+import argparse
+import os
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+class Checkout:
+    """Has the `quorate` command of a checkout, and the environment in which a process imports the checkout's code."""
+
+    def __init__(self, root: Path, scratch: Path) -> None:
+        """Writes the checkout's entry points below `scratch`, because the installed ones may name modules that it does not have."""
+        project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))["project"]
+        metadata = Path(tempfile.mkdtemp(dir=scratch), "quorate.dist-info")
+        metadata.mkdir()
+        (metadata / "METADATA").write_text(f"Name: quorate\nVersion: {project['version']}\n")
+        with (metadata / "entry_points.txt").open("w") as file:
+            for group, points in project["entry-points"].items():
+                print(f"[{group}]", *(f"{name} = {target}" for name, target in points.items()), sep="\n", file=file)
+        module, function = project["scripts"]["quorate"].split(":")
+        self.quorate = (sys.executable, "-P", "-c", f"import sys; from {module} import {function}; sys.exit({function}())")
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith(("QUORATE_", "PYTHON"))}
+        self.environment["PYTHONPATH"] = f"{metadata.parent}{os.pathsep}{root}"
+
+
+def checkout_path(text: str) -> Path:
+    """Parses the value of `--baseline`."""
+    path = Path(text).resolve()
+    if not all((path / name).is_file() for name in ("pyproject.toml", "quorate/__init__.py")):
+        raise argparse.ArgumentTypeError(f"must be a checkout of Quorate, got {path}")
+    return path
