@@ -19,10 +19,9 @@ and with that UPDATE in one database:
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from random import Random
 from statistics import median
@@ -33,13 +32,18 @@ from rich.table import Table
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from benchmarks.cluster import MEMBERS, Row
+from benchmarks.cluster import MEMBERS, Row, longest_gap_ms
 from benchmarks.options import Options
 from benchmarks.processes import BenchError, Children
 from benchmarks.quorate_cluster import Quorate
+from benchmarks.results import Results
 from quorate import QuorateError, connect
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.quantiles import quantile
+from quorate.testkit import closed_loop
+from quorate.testkit.comparison.transactions.observations import Observer
+from quorate.testkit.comparison.transactions.transfers import Transfers, TwoPhases, Undone, Unprotected, deposit
 from quorate.testkit.databases import servers
 from quorate.transactions import Coordinator, Database, Outcome, RolledBack
 from quorate.transactions.log import CoordinatorLog
@@ -48,8 +52,7 @@ from quorate.transactions.sql.dialect import CONNECTIONS_MAX
 
 ACCOUNTS = 10_000
 """So many that two transactions hardly ever want the same row."""
-UPDATE = text("UPDATE account SET balance = balance + :by WHERE id = :id")
-IMAGE = text("SELECT id, balance FROM account WHERE id = :id FOR UPDATE")
+IMAGE = text("SELECT id, balance, held FROM account WHERE id = :account FOR UPDATE")
 SYSTEMS = "quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at"
 TARGETS = (
     ("quorate", "one-put", 16, 0.9),
@@ -62,8 +65,6 @@ GROUPS = "one", "two"
 FAILOVER_IN_FLIGHT = 16
 KILL_AFTER_S, AFTER_KILL_S = 2.0, 5.0
 RESTART_WITHIN_S = 60.0
-RETRY_S = 0.01
-"""After a transaction that was rolled back."""
 
 
 class MemoryLog(CoordinatorLog):
@@ -102,26 +103,36 @@ class MemoryCoordinator(Coordinator):
         self._make_log = partial(log, client)
 
 
+class LocalSessions(Unprotected):
+    """Two local transactions in ORM sessions, as the branches of XA have them, so that the two differ only in how they commit."""
+
+    @asynccontextmanager
+    async def session(self, database: Database) -> AsyncIterator[AsyncSession]:
+        async with AsyncSession(database.engine) as session, session.begin():
+            yield session
+
+
 class Load:
     """What each system does once."""
 
     def __init__(self, client: Client, urls: Sequence[str]) -> None:
         self._client = client
         self._tx = Coordinator(client)
-        self._memory_tx, self._one_put_tx = MemoryCoordinator(client, MemoryLog), MemoryCoordinator(client, OnePutLog)
-        self._databases = [self._tx.database(f"db{number}", url, mode="xa") for number, url in enumerate(urls)]
-        self._automatic = self._tx.database("automatic", urls[0], mode="at")
+        memory, one_put = MemoryCoordinator(client, MemoryLog), MemoryCoordinator(client, OnePutLog)
+        self._coordinators = self._tx, memory, one_put
+        self._xa, self._automatic = TwoPhases(self._tx, *urls), Undone(self._tx, *urls)
+        engines = self._xa.bank.engine, self._xa.shop.engine
         self._plain = create_async_engine(urls[0], pool_size=CONNECTIONS_MAX, max_overflow=0)
         """Without the listeners that a Coordinator puts on an engine."""
-        self._added = 0
+        self.added = 0
         """To all balances together, by the systems that change one row."""
         self._groups = [self._tx.keys(group) for group in GROUPS]
         self._rng = Random(7)
         self.works: dict[str, Callable[[], Awaitable[object]]] = {
-            "quorate": self.quorate,
-            "memory": self._decided_by(self._memory_tx),
-            "one-put": self._decided_by(self._one_put_tx),
-            "local": self._local,
+            "quorate": partial(self._move, self._xa),
+            "memory": partial(self._move, TwoPhases(memory, *engines)),
+            "one-put": partial(self._move, TwoPhases(one_put, *engines)),
+            "local": partial(self._move, LocalSessions(Coordinator(client), *engines)),
             "keys": self._keys,
             "decisions": self._decisions,
             "puts": self._put,
@@ -131,44 +142,17 @@ class Load:
         }
 
     async def open(self, running: AsyncExitStack) -> None:
-        for database in self._databases:
-            async with database.engine.begin() as connection:
-                await connection.execute(text("CREATE TABLE account(id INT PRIMARY KEY, balance BIGINT NOT NULL)"))
-                await connection.execute(text(f"INSERT INTO account SELECT i, 0 FROM generate_series(0, {ACCOUNTS - 1}) i"))
         running.push_async_callback(self._plain.dispose)
-        await running.enter_async_context(self._tx)
-        await running.enter_async_context(self._memory_tx)
-        await running.enter_async_context(self._one_put_tx)
+        for coordinator in self._coordinators:
+            await running.enter_async_context(coordinator)
 
-    async def _move(self, databases: Sequence[Database]) -> None:
-        async def update(database: Database, by: int) -> None:
-            async with database.session() as session:
-                await session.execute(UPDATE, self._parameters(by))
+    def _account(self) -> int:
+        return self._rng.randrange(ACCOUNTS)
 
-        await asyncio.gather(*(update(database, by) for database, by in zip(databases, (-1, 1))))
-
-    def _parameters(self, by: int) -> dict[str, int]:
-        return {"by": by, "id": self._rng.randrange(ACCOUNTS)}
-
-    async def quorate(self) -> None:
-        async with self._tx.begin():
-            await self._move(self._databases)
-
-    def _decided_by(self, tx: Coordinator) -> Callable[[], Awaitable[None]]:
-        databases = [tx.database(database.name, database.engine, mode="xa") for database in self._databases]
-
-        async def work() -> None:
-            async with tx.begin():
-                await self._move(databases)
-
-        return work
-
-    async def _local(self) -> None:
-        async def update(database: Database, by: int) -> None:
-            async with AsyncSession(database.engine) as session, session.begin():
-                await session.execute(UPDATE, self._parameters(by))
-
-        await asyncio.gather(*(update(database, by) for database, by in zip(self._databases, (-1, 1))))
+    async def _move(self, transfers: Transfers) -> None:
+        """Makes one transfer, with both of its updates at the same time."""
+        async with transfers.begin():
+            await asyncio.gather(transfers.debit(self._account(), 1), transfers.credit(self._account(), 1))
 
     async def _keys(self) -> None:
         """Begun again if it meets the keys of another, as a program would do."""
@@ -176,102 +160,61 @@ class Load:
             with suppress(RolledBack):
                 async with self._tx.begin():
                     for keys in self._groups:
-                        await keys.put(f"bench/{self._rng.randrange(ACCOUNTS)}", b"x" * 100)
+                        await keys.put(f"bench/{self._account()}", b"x" * 100)
                 return
 
     async def _decisions(self) -> None:
         log = self._tx._opened()
         gid = log.new_gid()
-        branches = [Branch(database.name, Mode.XA, database.name, worker=log.worker) for database in self._databases]
+        branches = [Branch(database.name, Mode.XA, database.name, worker=log.worker) for database in (self._xa.bank, self._xa.shop)]
         await log.begin(gid, branches, phases=2, lasts=30)
         await log.decide(gid, commit=True, ready=[branch.id for branch in branches], timeout=30)
         for branch in branches:
             log.finished(gid, branch.id, BranchState.COMMITTED)
 
     async def _put(self) -> None:
-        await self._client.put(f"bench/{self._rng.randrange(ACCOUNTS)}", b"x" * 100)
+        await self._client.put(f"bench/{self._account()}", b"x" * 100)
 
     async def _update(self) -> None:
         async with AsyncSession(self._plain) as session, session.begin():
-            await session.execute(UPDATE, self._parameters(1))
-        self._added += 1
+            await deposit(session, self._account(), 1)
+        self.added += 1
 
     async def _images(self) -> None:
-        parameters = self._parameters(1)
+        account = self._account()
         async with AsyncSession(self._plain) as session, session.begin():
-            (await session.execute(IMAGE, parameters)).all()
-            await session.execute(UPDATE, parameters)
-            (await session.execute(IMAGE, parameters)).all()
-        self._added += 1
+            (await session.execute(IMAGE, {"account": account})).all()
+            await deposit(session, account, 1)
+            (await session.execute(IMAGE, {"account": account})).all()
+        self.added += 1
 
     async def _at(self) -> None:
-        async with self._tx.begin(), self._automatic.session() as session:
-            await session.execute(UPDATE, self._parameters(1))
-        self._added += 1
-
-    async def left_over(self) -> tuple[int, int]:
-        """Money made or lost, and branches still prepared, once nothing is done any more."""
-        total, prepared = -self._added, 0
-        for database in self._databases:
-            async with AsyncSession(database.engine) as session:
-                total += int(await session.scalar(text("SELECT sum(balance) FROM account")) or 0)
-                prepared += int(
-                    await session.scalar(text("SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()")) or 0
-                )
-        return total, prepared
+        async with self._automatic.begin():
+            await self._automatic.debit(self._account(), -1)
+        self.added += 1
 
 
-async def closed_loop(work: Callable[[], Awaitable[object]], in_flight: int, warm_s: float, measured_s: float) -> Row:
-    """So many at once, each followed by the next."""
-    begin = time.perf_counter() + warm_s  # the event loop's clock counts whole milliseconds under uvloop
-    end = begin + measured_s
-    took: list[float] = []
-
-    async def repeat() -> None:
-        while (started := time.perf_counter()) < end:
-            await work()
-            ended = time.perf_counter()
-            if begin <= ended < end:
-                took.append(ended - started)
-
-    await asyncio.gather(*(repeat() for _ in range(in_flight)))
-    took.sort()
-    return {
-        "ops_per_s": round(len(took) / measured_s, 1),
-        "p50_ms": round(1000 * took[len(took) // 2], 3) if took else None,
-        "p99_ms": round(1000 * took[len(took) * 99 // 100], 3) if took else None,
-    }
+async def cell(work: Callable[[], Awaitable[object]], in_flight: int, warm_s: float, measured_s: float) -> Row:
+    driver = await closed_loop.measure(iter(work, None), in_flight, measured_s, warm_s=warm_s)
+    took = driver.latencies_ms()
+    p50, p99 = (round(quantile(took, fraction), 3) if took else None for fraction in (0.5, 0.99))
+    return {"ops_per_s": round(driver.rate(), 1), "p50_ms": p50, "p99_ms": p99}
 
 
 async def failover(load: Load, cluster: Quorate, client: Client) -> Row:
     """kill -9 of the node that leads the coordinator, under load: the longest time without a finished transaction."""
-    ended: list[float] = []
-    failures: list[str] = []
-    stop = asyncio.Event()
-
-    async def repeat() -> None:
-        while not stop.is_set():
-            try:
-                await load.quorate()
-                ended.append(time.monotonic())
-            except QuorateError as error:
-                failures.append(str(error))
-                await asyncio.sleep(RETRY_S)
-
-    running = asyncio.gather(*(repeat() for _ in range(FAILOVER_IN_FLIGHT)))
-    await asyncio.sleep(KILL_AFTER_S)
-    leader = int((await client.group(GROUP).status()).node.removeprefix("n")) - 1
-    killed = time.monotonic()
-    cluster.members[leader].kill()
-    cluster.members[leader].wait()
-    await asyncio.sleep(AFTER_KILL_S)
-    stop.set()
-    await running
+    driver = closed_loop.Driver(QuorateError)
+    async with driver.running(driver.repeat(iter(load.works["quorate"], None)) for _ in range(FAILOVER_IN_FLIGHT)):
+        await asyncio.sleep(KILL_AFTER_S)
+        leader = int((await client.group(GROUP).status()).node.removeprefix("n")) - 1
+        killed = time.perf_counter()
+        cluster.members[leader].kill()
+        cluster.members[leader].wait()
+        await asyncio.sleep(AFTER_KILL_S)
     cluster.members[leader] = cluster.start_member(leader, again=True)
     await asyncio.to_thread(cluster.wait_ready, RESTART_WITHIN_S)
-    around = [at for at in ended if at > killed - 0.5]
-    gap_ms = round(1000 * max(after - before for before, after in pairwise(around)), 1)
-    return {"gap_ms": gap_ms, "rolled_back": len(failures), "first_failure": failures[0] if failures else ""}
+    gap_ms = longest_gap_ms(sorted(ended for _, ended in driver.spans()), killed, killed + AFTER_KILL_S)
+    return {"gap_ms": gap_ms, "rolled_back": driver.errors.total(), "first_failure": str(driver.first_error or "")}
 
 
 async def _measure(options: Options, data: Path, children: Children, emit: Callable[[Row], None], progress: Callable[[str], None]) -> bool:
@@ -282,22 +225,23 @@ async def _measure(options: Options, data: Path, children: Children, emit: Calla
     async with AsyncExitStack() as running:
         server = running.enter_context(servers.running(servers.PostgreSQL, inside=data, is_synced=True))
         client = await running.enter_async_context(connect(cluster.endpoints, timeout=30))
-        load = Load(client, [server.url(await server.new_database(), "asyncpg") for _ in range(2)])
+        observer = await running.enter_async_context(aclosing(await Observer.create(server, ACCOUNTS)))
+        load = Load(client, observer.urls)
         await load.open(running)
         for work in load.works.values():
-            await closed_loop(work, 16, 0, options.pace.warm)
+            await cell(work, 16, 0, options.pace.warm)
         for round_ in range(options.rounds):
             turn = round_ % len(SYSTEMS)
             for in_flight in options.in_flight:
                 for system in SYSTEMS[turn:] + SYSTEMS[:turn]:
                     progress(f"round {round_ + 1}: {system} at {in_flight} in flight")
-                    row = await closed_loop(load.works[system], in_flight, options.pace.warm / 4, options.pace.measured)
+                    row = await cell(load.works[system], in_flight, options.pace.warm / 4, options.pace.measured)
                     emit({"system": system, "op": "transactions", "in_flight": in_flight, "round": round_} | row)
         for trial in range(options.trials if "failover" in options.ops else 0):
             progress(f"failover {trial + 1}")
             emit({"system": "quorate", "op": "transactions-failover", "round": trial} | await failover(load, cluster, client))
         await asyncio.sleep(2)
-        total, prepared = await load.left_over()
+        total, prepared = await observer.total() - load.added, await observer.prepared_count()
         emit({"system": "quorate", "op": "transactions-verify", "money_made_or_lost": total, "still_prepared": prepared})
     return not total and not prepared
 
@@ -318,25 +262,19 @@ def _spread(figures: Sequence[float]) -> tuple[str, str]:
 def report(rows: Sequence[Row]) -> None:
     """Medians over rounds, and ratios within each round."""
     console = Console()
-    found = [row for row in rows if row["op"] == "transactions"]
+    results = Results(list(rows))
 
-    def values(system: str, in_flight: object, field: str) -> dict[object, float]:
-        return {row["round"]: float(str(row[field])) for row in found if row["system"] == system and row["in_flight"] == in_flight}
-
-    def ratio_of(system: str, other: str, in_flight: object) -> list[float]:
-        ours = values(system, in_flight, "ops_per_s")
-        return [ours[round_] / rate for round_, rate in values(other, in_flight, "ops_per_s").items() if rate]
+    def ratio_of(system: str, other: str, in_flight: int) -> list[float]:
+        return results.quotients("ops_per_s", "transactions", (system, other), in_flight)
 
     table = Table("system", "in flight", "a second", "p50 ms", "p99 ms", "quorate / it", title="Transactions over two PostgreSQL databases")
-    for in_flight in dict.fromkeys(row["in_flight"] for row in found):
+    for in_flight in results.in_flight("transactions"):
         for system in SYSTEMS:
-            rates = values(system, in_flight, "ops_per_s")
-            if all(rates.values()):
-                ratio = median(ratio_of("quorate", system, in_flight))
-                times = (f"{median(values(system, in_flight, field).values()):,.2f}" for field in ("p50_ms", "p99_ms"))
-                table.add_row(
-                    system, str(in_flight), f"{median(rates.values()):,.0f}", *times, "" if system == "quorate" else f"{ratio:.2f}"
-                )
+            cells = results.rows(op="transactions", system=system, in_flight=in_flight)
+            if all(rates := results.values("ops_per_s", cells)):
+                ratio = "" if system == "quorate" else f"{median(ratio_of('quorate', system, in_flight)):.2f}"
+                times = (f"{median(results.values(field, cells)):,.2f}" for field in ("p50_ms", "p99_ms"))
+                table.add_row(system, str(in_flight), f"{median(rates):,.0f}", *times, ratio)
         table.add_section()
     console.print(table)
 
@@ -346,7 +284,7 @@ def report(rows: Sequence[Row]) -> None:
             verdict = "met" if median(figures) >= least else "missed"
             targets.add_row(f"{system} / {baseline} at {in_flight}: at least {least:.2f}", *_spread(figures), verdict)
     console.print(targets)
-    gaps = [float(str(row["gap_ms"])) for row in rows if row["op"] == "transactions-failover"]
+    gaps = results.values("gap_ms", results.rows(op="transactions-failover"))
     if gaps:
         console.print(f"kill -9 of the coordinator's leader: {median(gaps):,.0f} ms without a finished transaction, median of {len(gaps)}")
     for row in rows:

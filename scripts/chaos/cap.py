@@ -22,13 +22,14 @@ import argparse
 from dataclasses import replace
 
 from copies import Copies
-from laboratory import Laboratory, run, table
+from laboratory import Laboratory, run
 
 from quorate import Client, QuorateError
 from quorate.cluster.replicated_log import Consistency
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.verdict import Answer, Verdict
+from quorate.testkit.demo import table
 
 KEY, PATIENCE_S = "who-was-here", 3.0
 
@@ -53,9 +54,9 @@ async def cap(lab: Laboratory, options: argparse.Namespace) -> Verdict:
         gossip.append(("read after the cut", *map(copies.read, both), "eventually consistent"))
         healed = await read(lab, minority, Consistency.LINEARIZABLE)
     rows = [(what, inside[what], outside[what]) for what in inside]
-    table(("ASKED", f"IN THE MAJORITY ({', '.join(others)})", f"IN THE MINORITY ({old_leader})"), rows)
+    table(("ASKED", f"IN THE MAJORITY ({', '.join(others)})", f"IN THE MINORITY ({old_leader})"), *rows)
     print(f"After the cut {old_leader} answers a linearizable read with {healed}.\n")
-    table(("GOSSIP", f"IN THE MAJORITY ({both[0]})", f"IN THE MINORITY ({both[1]})", "THAT IS"), gossip)
+    table(("GOSSIP", f"IN THE MAJORITY ({both[0]})", f"IN THE MINORITY ({both[1]})", "THAT IS"), *gossip)
     print(f"All copies were equal {took_s:.1f} s after the cut.")
     return judged(lab.verdict(), inside, outside)
 

@@ -11,31 +11,19 @@ Exit code: the checker's verdict about all that the clients were told. 0 lineari
 """
 
 import argparse
-import asyncio
-import time
 
-from laboratory import Laboratory, run, table
+from laboratory import PHASE_HEADING, Laboratory, run
 
-from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.verdict import Verdict
+from quorate.testkit.demo import table
 
 PHASES = ("", "jitter 20ms±15ms", "jitter 30ms±30ms --dist pareto", "")
 
 
 async def jitter(lab: Laboratory, options: argparse.Namespace) -> Verdict:
-    rows = []
     async with lab.load():
-        for text in PHASES:
-            since_s, touched = time.perf_counter(), "-"
-            if text:
-                fault = await lab.injector.begin(parse(text), seed=options.seed)
-                await asyncio.sleep(options.seconds)
-                await lab.injector.end(fault)
-                touched = f"{fault.touched['frames delayed']:,}"
-            else:
-                await asyncio.sleep(options.seconds)
-            rows.append((text or "calm", *lab.figures(since_s, time.perf_counter()), touched))
-    table(("PHASE", "CALLS/S", "MEDIAN", "99 %", "UNANSWERED", "FRAMES DELAYED"), rows)
+        phases = [await lab.phase(fault, options.seconds) for fault in PHASES]
+    table((*PHASE_HEADING, "FRAMES DELAYED"), *((*row, f"{touched['frames delayed']:,}" if touched else "-") for row, touched in phases))
     return lab.verdict()
 
 

@@ -12,10 +12,11 @@ import argparse
 import asyncio
 import time
 
-from laboratory import Laboratory, run, table
+from laboratory import Laboratory, run
 
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.verdict import Verdict
+from quorate.testkit.demo import table
 
 CALM_S = 1.0
 """Before and after, so that the gap has two ends."""
@@ -34,7 +35,7 @@ async def leader_kill(lab: Laboratory, options: argparse.Namespace) -> Verdict:
             rows.append((str(number), killed, successor, f"{lab.gap_ms(since_s):,.0f} ms"))
             await lab.injector.end(fault)
             await asyncio.to_thread(lab.cluster.wait_ready)
-    table(("ROUND", "KILLED", "LEADS NOW", "GAP"), rows)
+    table(("ROUND", "KILLED", "LEADS NOW", "GAP"), *rows)
     return lab.verdict()
 
 

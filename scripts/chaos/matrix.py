@@ -12,7 +12,6 @@ record and the page are kept. `--engines fastpaxos --scenarios one-way bridge --
 Exit code: 1 if a run was violated, else 2 if one was unknown or inconclusive or Ctrl-C ended it all, else 0.
 """
 
-import argparse
 import asyncio
 import json
 import secrets
@@ -21,8 +20,6 @@ import sys
 import tempfile
 from dataclasses import asdict, dataclass
 from pathlib import Path
-
-from laboratory import table
 
 from quorate import QuorateError
 from quorate.protocols.engines import ENGINES
@@ -35,6 +32,7 @@ from quorate.testkit.chaos.recording import away
 from quorate.testkit.chaos.run import HISTORY, INTERRUPTED, STATES_MAX, RunOptions
 from quorate.testkit.chaos.schedule import schedule
 from quorate.testkit.checkers.verdict import Budget
+from quorate.testkit.demo import argument_parser, table
 
 CHECK_S = 120.0
 SCENARIOS = [name for name in scenario_files.names() if not scenario_files.named(name).expect.control]
@@ -91,14 +89,14 @@ def show(rows: list[Row]) -> None:
         sums = (f"{sum(counts):,}" for counts in zip(*((each.operations, each.faults, each.unknown) for each in runs)))
         longest = max((each.away for each in runs if each.away is not None), default=None)
         lines.append((*pair, said, *sums, "-" if longest is None else f"{longest:.1f}"))
-    table(("ENGINE", "SCENARIO", "VERDICT", "OPERATIONS", "FAULTS", "UNKNOWN", "AWAY"), lines)
+    table(("ENGINE", "SCENARIO", "VERDICT", "OPERATIONS", "FAULTS", "UNKNOWN", "AWAY"), *lines)
     for each in rows:
         if each.verdict != "passed":
             print("", f"{each.verdict.upper()}: {' '.join(each.reasons)}", each.again, each.directory, sep="\n")
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("--engines", nargs="+", choices=ENGINES, default=[name for name in ENGINES if name != "logship"], metavar="NAME")
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=SCENARIOS, metavar="NAME")
     parser.add_argument("--seeds", type=int, default=1, metavar="N", help="runs for each engine and scenario; default: 1")

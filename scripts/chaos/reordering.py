@@ -10,13 +10,11 @@ Exit code: the checker's verdict about all that the clients were told. 0 lineari
 """
 
 import argparse
-import asyncio
-import time
 
-from laboratory import Laboratory, run, table
+from laboratory import PHASE_HEADING, Laboratory, run
 
-from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.verdict import Verdict
+from quorate.testkit.demo import table
 
 PHASES = ("reorder 20% 30ms", "duplicate 20%", "reorder 20% 30ms + duplicate 10% + drop 5%")
 
@@ -24,15 +22,11 @@ PHASES = ("reorder 20% 30ms", "duplicate 20%", "reorder 20% 30ms + duplicate 10%
 async def reordering(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     rows = []
     async with lab.load():
-        for text in PHASES:
-            since_s = time.perf_counter()
-            fault = await lab.injector.begin(parse(text), seed=options.seed)
-            await asyncio.sleep(options.seconds)
-            until_s = time.perf_counter()
-            await lab.injector.end(fault)
-            became = ", ".join(f"{count:,} {name.removeprefix('frames ')}" for name, count in fault.touched.items() if count)
-            rows.append((text, *lab.figures(since_s, until_s), became or "nothing"))
-    table(("PHASE", "CALLS/S", "MEDIAN", "99 %", "UNANSWERED", "WHAT BECAME OF FRAMES"), rows)
+        for fault in PHASES:
+            row, touched = await lab.phase(fault, options.seconds)
+            became = ", ".join(f"{count:,} {name.removeprefix('frames ')}" for name, count in touched.items() if count)
+            rows.append((*row, became or "nothing"))
+    table((*PHASE_HEADING, "WHAT BECAME OF FRAMES"), *rows)
     return lab.verdict()
 
 

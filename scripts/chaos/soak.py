@@ -58,11 +58,11 @@ async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
             said = "-"
         # Not in this loop's thread: a hard history takes its time, and connections want to be kept alive.
         verdict = await asyncio.to_thread(lab.verdict)
-        calls += len(lab.calls)
+        calls += lab.call_count()
         minutes = int((time.monotonic() - began_s) / 60)
         so_far = f"{calls:,} calls, {minutes // 60} h {minutes % 60:02} min"
         gap, size = f"{lab.gap_ms(since_s):,.0f} ms", f"{largest_mib(lab)} MiB"
-        print(LINE.format(number, said, f"{len(lab.calls):,}", gap, size, verdict.answer.value, so_far), flush=True)
+        print(LINE.format(number, said, f"{lab.call_count():,}", gap, size, verdict.answer.value, so_far), flush=True)
         if verdict.answer is not Answer.VALID:
             return verdict
         if why := stopped(lab):

@@ -13,14 +13,17 @@ consensus cannot be led into this: with `--engine raft` a promotion by hand is r
 
 import argparse
 import asyncio
+from itertools import count
 
-from laboratory import Laboratory, run, table
+from laboratory import Laboratory, run
 
 from quorate import Client, QuorateError, connect
 from quorate.protocols.core import PromoteByHand
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.verdict import Verdict
+from quorate.testkit.closed_loop import Driver
+from quorate.testkit.demo import table
 
 PATIENCE_S = 5.0
 
@@ -47,23 +50,20 @@ async def split_brain(lab: Laboratory, options: argparse.Namespace) -> Verdict:
                 key for key, value in written[name].items() if (found := await reader.get(key)) is None or found.value.decode() != value
             ]
             rows.append((f"{name}, {how}", f"{len(written[name]):,}", f"{len(gone):,}"))
-    table(("PRIMARY", "WRITES ACKNOWLEDGED", "GONE AFTERWARDS"), rows)
+    table(("PRIMARY", "WRITES ACKNOWLEDGED", "GONE AFTERWARDS"), *rows)
     return lab.verdict()
 
 
 async def write_on(lab: Laboratory, client: Client, side: str, written: dict[str, str], seconds: float) -> None:
     """One write after the other, each to a key of its own; those that are acknowledged are noted."""
-    recorded, number = RecordedClient(client, lab.recorder), 0
-    loop = asyncio.get_running_loop()
-    end_s = loop.time() + seconds
-    while loop.time() < end_s:
-        number += 1
+    recorded, driver = RecordedClient(client, lab.recorder), Driver(QuorateError, error_pause_s=0)
+
+    async def write(number: int) -> None:
         key = f"{lab.keys}{side}/{number}"
-        try:
-            await recorded.put(key, "kept?")
-        except QuorateError:
-            continue
+        await recorded.put(key, "kept?")
         written[key] = "kept?"
+
+    await driver.measure([driver.repeat(map(write, count(1)))], seconds)
 
 
 if __name__ == "__main__":

@@ -8,9 +8,7 @@ ten seconds later. What remembers the answers is the resolver of dnspython, with
 
 import asyncio
 import sys
-import tempfile
 from contextlib import AsyncExitStack
-from pathlib import Path
 from statistics import median
 from time import perf_counter
 
@@ -18,7 +16,7 @@ from dns.asyncresolver import Resolver
 from dns.resolver import Cache
 
 from quorate import Client, DnsServer, Instance, Registration, Service, connect
-from quorate.cluster.local import LocalCluster
+from quorate.testkit.demo import temporary_cluster
 
 TTLS_S = (0, 5, 30)
 LIVING, DYING = "127.0.0.1", "127.0.0.2"
@@ -124,7 +122,5 @@ async def measure(endpoints: str, trials: int) -> None:
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder, LocalCluster.create(Path(folder) / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with temporary_cluster() as cluster:
         asyncio.run(measure(cluster.endpoints, int(sys.argv[1]) if len(sys.argv) > 1 else 10))

@@ -12,11 +12,9 @@ import os
 import signal
 import subprocess
 import sys
-import tempfile
-from pathlib import Path
 
 from quorate import Lock, LockLost, connect
-from quorate.cluster.local import LocalCluster
+from quorate.testkit.demo import temporary_cluster
 
 TTL_S = 2.0
 LONG_TTL_S = 60.0
@@ -91,9 +89,7 @@ def row(*cells: str) -> None:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder, LocalCluster.create(Path(folder) / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with temporary_cluster() as cluster:
         show(cluster.endpoints)
 
 

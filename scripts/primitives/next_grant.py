@@ -9,15 +9,14 @@ stands beside the longest without an acknowledged write.
 
 import asyncio
 import sys
-import tempfile
 from itertools import repeat
-from pathlib import Path
 from statistics import median
 from time import perf_counter
 
 from quorate import Client, Lock, connect
 from quorate.cluster.local import LocalCluster
 from quorate.testkit.closed_loop import Driver, longest_gap_ms
+from quorate.testkit.demo import temporary_cluster
 
 TTL_S = 2.0
 AROUND_S = 1.0
@@ -89,9 +88,7 @@ def row(what: str, seconds: list[float]) -> None:
 
 
 async def main(trials: int) -> None:
-    with tempfile.TemporaryDirectory() as folder, LocalCluster.create(Path(folder) / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with temporary_cluster() as cluster:
         row(
             f"the holder is killed, ttl {TTL_S:g} s: until the next one is in",
             [await after_the_holder(cluster.endpoints) for _ in range(trials)],

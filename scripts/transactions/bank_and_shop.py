@@ -4,20 +4,15 @@ One table in each database, `account`, has a row with 1,000. When a transaction 
 longer: so there is time to break something while `bank` has voted and `shop` has not.
 """
 
-import argparse
 import asyncio
-import sys
-import tempfile
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from pathlib import Path
+from collections.abc import Awaitable, Callable
 
 import asyncpg
 
 from quorate.cluster.local import LocalCluster
-from quorate.errors import QuorateError
+from quorate.testkit import demo
 from quorate.testkit.databases.servers import PostgreSQL, Server, running
 
 BALANCE = 1_000
@@ -46,7 +41,7 @@ async def naive_payment(bank: str, shop: str, cents: int, *, service_s: float = 
     await asyncio.gather(*(connection.close() for connection in branches.values()))
 
 
-class Laboratory:
+class BankAndShop:
     """`bank` and `shop` are addresses for asyncpg; `url` gives SQLAlchemy's."""
 
     def __init__(self, server: Server, cluster: LocalCluster) -> None:
@@ -119,38 +114,17 @@ class Laboratory:
             await connection.close()
 
 
-@asynccontextmanager
-async def laboratory() -> AsyncIterator[Laboratory]:
-    with (
-        tempfile.TemporaryDirectory(prefix="quorate-transactions-") as folder,
-        LocalCluster.create(Path(folder) / "cluster", settings={"groups": {"bank": {}, "shop": {}}}) as cluster,
-        running(PostgreSQL, is_synced=True) as server,
-    ):
-        await asyncio.to_thread(cluster.start)
-        await asyncio.to_thread(cluster.wait_ready)
-        lab = Laboratory(server, cluster)
-        await lab.create()
-        yield lab
-
-
-def table(*rows: tuple[str, ...]) -> None:
-    """The first row is the heading."""
-    widths = [max(map(len, column)) for column in zip(*rows)]
-    for row in rows:
-        print("  ".join(cell.ljust(width) for cell, width in zip(row, widths)).rstrip(), flush=True)
-
-
-def run(about: str | None, program: Callable[[Laboratory, float], Awaitable[None]], *, seconds: float) -> None:
+def run(about: str | None, program: Callable[[BankAndShop, float], Awaitable[None]], *, seconds: float) -> None:
     """`seconds`: for how long the program waits or breaks something, unless the command line says otherwise."""
-    parser = argparse.ArgumentParser(description=about, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=seconds, help="%(default)s if left out")
-    options = parser.parse_args()
+    options = demo.argument_parser(about, seconds=float(seconds)).parse_args()
 
-    async def all_of_it() -> None:
-        async with laboratory() as lab:
-            await program(lab, options.seconds)
+    async def main() -> None:
+        with (
+            demo.temporary_cluster(settings={"groups": {"bank": {}, "shop": {}}}) as cluster,
+            running(PostgreSQL, is_synced=True) as server,
+        ):
+            setup = BankAndShop(server, cluster)
+            await setup.create()
+            await program(setup, options.seconds)
 
-    try:
-        asyncio.run(all_of_it())
-    except QuorateError as error:
-        sys.exit(f"error: {error}")
+    demo.run(main())

@@ -15,10 +15,11 @@ import asyncio
 import sys
 from pathlib import Path
 
-from bank_and_shop import UPDATE, Laboratory, naive_payment, run, table
+from bank_and_shop import UPDATE, BankAndShop, naive_payment, run
 from sqlalchemy import text
 
 from quorate import connect
+from quorate.testkit.demo import table
 from quorate.transactions import Coordinator, Database
 
 FINISHED_WITHIN_S = 60
@@ -42,27 +43,27 @@ async def pay(endpoints: str, *urls: str) -> None:
                 await session.execute(text(UPDATE.format(cents)))
 
 
-async def kill_leader(lab: Laboratory) -> None:
-    async with connect(lab.cluster.endpoints, group="_transactions") as client:
-        await asyncio.to_thread(lab.cluster.kill, (await client.status()).node)
+async def kill_leader(setup: BankAndShop) -> None:
+    async with connect(setup.cluster.endpoints, group="_transactions") as client:
+        await asyncio.to_thread(setup.cluster.kill, (await client.status()).node)
 
 
-async def coordinator_dies(lab: Laboratory, seconds: float) -> None:
-    urls = lab.url("bank"), lab.url("shop")
-    tx = Coordinator(lab.cluster.endpoints)
+async def coordinator_dies(setup: BankAndShop, seconds: float) -> None:
+    urls = setup.url("bank"), setup.url("shop")
+    tx = Coordinator(setup.cluster.endpoints)
     declare(tx, *urls)
     rows = [("COORDINATOR", "ANOTHER CUSTOMER WAITS", "BANK", "SHOP")]
-    for name, arguments in ("naive", ("", lab.bank, lab.shop)), ("quorate", (lab.cluster.endpoints, *urls)):
-        await lab.reset()
+    for name, arguments in ("naive", ("", setup.bank, setup.shop)), ("quorate", (setup.cluster.endpoints, *urls)):
+        await setup.reset()
         async with tx:  # another process of the same service
             process = await asyncio.create_subprocess_exec(sys.executable, "-c", PAY, *arguments, cwd=Path(__file__).parent)
-            await lab.has_voted("bank")
+            await setup.has_voted("bank")
             process.kill()
             await process.wait()
             if name == "quorate":
-                await kill_leader(lab)
-            waited = await lab.wait_for_row(seconds if name == "naive" else FINISHED_WITHIN_S)
-            rows.append((name, waited, *(f"{balance:,}" for balance in await lab.balances())))
+                await kill_leader(setup)
+            waited = await setup.wait_for_row(seconds if name == "naive" else FINISHED_WITHIN_S)
+            rows.append((name, waited, *(f"{balance:,}" for balance in await setup.balances())))
     table(*rows)
 
 

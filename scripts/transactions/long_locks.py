@@ -16,10 +16,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
-from bank_and_shop import UPDATE, Laboratory, naive_payment, run, table
+from bank_and_shop import UPDATE, BankAndShop, naive_payment, run
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.testkit.demo import table
 from quorate.transactions import Coordinator, RolledBack, Transaction
 
 DEADLINE_S = 1
@@ -35,10 +36,10 @@ async def give_back(session: AsyncSession, cents: int) -> None:
     await add(session, -cents)
 
 
-async def long_locks(lab: Laboratory, seconds: float) -> None:
-    tx = Coordinator(lab.cluster.endpoints)
-    change = tx.database("bank", lab.url("bank"), mode="xa").action(add)
-    reserve = tx.database("reservations", lab.url("bank"), mode="local").action(add)
+async def long_locks(setup: BankAndShop, seconds: float) -> None:
+    tx = Coordinator(setup.cluster.endpoints)
+    change = tx.database("bank", setup.url("bank"), mode="xa").action(add)
+    reserve = tx.database("reservations", setup.url("bank"), mode="local").action(add)
     reserve.cancel(give_back)
 
     async def pay(begun: AbstractAsyncContextManager[Transaction], action: Callable[[int], Awaitable[None]]) -> None:
@@ -49,14 +50,14 @@ async def long_locks(lab: Laboratory, seconds: float) -> None:
     rows = [("PAYMENT", "ANOTHER CUSTOMER WAITS", "THE PAYMENT")]
     async with tx:
         for name, payment in {
-            "naive": lambda: naive_payment(lab.bank, lab.shop, 100, service_s=seconds),
+            "naive": lambda: naive_payment(setup.bank, setup.shop, 100, service_s=seconds),
             f"timeout={DEADLINE_S}": lambda: pay(tx.begin(timeout=DEADLINE_S), change),
             "phases=3": lambda: pay(tx.begin(phases=3), change),
             "a reservation": lambda: pay(tx.begin(), reserve),
         }.items():
             paying = asyncio.create_task(payment())
             await asyncio.sleep(BEGINNING_S)
-            waited = await lab.wait_for_row(2 * seconds + 5)
+            waited = await setup.wait_for_row(2 * seconds + 5)
             try:
                 await paying
                 rows.append((name, waited, "committed"))

@@ -16,17 +16,15 @@ Usage: python scripts/transactions/messages.py [IN_FLIGHT] [SECONDS] [ROUNDS]
 """
 
 import sys
-import tempfile
 import time
 from collections.abc import Mapping
-from pathlib import Path
 from statistics import median
 
 import uvloop
 
 from quorate import connect
-from quorate.cluster.local import LocalCluster
 from quorate.testkit import closed_loop
+from quorate.testkit.demo import temporary_cluster
 from quorate.transactions import Coordinator
 from quorate.transactions.resources import BranchId, DecidingResource, Finished, Work
 from quorate.transactions.topics.records import Operation
@@ -122,9 +120,7 @@ async def consume(tx: Coordinator, group: str) -> float:
 
 
 def main(in_flight: int = 64, lasts_s: float = 1.0, rounds: int = 3) -> None:
-    with tempfile.TemporaryDirectory() as folder, LocalCluster.create(Path(folder) / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_ready()
+    with temporary_cluster() as cluster:
         uvloop.run(measure(cluster.endpoints, int(in_flight), float(lasts_s), int(rounds)))
 
 

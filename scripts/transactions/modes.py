@@ -19,15 +19,26 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 
-from bank_and_shop import BALANCE, UPDATE, Laboratory, run, table
+from bank_and_shop import BALANCE, BankAndShop, run
 from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate import connect
+from quorate.testkit.closed_loop import Driver
+from quorate.testkit.comparison.transactions.transfers import (
+    Reserved,
+    Steps,
+    ThreePhases,
+    Transfers,
+    TwoPhases,
+    Undone,
+    Unprotected,
+    WithMessages,
+)
+from quorate.testkit.demo import table
 from quorate.transactions import Coordinator, Database, Refused, RolledBack
 
-CENTS = 100
+ACCOUNT, CENTS = 1, 100
 TOO_FEW = -2 * BALANCE
 """The shop refuses to have less than nothing."""
 SERVICE_S = 0.2
@@ -50,119 +61,54 @@ class Payments(ABC):
     @abstractmethod
     async def total(self) -> int: ...
 
+    @abstractmethod
+    async def pay(self, service: Service, arriving: int) -> None:
+        """Takes CENTS from the bank, awaits the slow service, and gives `arriving` to the shop."""
+
 
 class InDatabases(Payments):
-    """Rows in two databases. `service` is what takes its time."""
+    """Rows in two databases, which one kind of the comparison's transfers changes."""
 
-    def __init__(self, tx: Coordinator, lab: Laboratory) -> None:
-        self._tx = tx
-        self._bank, self._shop = (tx.database(name, lab.url(name), mode="xa") for name in ("bank", "shop"))
-        self._withdraw, self._deposit = self._bank.action(add), self._shop.action(add)
-        bank, shop = (tx.database(f"{name}_at_once", lab.url(name), mode="local") for name in ("bank", "shop"))
-        self._bank_alone = bank
-        self._bank_undone, self._shop_undone = (tx.database(f"{name}_undone", lab.url(name), mode="at") for name in ("bank", "shop"))
-        self._step_out, self._step_in = bank.action(add), shop.action(add)
-        self._step_out.cancel(take_back)
-        self._step_in.cancel(take_back)
-        self._reserve, self._expect = bank.action(reserve), shop.action(expect)
-        self._reserve.confirm(changes("held = held - :cents"))
-        self._reserve.cancel(changes("held = held - :cents, balance = balance + :cents"))
-        self._expect.confirm(changes("held = held - :cents, balance = balance + :cents"))
-        self._expect.cancel(changes("held = held - :cents"))
+    def __init__(self, transfers: Transfers) -> None:
+        self._transfers = transfers
+
+    async def _execute(self, database: Database, statement: str) -> int:
+        """Runs the statement outside of any distributed transaction, so that it does not wait for the global locks of AT mode."""
+        async with database.engine.begin() as connection:
+            return int(await connection.scalar(text(statement)))
 
     async def reset(self) -> None:
-        for database in self._bank, self._shop:
-            await self._at_once(database, f"balance = {BALANCE}, held = 0")
+        for database in self._transfers.bank, self._transfers.shop:
+            await self._execute(database, f"UPDATE account SET balance = {BALANCE}, held = 0 RETURNING id")
 
     async def visit(self) -> None:
-        await self._at_once(self._bank, "balance = balance")
-
-    async def _at_once(self, database: Database, changed: str) -> None:
-        async with AsyncSession(database.engine) as session, session.begin():
-            await session.execute(text(f"UPDATE account SET {changed}"))
+        await self._execute(self._transfers.bank, "UPDATE account SET balance = balance RETURNING id")
 
     async def total(self) -> int:
-        """What is reserved still belongs to the customer of the bank."""
+        """Counts reserved money too, because it still belongs to the bank's customer."""
+        databases = self._transfers.bank, self._transfers.shop
+        return sum(await asyncio.gather(*(self._execute(database, "SELECT balance + held FROM account") for database in databases)))
 
-        async def read(database: Database, what: str) -> int:
-            async with AsyncSession(database.engine) as session:
-                return int(await session.scalar(text(f"SELECT {what} FROM account")) or 0)
-
-        return sum(await asyncio.gather(read(self._bank, "balance + held"), read(self._shop, "balance")))
-
-    async def uncoordinated(self, service: Service, arriving: int) -> None:
-        await self._at_once(self._bank, f"balance = balance - {CENTS}")
-        await service()
-        await self._at_once(self._shop, f"balance = balance + {arriving}")
-
-    async def two_phases(self, service: Service, arriving: int) -> None:
-        async with self._tx.begin():
-            await self._withdraw(-CENTS)
+    async def pay(self, service: Service, arriving: int) -> None:
+        async with self._transfers.begin():
+            await self._transfers.debit(ACCOUNT, CENTS)
             await service()
-            await self._deposit(arriving)
+            await self._transfers.credit(ACCOUNT, arriving)
 
-    async def three_phases(self, service: Service, arriving: int) -> None:
-        async with self._tx.begin(phases=3):
-            await self._withdraw(-CENTS)
-            await service()
-            await self._deposit(arriving)
 
-    async def undone(self, service: Service, arriving: int) -> None:
-        """Others are outside of any transaction, so they need not wait for the rows' global locks."""
-        async with self._tx.begin():
-            async with self._bank_undone.session() as session:
-                await add(session, -CENTS)
-            await service()
-            async with self._shop_undone.session() as session:
-                await add(session, arriving)
+class ByMessage(InDatabases):
+    """One local transaction sends a message, whose consumer awaits the service and then changes the shop's row."""
 
-    async def reservations(self, service: Service, arriving: int) -> None:
-        async with self._tx.begin():
-            await self._reserve(CENTS)
+    async def pay(self, service: Service, arriving: int) -> None:
+        transfers, topic = self._transfers, f"payments of {arriving} at {time.monotonic()}"
+        async with transfers.begin() as deal:
+            await transfers.debit(ACCOUNT, CENTS)
+            await deal.send(topic, [ACCOUNT, arriving])
+        async for message in transfers.tx.messages(topic, group="shop"):
             await service()
-            await self._expect(arriving)
-
-    async def messages(self, service: Service, arriving: int) -> None:
-        """One local transaction, and what follows from it."""
-        topic = f"payments of {arriving} at {time.monotonic()}"
-        async with self._tx.begin() as deal, self._bank_alone.session() as session:
-            await add(session, -CENTS)
-            await deal.send(topic, arriving)
-        async for message in self._tx.messages(topic, group="shop"):
-            await service()
-            async with AsyncSession(self._shop.engine) as session, session.begin():
-                await add(session, message.body)
+            await transfers.receive(message)
             await message.done()
             return
-
-    async def steps(self, service: Service, arriving: int) -> None:
-        async with self._tx.begin():
-            await self._step_out(-CENTS)
-            await service()
-            await self._step_in(arriving)
-
-
-async def add(session: AsyncSession, cents: int) -> None:
-    await session.execute(text(UPDATE.format(cents)))
-
-
-async def take_back(session: AsyncSession, cents: int) -> None:
-    await add(session, -cents)
-
-
-def changes(changed: str) -> Callable[[AsyncSession, int], Awaitable[None]]:
-    async def change(session: AsyncSession, cents: int) -> None:
-        await session.execute(text(f"UPDATE account SET {changed}"), {"cents": cents})
-
-    return change
-
-
-async def reserve(session: AsyncSession, cents: int) -> None:
-    await changes("held = held + :cents, balance = balance - :cents")(session, cents)
-
-
-async def expect(session: AsyncSession, cents: int) -> None:
-    await changes("held = held + :cents")(session, cents)
 
 
 class InGroups(Payments):
@@ -170,10 +116,10 @@ class InGroups(Payments):
 
     pause_s = 0.5  # each visit makes a payment that has read the key begin again
 
-    def __init__(self, tx: Coordinator, lab: Laboratory, running: AsyncExitStack) -> None:
+    def __init__(self, tx: Coordinator, setup: BankAndShop, running: AsyncExitStack) -> None:
         self._tx = tx
         self._keys = [tx.keys(name) for name in ("bank", "shop")]
-        self._endpoints = lab.cluster.endpoints
+        self._endpoints = setup.cluster.endpoints
         self._running = running
 
     async def reset(self) -> None:
@@ -210,87 +156,69 @@ class InGroups(Payments):
         await self._keys[index].put("balance", str(balance))
 
 
-class Measured:
-    """What others meet while a payment is made."""
+async def observe(payments: Payments, service: Service, arriving: int = CENTS) -> tuple[float, float]:
+    """Makes one payment. Returns the longest wait of another customer, and for how long readers found a wrong total, both in ms."""
+    visits, readings = Driver(), Driver()
+    wrong: list[bool] = []
 
-    def __init__(self, payments: Payments) -> None:
-        self._payments = payments
-        self.waited_s = 0.0
-        self.wrong_s = 0.0
+    async def read() -> None:
+        wrong.append(await payments.total() != 2 * BALANCE)
 
-    async def during(self, payment: Awaitable[None]) -> "Measured":
-        await self._payments.reset()
-        others = [asyncio.create_task(self._visit()), asyncio.create_task(self._read())]
+    async def visit_again_and_again() -> None:
+        while not visits.stopping.is_set():
+            await visits.repeat([payments.visit()])
+            await asyncio.sleep(payments.pause_s)
+
+    await payments.reset()
+    async with visits.running([visit_again_and_again()]), readings.running([readings.repeat(iter(read, None))]):
         with suppress(IntegrityError, Refused):
-            await payment
-        for other in others:
-            other.cancel()
-        await asyncio.gather(*others, return_exceptions=True)
-        return self
-
-    async def _visit(self) -> None:
-        while True:
-            began_s = time.perf_counter()
-            try:
-                await self._payments.visit()
-            finally:
-                self.waited_s = max(self.waited_s, time.perf_counter() - began_s)
-            await asyncio.sleep(self._payments.pause_s)
-
-    async def _read(self) -> None:
-        seen_s = time.perf_counter()
-        while True:
-            is_wrong = await self._payments.total() != 2 * BALANCE
-            now_s = time.perf_counter()
-            self.wrong_s += is_wrong * (now_s - seen_s)
-            seen_s = now_s
+            await payments.pay(service, arriving)
+    wrong_s = sum(ended - begun for (begun, ended), is_wrong in zip(readings.spans(), wrong) if is_wrong)
+    return max(visits.latencies_ms()), 1000 * wrong_s
 
 
-async def modes(lab: Laboratory, seconds: float) -> None:
-    await lab.execute("DROP TRIGGER slow_vote ON account", database="shop")
-    tx = Coordinator(lab.cluster.endpoints)
+async def modes(setup: BankAndShop, seconds: float) -> None:
+    await setup.execute("DROP TRIGGER slow_vote ON account", database="shop")
+    tx = Coordinator(setup.cluster.endpoints)
 
     async def service() -> None:
         await asyncio.sleep(SERVICE_S)
 
     def service_while_cut_off() -> Service:
         """Once, however often the payment is begun."""
-        to_stop = list(lab.cluster.names[:2])
+        to_stop = list(setup.cluster.names[:2])
 
         async def cut_off() -> None:
             stopped = [to_stop.pop() for _ in to_stop[:]]
             for name in stopped:
-                await asyncio.to_thread(lab.cluster.pause, name)
-            asyncio.get_running_loop().call_later(seconds, lambda: [lab.cluster.resume(name) for name in stopped])
+                await asyncio.to_thread(setup.cluster.pause, name)
+            asyncio.get_running_loop().call_later(seconds, lambda: [setup.cluster.resume(name) for name in stopped])
             await service()
 
         return cut_off
 
     async with AsyncExitStack() as running:
-        databases, groups = InDatabases(tx, lab), InGroups(tx, lab, running)
+        urls = setup.url("bank"), setup.url("shop")
+        all_payments = {
+            "no coordination": InDatabases(Unprotected(tx, *urls)),
+            "two phases": InDatabases(TwoPhases(tx, *urls)),
+            "three phases": InDatabases(ThreePhases(tx, *urls)),
+            "keys": InGroups(tx, setup, running),
+            "undone SQL (AT)": InDatabases(Undone(tx, *urls)),
+            "reservations (TCC)": InDatabases(Reserved(tx, *urls)),
+            "steps (saga)": InDatabases(Steps(tx, *urls)),
+            "messages": ByMessage(WithMessages(tx, *urls)),
+        }
         await running.enter_async_context(tx)
         rows = [("MODE", "OTHERS WAIT", "WRONG TOTAL", "REFUSED", "CUT OFF")]
-        for name, payments, pay in (
-            ("no coordination", databases, databases.uncoordinated),
-            ("two phases", databases, databases.two_phases),
-            ("three phases", databases, databases.three_phases),
-            ("keys", groups, groups.pay),
-            ("undone SQL (AT)", databases, databases.undone),
-            ("reservations (TCC)", databases, databases.reservations),
-            ("steps (saga)", databases, databases.steps),
-            ("messages", databases, databases.messages),
-        ):
-            await Measured(payments).during(pay(service, CENTS))  # opens connections
-            good = await Measured(payments).during(pay(service, CENTS))
-            await Measured(payments).during(pay(service, TOO_FEW))
+        for name, payments in all_payments.items():
+            await observe(payments, service)  # opens connections
+            waited_ms, wrong_ms = await observe(payments, service)
+            await observe(payments, service, TOO_FEW)
             total = await payments.total()
-            cut_off = await Measured(payments).during(pay(service_while_cut_off(), CENTS))
-            rows.append((name, ms(good.waited_s), ms(good.wrong_s), f"{total:,}", ms(cut_off.waited_s)))
+            cut_off_ms, _ = await observe(payments, service_while_cut_off())
+            rows.append((name, f"{waited_ms:,.0f} ms", f"{wrong_ms:,.0f} ms", f"{total:,}", f"{cut_off_ms:,.0f} ms"))
         table(*rows)
-
-
-def ms(seconds: float) -> str:
-    return f"{1000 * seconds:,.0f} ms"
 
 
 if __name__ == "__main__":

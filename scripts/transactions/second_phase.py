@@ -16,15 +16,16 @@ import asyncio
 from contextlib import suppress
 
 import asyncpg
-from bank_and_shop import UPDATE, Laboratory, naive_payment, run, table
+from bank_and_shop import UPDATE, BankAndShop, naive_payment, run
 from sqlalchemy import text
 
+from quorate.testkit.demo import table
 from quorate.transactions import Coordinator
 
 
-async def second_phase(lab: Laboratory, seconds: float) -> None:
-    tx = Coordinator(lab.cluster.endpoints)
-    bank, shop = (tx.database(name, lab.url(name), mode="xa") for name in ("bank", "shop"))
+async def second_phase(setup: BankAndShop, seconds: float) -> None:
+    tx = Coordinator(setup.cluster.endpoints)
+    bank, shop = (tx.database(name, setup.url(name), mode="xa") for name in ("bank", "shop"))
 
     async def pay() -> None:
         async with tx.begin():
@@ -33,18 +34,18 @@ async def second_phase(lab: Laboratory, seconds: float) -> None:
                     await session.execute(text(UPDATE.format(cents)))
 
     async def state(name: str) -> tuple[str, ...]:
-        return name, *(f"{balance:,}" for balance in await lab.balances()), str(await lab.prepared_count("bank"))
+        return name, *(f"{balance:,}" for balance in await setup.balances()), str(await setup.prepared_count("bank"))
 
     rows = [("COORDINATOR", "BANK", "SHOP", "PREPARED IN BANK"), await state("before")]
     for name in "naive", "quorate":
-        await lab.reset()
+        await setup.reset()
         async with tx:
-            paying = asyncio.create_task(pay() if name == "quorate" else naive_payment(lab.bank, lab.shop, 100))
-            await lab.has_voted("bank")
-            await lab.cut_off("bank")
+            paying = asyncio.create_task(pay() if name == "quorate" else naive_payment(setup.bank, setup.shop, 100))
+            await setup.has_voted("bank")
+            await setup.cut_off("bank")
             with suppress(asyncpg.PostgresError, asyncpg.InterfaceError):
                 await paying
-            await lab.let_back("bank")
+            await setup.let_back("bank")
             await asyncio.sleep(seconds)
             rows.append(await state(name))
     table(*rows)

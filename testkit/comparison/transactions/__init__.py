@@ -1,4 +1,4 @@
-"""The same transfer by every kind of transaction, for `quorate compare --transactions`.
+"""The same transfer by every kind of transaction, for `quorate compare --transactions` and the benchmarks in scripts/.
 
 transfers       one class for each kind
 application     a process that transfers until it is killed

@@ -1,14 +1,11 @@
 """One run of `quorate compare --transactions`: a PostgreSQL server, three nodes, and every kind of transaction in turn."""
 
 import asyncio
-from contextlib import AsyncExitStack, ExitStack
-from pathlib import Path
+from contextlib import AsyncExitStack, aclosing
 from random import Random
-from tempfile import TemporaryDirectory
 
 import uvloop
 
-from quorate.cluster.local import LocalCluster
 from quorate.quantiles import quantile
 from quorate.testkit.closed_loop import Driver, Requests
 from quorate.testkit.comparison.live import Plan, Show
@@ -18,7 +15,8 @@ from quorate.testkit.comparison.results import Results
 from quorate.testkit.comparison.transactions.observations import ACCOUNTS, Observer
 from quorate.testkit.comparison.transactions.rows import ABOUT, IN_FLIGHT, claims, never
 from quorate.testkit.comparison.transactions.transfers import KINDS, Transfers
-from quorate.testkit.databases.servers import PostgreSQL, running
+from quorate.testkit.databases.servers import PostgreSQL, Server, running
+from quorate.testkit.demo import temporary_cluster
 from quorate.testkit.machine import facts
 from quorate.transactions.api.coordinator_client import Coordinator
 
@@ -28,24 +26,19 @@ LOOKS = 10
 
 def measure(plan: Plan, show: Show) -> Results:
     """Takes some minutes. `show` is told which part of it is done."""
-    with ExitStack() as entered:
-        show(0.0, "starting PostgreSQL and three nodes")
-        folder = Path(entered.enter_context(TemporaryDirectory(prefix="quorate-compare.")))
-        server = entered.enter_context(running(PostgreSQL, is_synced=True))
-        cluster = entered.enter_context(LocalCluster.create(folder / "cluster"))
-        cluster.start()
-        cluster.wait_ready()
-        return uvloop.run(Run(plan, show, cluster.endpoints, server.url("", "asyncpg"), server.url("NAME", "asyncpg")).run())
+    show(0.0, "starting PostgreSQL and three nodes")
+    with running(PostgreSQL, is_synced=True) as server, temporary_cluster() as cluster:
+        return uvloop.run(Run(plan, show, cluster.endpoints, server).run())
 
 
 class Run:
-    def __init__(self, plan: Plan, show: Show, endpoints: str, server: str, database: str) -> None:
-        """`database`: the address of one, with NAME in the place of its name."""
+    def __init__(self, plan: Plan, show: Show, endpoints: str, server: Server) -> None:
         self._plan = plan
         self._show = show
         self._endpoints = endpoints
         self._server = server
-        self._observers = {name: Observer(*(database.replace("NAME", f"{place}_{name}") for place in ("bank", "shop"))) for name in KINDS}
+        self._observers: dict[str, Observer] = {}
+        """Each kind has two databases of its own."""
         self._rng = Random(0)
         self._steps = len(KINDS) * (plan.rounds * len(IN_FLIGHT) + 1 + plan.trials)
         self._done = 0
@@ -58,9 +51,8 @@ class Run:
             f"{self._plan.rounds} rounds of {self._plan.seconds:g} s a cell, {LOOKS} transfers looked at, {self._plan.trials} crashes"
         )
         async with AsyncExitStack() as entered:
-            for observer in self._observers.values():
-                entered.push_async_callback(observer.close)
-                await observer.open(self._server)
+            for name in KINDS:
+                self._observers[name] = await entered.enter_async_context(aclosing(await Observer.create(self._server)))
             await self._measure_living()
             await self._measure_crashes(results)
         for (row, kind), samples in self._samples.items():

@@ -7,12 +7,14 @@ from collections.abc import Awaitable, Callable
 from time import perf_counter
 
 from sqlalchemy import TextClause, text
-from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
+from quorate.testkit.databases.servers import Server
+
 ACCOUNTS = 1_000
 OPENING_CENTS = 1_000_000
+TABLE = "CREATE TABLE account (id INT PRIMARY KEY, balance BIGINT NOT NULL, held BIGINT NOT NULL)"
 MONEY = text("SELECT balance + held FROM account WHERE id = 0")
 ALL_MONEY = text("SELECT sum(balance + held) FROM account")
 LOCK = text("SELECT id FROM account WHERE id = 0 FOR UPDATE NOWAIT")
@@ -27,26 +29,23 @@ POLL_S = 0.02
 
 
 class Observer:
-    """Of the two databases of one kind."""
+    """Observes the accounts in a bank's database and a shop's."""
 
-    def __init__(self, bank: str, shop: str) -> None:
+    def __init__(self, bank: str, shop: str, account_count: int) -> None:
         self.urls = bank, shop
+        self._account_count = account_count
         self._engines = [create_async_engine(url, isolation_level="AUTOCOMMIT") for url in self.urls]
 
-    async def open(self, server: str) -> None:
-        """Make the databases, with their accounts."""
-        administrator = create_async_engine(server, isolation_level="AUTOCOMMIT")
-        async with administrator.connect() as connection:
-            for url in self.urls:
-                await connection.exec_driver_sql(f"CREATE DATABASE {make_url(url).database}")
-        await administrator.dispose()
-        for engine in self._engines:
-            async with engine.connect() as connection:
-                await connection.exec_driver_sql("CREATE TABLE account (id INT PRIMARY KEY, balance BIGINT NOT NULL, held BIGINT NOT NULL)")
-                fill = f"INSERT INTO account SELECT id, {OPENING_CENTS}, 0 FROM generate_series(0, {ACCOUNTS - 1}) id"
-                await connection.exec_driver_sql(fill)
+    @classmethod
+    async def create(cls, server: Server, account_count: int = ACCOUNTS) -> "Observer":
+        """Creates the two databases with their accounts."""
+        names = [await server.new_database() for _ in range(2)]
+        for name in names:
+            fill = f"INSERT INTO account SELECT id, {OPENING_CENTS}, 0 FROM generate_series(0, {account_count - 1}) id"
+            await server.execute(TABLE, fill, database=name)
+        return cls(server.url(names[0], "asyncpg"), server.url(names[1], "asyncpg"), account_count)
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         for engine in self._engines:
             await engine.dispose()
 
@@ -77,7 +76,10 @@ class Observer:
 
     async def total(self) -> int:
         """Cents that there are too many, or too few."""
-        return sum([await _number(engine, ALL_MONEY) for engine in self._engines]) - 2 * ACCOUNTS * OPENING_CENTS
+        return sum([await _number(engine, ALL_MONEY) for engine in self._engines]) - 2 * self._account_count * OPENING_CENTS
+
+    async def prepared_count(self) -> int:
+        return sum([await _number(engine, PREPARED) for engine in self._engines])
 
     async def is_free(self) -> bool:
         """Nothing is locked, prepared or held."""

@@ -1,16 +1,21 @@
 """One transfer, from an account at the bank to one at the shop, by every kind of transaction.
 
-Each kind has two databases of its own, with accounts whose money is `balance` and `held`. All of it together never changes.
+An account's money is the sum of its `balance` and what is `held`. A transfer never changes the total of all accounts.
+`quorate compare --transactions`, `scripts/bench --transactions` and scripts/transactions/modes.py all measure these classes.
 """
 
-from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
 from typing import ClassVar, Literal
 
 from sqlalchemy import text
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.transactions.actions.actions import PreparedAction, Reservation
 from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.api.declared_database import Database
+from quorate.transactions.errors import Refused
 from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.topics.client.topics import Message
 
@@ -23,6 +28,9 @@ CLAIM_S = 5.0
 """How long a dead relay's messages wait: as long as a dead caller's transactions."""
 
 Session = AsyncSession | AsyncConnection
+Change = Callable[[Session, int, int], Awaitable[None]]
+Leg = Callable[[int, int], Awaitable[object]]
+"""One half of a transfer, called with the account and the cents."""
 
 
 async def deposit(session: Session, account: int, cents: int) -> None:
@@ -50,26 +58,49 @@ async def spend(session: AsyncSession, account: int, cents: int) -> None:
 
 
 async def expect(session: AsyncSession, account: int, cents: int) -> None:
-    """Nothing is done before it is confirmed."""
+    """Reserves nothing, and only refuses a deposit that its confirmation could not carry out."""
+    if cents < 0:
+        raise Refused(f"a deposit must not be negative, got {cents}")
 
 
-class Transfers(ABC):
-    """A kind of transaction. Made before its coordinator is entered."""
+async def do_nothing(session: AsyncSession, account: int, cents: int) -> None:
+    pass
+
+
+class Transfers:
+    """Transfers in one transaction mode, by default as SQL in the databases' sessions. Create it before entering the coordinator."""
 
     name: ClassVar[str]
     mode: ClassVar[Literal["xa", "local", "at"]] = "local"
 
-    def __init__(self, tx: Coordinator, bank: str, shop: str) -> None:
-        """With the addresses of its databases."""
+    def __init__(self, tx: Coordinator, bank: str | AsyncEngine, shop: str | AsyncEngine) -> None:
         self.tx = tx
         self.bank = tx.database(f"bank_{self.name}", bank, mode=self.mode)
         self.shop = tx.database(f"shop_{self.name}", shop, mode=self.mode)
+        self.debit, self.credit = self._legs()
 
-    @abstractmethod
+    def _legs(self) -> tuple[Leg, Leg]:
+        """Declares what a transfer does at the bank and at the shop."""
+        return partial(self._in_session, self.bank, withdraw), partial(self._in_session, self.shop, deposit)
+
+    async def _in_session(self, database: Database, change: Change, account: int, cents: int) -> None:
+        async with self.session(database) as session:
+            await change(session, account, cents)
+
+    def session(self, database: Database) -> AbstractAsyncContextManager[Session]:
+        return database.session()
+
+    def begin(self) -> AbstractAsyncContextManager[object]:
+        """Returns the transaction around `debit` and `credit`."""
+        return self.tx.begin()
+
     async def move(self, account: int, cents: int) -> None:
-        """From the bank's account to the shop's. Returns when the caller may go on."""
+        """Moves the money from the bank's account to the shop's, and returns when the caller may continue."""
+        async with self.begin():
+            await self.debit(account, cents)
+            await self.credit(account, cents)
 
-    async def serve(self) -> None:  # noqa: B027  # most have nothing to do
+    async def serve(self) -> None:
         """Runs beside all transfers, in each process."""
 
 
@@ -78,25 +109,14 @@ class Unprotected(Transfers):
 
     name = "none"
 
-    async def move(self, account: int, cents: int) -> None:
-        async with self.bank.engine.begin() as connection:
-            await withdraw(connection, account, cents)
-        async with self.shop.engine.begin() as connection:
-            await deposit(connection, account, cents)
+    def session(self, database: Database) -> AbstractAsyncContextManager[Session]:
+        return database.engine.begin()
+
+    def begin(self) -> AbstractAsyncContextManager[object]:
+        return nullcontext()
 
 
-class Sessions(Transfers):
-    """The program opens sessions, and does not know what becomes of them."""
-
-    async def move(self, account: int, cents: int) -> None:
-        async with self.tx.begin():
-            async with self.bank.session() as session:
-                await withdraw(session, account, cents)
-            async with self.shop.session() as session:
-                await deposit(session, account, cents)
-
-
-class TwoPhases(Sessions):
+class TwoPhases(Transfers):
     name = "xa"
     mode = "xa"
 
@@ -105,16 +125,14 @@ class ThreePhases(Transfers):
     name = "3pc"
     mode = "xa"
 
-    def __init__(self, tx: Coordinator, bank: str, shop: str) -> None:
-        super().__init__(tx, bank, shop)
-        self._withdraw, self._deposit = self.bank.action(withdraw), self.shop.action(deposit)
-        assert isinstance(self._withdraw, PreparedAction)
-        self._withdraw.check(is_covered)
+    def _legs(self) -> tuple[Leg, Leg]:
+        debit = self.bank.action(withdraw)
+        assert isinstance(debit, PreparedAction)
+        debit.check(is_covered)
+        return debit, self.shop.action(deposit)
 
-    async def move(self, account: int, cents: int) -> None:
-        async with self.tx.begin(phases=3):
-            await self._withdraw(account, cents)
-            await self._deposit(account, cents)
+    def begin(self) -> AbstractAsyncContextManager[object]:
+        return self.tx.begin(phases=3)
 
 
 class Reserved(Transfers):
@@ -122,20 +140,15 @@ class Reserved(Transfers):
 
     name = "tcc"
 
-    def __init__(self, tx: Coordinator, bank: str, shop: str) -> None:
-        super().__init__(tx, bank, shop)
-        self._hold, self._expect = self.bank.action(hold), self.shop.action(expect)
-        assert isinstance(self._hold, Reservation)
-        assert isinstance(self._expect, Reservation)
-        self._hold.confirm(spend)
-        self._hold.cancel(release)
-        self._expect.confirm(deposit)
-        self._expect.cancel(expect)
-
-    async def move(self, account: int, cents: int) -> None:
-        async with self.tx.begin():
-            await self._hold(account, cents)
-            await self._expect(account, cents)
+    def _legs(self) -> tuple[Leg, Leg]:
+        debit, credit = self.bank.action(hold), self.shop.action(expect)
+        assert isinstance(debit, Reservation)
+        assert isinstance(credit, Reservation)
+        debit.confirm(spend)
+        debit.cancel(release)
+        credit.confirm(deposit)
+        credit.cancel(do_nothing)
+        return debit, credit
 
 
 class Steps(Transfers):
@@ -143,21 +156,16 @@ class Steps(Transfers):
 
     name = "saga"
 
-    def __init__(self, tx: Coordinator, bank: str, shop: str) -> None:
-        super().__init__(tx, bank, shop)
-        self._withdraw, self._deposit = self.bank.action(withdraw), self.shop.action(deposit)
-        assert isinstance(self._withdraw, Reservation)
-        assert isinstance(self._deposit, Reservation)
-        self._withdraw.cancel(deposit)
-        self._deposit.cancel(withdraw)
-
-    async def move(self, account: int, cents: int) -> None:
-        async with self.tx.begin():
-            await self._withdraw(account, cents)
-            await self._deposit(account, cents)
+    def _legs(self) -> tuple[Leg, Leg]:
+        debit, credit = self.bank.action(withdraw), self.shop.action(deposit)
+        assert isinstance(debit, Reservation)
+        assert isinstance(credit, Reservation)
+        debit.cancel(deposit)
+        credit.cancel(withdraw)
+        return debit, credit
 
 
-class Undone(Sessions):
+class Undone(Transfers):
     """The databases commit at once."""
 
     name = "at"
@@ -165,7 +173,7 @@ class Undone(Sessions):
 
 
 class Announced(Transfers):
-    """The bank's own transaction, and a message that has the shop do its part, perhaps more than once."""
+    """The bank's own transaction, and a message that has the shop do its part, perhaps more than once. It does not use `credit`."""
 
     async def receive(self, message: OutboxMessage | Message) -> None:
         account, cents = message.body  # type: ignore[misc]
@@ -179,7 +187,7 @@ class WithOutbox(Announced):
 
     name = "outbox"
 
-    def __init__(self, tx: Coordinator, bank: str, shop: str) -> None:
+    def __init__(self, tx: Coordinator, bank: str | AsyncEngine, shop: str | AsyncEngine) -> None:
         super().__init__(tx, bank, shop)
         self._outbox = self.bank.outbox(self._receive, lease=CLAIM_S)
 
@@ -201,8 +209,7 @@ class WithMessages(Announced):
     async def move(self, account: int, cents: int) -> None:
         async with self.tx.begin() as deal:
             await deal.send(self.topic, [account, cents])
-            async with self.bank.session() as session:
-                await withdraw(session, account, cents)
+            await self.debit(account, cents)
 
     async def serve(self) -> None:
         async for message in self.tx.messages(self.topic, group="shop"):

@@ -1,0 +1,51 @@
+"""The harness of the demonstration programs in scripts/: a temporary cluster, the command line, tables and exit codes."""
+
+import argparse
+import asyncio
+import sys
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, TypeVar
+
+from quorate.cluster.local import LocalCluster
+from quorate.errors import QuorateError
+
+T = TypeVar("T")
+INTERRUPTED_EXIT_CODE = 130
+
+
+@contextmanager
+def temporary_cluster(**options: Any) -> Iterator[LocalCluster]:
+    """Yields a cluster that is ready for clients, and removes it afterwards. The options are those of `LocalCluster.create`."""
+    with TemporaryDirectory(prefix="quorate-") as folder, LocalCluster.create(Path(folder) / "cluster", **options) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        yield cluster
+
+
+def argument_parser(description: str | None, **defaults: float) -> argparse.ArgumentParser:
+    """Returns a parser with one option for each keyword, which has the type of its default."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for name, default in defaults.items():
+        parser.add_argument(f"--{name}", type=type(default), default=default, help=f"default: {default}")
+    return parser
+
+
+def run(program: Coroutine[object, object, T], *, error_exit_code: int = 1) -> T:
+    """Returns the program's result. After Ctrl-C or a QuorateError the process exits without a traceback."""
+    try:
+        return asyncio.run(program)
+    except KeyboardInterrupt:
+        sys.exit(INTERRUPTED_EXIT_CODE)
+    except QuorateError as error:
+        sys.stderr.write(f"error: {error.message}\n")
+        sys.exit(error_exit_code)
+
+
+def table(*rows: Sequence[str]) -> None:
+    """Prints the rows in aligned columns. The first row is the heading."""
+    widths = [max(map(len, column)) for column in zip(*rows)]
+    sys.stdout.writelines("  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
+    sys.stdout.flush()
