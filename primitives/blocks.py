@@ -18,13 +18,14 @@ from threading import get_ident
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any, Generic, TypeVar
 
+from quorate.backoff import Backoff
 from quorate.errors import BadRequest
 
 T = TypeVar("T")
 
 DELEGATING = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__", "enter_context", "enter_async_context"})
 """Functions that enter or leave a context manager on behalf of their caller."""
-POLL_S_MIN, POLL_S_MAX = 0.001, 0.1
+POLL_BACKOFF_S = Backoff(0.001, 0.1)
 """Python does not report that a generator was resumed, so a deferred cancellation polls, at intervals that double between these bounds."""
 WRAPPER_TYPES = frozenset({"async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper"})
 """Built-in awaitables that have no attribute for the object that they drive."""
@@ -132,7 +133,7 @@ class BlockCancellation:
         if self._is_armed:
             self._is_armed = False
             self._message = message
-            self._cancel_or_defer(POLL_S_MIN)
+            self._cancel_or_defer(POLL_BACKOFF_S.first)
 
     def end(self, error: BaseException | None) -> bool:
         """Returns whether `interrupt` ended the block, as opposed to its own error or somebody else's cancellation, which propagate."""
@@ -153,7 +154,7 @@ class BlockCancellation:
         else:
             if self._poll is None:
                 _deferred.setdefault(generator, []).append(self)
-            self._poll = asyncio.get_running_loop().call_later(poll_s, self._cancel_or_defer, min(2 * poll_s, POLL_S_MAX))
+            self._poll = asyncio.get_running_loop().call_later(poll_s, self._cancel_or_defer, POLL_BACKOFF_S.after(poll_s))
 
     def _other_task(self, generator: FrameType) -> "asyncio.Task[object]":
         """An awaitable written in C can hide the generator from every task. The task that entered the block is then the best guess."""

@@ -9,6 +9,7 @@ from functools import partial
 from random import Random
 from typing import Generic, TypeVar
 
+from quorate.backoff import Backoff
 from quorate.errors import Overloaded, QuorateError
 from quorate.timing import Cancellable as Cancellable
 from quorate.timing import LoopTiming as LoopTiming
@@ -16,14 +17,12 @@ from quorate.timing import Timing as Timing
 from quorate.timing import sleep as sleep
 from quorate.timing import to_ms as to_ms
 
-BACKOFF_MS_MIN = 10
-"""The first pause: an election takes a few tens of milliseconds, and every pause adds to the gap that callers see."""
-BACKOFF_MS_SOON = 40
-"""Pauses stay at this for as long as a failover takes."""
-BACKOFF_SOON_COUNT = 25
-"""So many short pauses, about a second: what lasts longer is an outage."""
-BACKOFF_MS_MAX = 500
-"""An outage is polled twice a second, by however many clients there are."""
+FAILOVER_STEP_MS = 10
+"""The first delays grow in small steps, because an election takes tens of milliseconds and each delay adds to the gap that callers see."""
+FAILOVER_ATTEMPT_COUNT = 25
+"""These attempts take about a second. A failure that lasts longer is an outage."""
+OUTAGE_BACKOFF_MS = Backoff(40, 500)
+"""Each client polls a cluster that is down about twice a second."""
 
 WAITERS_MAX = 100_000
 """Each is a coroutine of about two kilobytes: beyond this the caller gets Overloaded."""
@@ -33,10 +32,10 @@ T = TypeVar("T")
 
 def backoff_ms(attempt: int, rng: Random) -> int:
     """The pause after a failed attempt (from 0), jittered so that many clients do not come back together."""
-    if attempt < BACKOFF_SOON_COUNT:
-        pause = min(BACKOFF_MS_SOON, BACKOFF_MS_MIN * (attempt + 1))
+    if attempt < FAILOVER_ATTEMPT_COUNT:
+        pause = min(OUTAGE_BACKOFF_MS.first, FAILOVER_STEP_MS * (attempt + 1))
     else:
-        pause = min(BACKOFF_MS_MAX, BACKOFF_MS_SOON << min(attempt - BACKOFF_SOON_COUNT, 8))
+        pause = OUTAGE_BACKOFF_MS.delay(attempt - FAILOVER_ATTEMPT_COUNT)
     return rng.randint(pause // 2, pause)
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from random import Random
 
+from quorate.backoff import Backoff
 from quorate.cluster.peers.dialling import HELLO_S_MAX, PEER_SILENT_S, PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message, unpack_heartbeats
@@ -28,7 +29,7 @@ from quorate.protocols.core import Configuration, Message, NodeId
 
 LINK_QUEUE_MAX = 32 << 20
 """Unsent bytes of one link beyond which messages are dropped: two full windows of the engine."""
-REDIAL_S_MIN, REDIAL_S_MAX = 0.02, 0.5
+REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
 """Between attempts to connect; a peer that connects to this node is connected to at once."""
 REFUSED_PAUSE_S = 2.0
 """After a refusal, which mostly lasts until an operator has done something."""
@@ -179,13 +180,13 @@ class PeerLink:
             self._stream.abort(because)
 
     async def _keep_connected(self) -> None:
-        pause = REDIAL_S_MIN
+        pause = REDIAL_BACKOFF_S.first
         while True:
             pause = await self._try_addresses(pause)
             self.address = self.addresses[0]
             self._dial_now.clear()
             try:
-                async with asyncio.timeout(pause * self._network.rng.uniform(0.5, 1.0)):
+                async with asyncio.timeout(REDIAL_BACKOFF_S.jittered(pause, self._network.rng)):
                     await self._dial_now.wait()
             except TimeoutError:
                 pass
@@ -197,14 +198,14 @@ class PeerLink:
             self.address = address
             try:
                 await self._connect_once()
-                return REDIAL_S_MIN
+                return REDIAL_BACKOFF_S.first
             except (OSError, TimeoutError):
                 continue
             except (QuorateError, ValueError) as error:
                 # ValueError: an address that no resolver takes. Not caught, it would end this task, and the link for ever.
                 refusals.append(str(error))
         if not refusals:
-            return min(pause * 2, REDIAL_S_MAX)
+            return REDIAL_BACKOFF_S.after(pause)
         if self.refusal != (refusal := "; ".join(dict.fromkeys(refusals))):
             self.refusal = refusal
             self._network.on_refused(self.peer, refusal)

@@ -13,6 +13,7 @@ from functools import partial
 from random import Random
 from typing import ParamSpec, TypeVar, cast, overload
 
+from quorate.backoff import Backoff
 from quorate.errors import BadRequest, Refused
 from quorate.primitives.clock import ManualClock
 from quorate.primitives.decorators import Kind, Protection, kind_of
@@ -26,8 +27,6 @@ RetryOn = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], 
 
 PAUSE_S_MAX = 5.0
 """Who waits for longer should not do so in a call."""
-DOUBLINGS_MAX = 64
-"""Of the pause, which has reached any limit by then; a float overflows at 1,024."""
 
 
 class RetryBudget:
@@ -96,8 +95,7 @@ class Retry(Protection):
             raise BadRequest(f"there is at least one attempt, and no pause below 0 seconds, not {attempts} and {pause}")
         self._is_selected = predicate_of(on)
         self._attempts = attempts
-        self._pause = pause
-        self._pause_max = pause_max
+        self._backoff = Backoff(pause, pause_max, jitter=1)
         self._is_idempotent = idempotent
         self._budget = budget or RetryBudget()
         self._is_definite = is_definite
@@ -149,14 +147,14 @@ class Retry(Protection):
         """The backoff before the next attempt, or None if there is none. A selected error then gets a note that says why."""
         if not self._is_selected(error):
             return None
-        pause_s = self._rng.uniform(0, min(self._pause_max, self._pause * 2 ** min(attempt - 1, DOUBLINGS_MAX)))  # "full jitter"
+        pause_s = self._backoff.jittered(self._backoff.delay(attempt - 1), self._rng)
         if isinstance(error, Refused):
             pause_s = max(pause_s, error.retry_after or 0)
         why = ""
         if attempt < self._attempts:
             if not self._is_idempotent and not self._is_definite(error):
                 why = ": it may have happened"
-            elif pause_s > self._pause_max:
+            elif pause_s > self._backoff.longest:
                 why = ": it would have to wait for too long"
             elif self._budget.spend():
                 return round(pause_s * 1000)

@@ -15,6 +15,7 @@ from typing import Generic, ParamSpec, TypeVar
 
 from msgpack import packb, unpackb
 
+from quorate.backoff import Backoff
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Refused, Unavailable
 from quorate.transactions.actions.functions import Function
@@ -32,8 +33,7 @@ OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 
 ATTEMPTS = 5
 """At a function whose outcome is unknown, before its transaction is rolled back."""
-PAUSE_S = 0.2
-"""Before the second attempt; doubled for each further one."""
+BACKOFF_S = Backoff(0.2, 2.0)
 FINISH_S = 30.0
 """A confirm or cancel that takes longer is interrupted, and called again later: whoever decided waits for it, and so may other branches."""
 
@@ -190,7 +190,7 @@ class Step(UndoableAction[P, T]):
                 if isinstance(error, Refused) or attempt == ATTEMPTS:
                     transaction.fail(error)
                     raise
-            await asyncio.sleep(PAUSE_S * 2 ** (attempt - 1))
+            await asyncio.sleep(BACKOFF_S.delay(attempt - 1))
             attempt += 1
 
     async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:

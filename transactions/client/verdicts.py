@@ -8,13 +8,14 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from quorate.backoff import Backoff
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode
 
-POLL_S, POLL_S_MAX = 0.01, 0.25
-"""The pause between two queries for branches that other processes are undoing; it doubles each time."""
+POLL_BACKOFF_S = Backoff(0.01, 0.25)
+"""The pause between two queries for branches that other processes are undoing."""
 
 
 class Verdict(NamedTuple):
@@ -48,7 +49,7 @@ async def wait_for_verdict(
 
     `finished` holds the branches that this process has finished, which the log may not know yet."""
     loop = asyncio.get_running_loop()
-    deadline, pause_s = loop.time() + wait_s, POLL_S
+    deadline, pause_s = loop.time() + wait_s, POLL_BACKOFF_S.first
     while True:
         shown = await log.show(gid)
         logged = {branch.id: branch for branch in shown.branches} if shown is not None else {}
@@ -56,4 +57,4 @@ async def wait_for_verdict(
         if verdict.outcome is not Outcome.ROLLING_BACK or loop.time() + pause_s > deadline:
             return verdict
         await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, POLL_S_MAX)
+        pause_s = POLL_BACKOFF_S.after(pause_s)

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar, TCPConnector
 from msgpack import packb, unpackb
 
+from quorate.backoff import Backoff
 from quorate.cluster.security.tls.contexts import Reloading, TlsFiles
 from quorate.errors import QuorateError
 from quorate.transactions.administration import Administration
@@ -34,8 +35,7 @@ CALLS_MAX = 64
 """Calls of one service at the same time, so that a slow one does not fill this node."""
 ATTEMPTS = 5
 """At a try whose outcome is unknown, before the transaction is rolled back."""
-PAUSE_S, PAUSE_S_MAX = 0.2, 2.0
-"""Before the second attempt at a try; doubled for each further one."""
+TRY_BACKOFF_S = Backoff(0.2, 2.0)
 ANSWER_BYTES_MAX = 500
 """Of what a service says with a no or an error."""
 
@@ -152,7 +152,7 @@ class Callbacks:
 
     async def _try(self, gid: str, branch: Branch, left: float) -> Answered:
         answer = Answered(Kind.UNKNOWN, f"service {branch.resource} did not answer before the deadline")
-        failure_count, pause = 0, PAUSE_S
+        failure_count, pause = 0, TRY_BACKOFF_S.first
         try:
             async with asyncio.timeout(left):
                 while True:
@@ -161,7 +161,7 @@ class Callbacks:
                     if answer.kind in (Kind.DONE, Kind.REFUSED) or failure_count >= ATTEMPTS:
                         return answer
                     await asyncio.sleep(pause)
-                    pause = min(2 * pause, PAUSE_S_MAX)
+                    pause = TRY_BACKOFF_S.after(pause)
         except TimeoutError:
             return answer
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
+from quorate.backoff import Backoff
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.records import Branch, Mode, State, Transaction, capability
 
@@ -19,8 +20,8 @@ LOST_MS = 1_500
 """The same once its connection was closed: it has so long to come back, as it does when only the network or a node failed."""
 GRACE_MS = 400
 """The process that decided carries the decision out itself; only what it has not done by then is given to others."""
-RETRY_MS, RETRY_MS_MAX = 250, 30_000
-"""Between two attempts at a branch: doubled each time, up to half a minute, for ever."""
+BACKOFF_MS = Backoff(250, 30_000)
+"""The delays between the attempts to finish a branch, which never stop."""
 LOOK_MS = 200
 """How often the leader looks through the unfinished transactions, while there are any."""
 LOOKED_AT_MAX = 2_000
@@ -189,7 +190,7 @@ class Driver:
                 continue
             worker = self._worker_for(branch, attempts)
             if worker is not None:
-                attempts.next_ms = now_ms + min(RETRY_MS << min(attempts.count, 16), RETRY_MS_MAX)
+                attempts.next_ms = now_ms + BACKOFF_MS.delay(attempts.count)
                 attempts.count += 1
                 due.orders.append((worker, Order(transaction, branch)))
 

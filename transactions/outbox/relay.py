@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from random import Random
 
+from quorate.backoff import Backoff
 from quorate.errors import QuorateError
 from quorate.logs import program_logger
 from quorate.transactions.outbox.evidence import Batch, Cause, Evidence, is_network_error
@@ -46,7 +47,8 @@ class RelaySettings:
         return attempts <= max(1, self.attempts // 2)
 
     def pause_s(self, attempts: int, rng: Random) -> float:
-        return min(self.pause_s_max, PAUSE_S_MIN * 2.0 ** min(attempts - 1, 30)) * rng.uniform(0.5, 1)
+        backoff = Backoff(PAUSE_S_MIN, self.pause_s_max, jitter=0.5)
+        return backoff.jittered(backoff.delay(attempts - 1), rng)
 
 
 @dataclass(frozen=True)

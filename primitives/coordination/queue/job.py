@@ -6,6 +6,7 @@ from traceback import format_exception_only
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from quorate.backoff import Backoff
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import QuorateError
 from quorate.logs import program_logger
@@ -24,8 +25,6 @@ ERROR_LENGTH_MAX = 500
 RECORD_S_MAX = 1.0
 """How long a block that has raised waits for its outcome to be stored before the exception propagates. The write then continues in the
 background. Without the wait, a program that closes its client next would look as if it had crashed."""
-DOUBLINGS_MAX = 64
-"""Keeps the backoff of a job with thousands of failures from overflowing a float."""
 DEAD_RECHECK_S = 60.0
 """How long a job that has used up its attempts waits for room among the dead letters before a worker checks again."""
 CRASHED = "the worker crashed, lost its lease, or did not record an error"
@@ -120,8 +119,8 @@ class Job:
         if self._is_exhausted:
             await self._bury(text, has_run=True)
         elif queue.backoff:
-            longest_s = min(queue.backoff * 2.0 ** min(self._failure_count - 1, DOUBLINGS_MAX), queue.backoff_max)
-            due_ms = due_ms_after(self._store.timing, self._store.rng.uniform(longest_s / 2, longest_s))
+            backoff = Backoff(queue.backoff, queue.backoff_max, jitter=0.5)
+            due_ms = due_ms_after(self._store.timing, backoff.jittered(backoff.delay(self._failure_count - 1), self._store.rng))
             await claim.end(queue._layout.delaying(claim.job, due_ms, text))
         else:
             await claim.end(queue._layout.freeing(claim.job))

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import NamedTuple
 
+from quorate.backoff import Backoff
 from quorate.transactions.topics.broker.machine import Rules, TopicsMachine
 from quorate.transactions.topics.broker.topic import Group, Topic
 from quorate.transactions.topics.records import GONE, Held, Message
@@ -26,8 +27,8 @@ FAILED_MAX = 10_000
 BATCH_BYTES = 262_144
 """Bodies that one notification carries, about."""
 BATCH_MAX = 100
-ASK_MS, ASK_MS_MAX = 500, 30_000
-"""Between two questions about the same transaction: doubled each time, up to half a minute, for ever."""
+ASK_BACKOFF_MS = Backoff(500, 30_000)
+"""The delays between the queries for the outcome of one transaction, which never stop."""
 ASKED_MAX = 200
 """Questions of one look."""
 LEFT_MS = 500
@@ -400,7 +401,7 @@ class Delivery:
             count, next_ms = self._asked.get(held.id, (0, now_ms))
             if next_ms > now_ms or not self._is_left(held, now_ms, unix_ms):
                 continue
-            self._asked[held.id] = count + 1, now_ms + min(ASK_MS << min(count, 16), ASK_MS_MAX)
+            self._asked[held.id] = count + 1, now_ms + ASK_BACKOFF_MS.delay(count)
             if not held.decider:
                 undecided.append(held)
                 continue

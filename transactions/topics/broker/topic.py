@@ -6,14 +6,15 @@ the topic, or in the group as one to be delivered again, or as a dead letter.
 
 from collections.abc import Iterable
 
+from quorate.backoff import Backoff
 from quorate.transactions.topics.records import FAILURES_MAX, Failed, Message
 
 MESSAGE_BYTES = 500
 """What a message takes in memory beside its texts and its body."""
 KEPT_MS, KEPT_COUNT, KEPT_BYTES = 24 * 3_600_000, 100_000, 32 << 20
 """Of what every group is done with, for replays: a day's, as long as the topic holds no more than this."""
-DELAY_MS, DELAY_MS_MAX = 500, 300_000
-"""Between two deliveries of a message that failed: doubled each time, up to five minutes."""
+REDELIVERY_BACKOFF_MS = Backoff(500, 300_000)
+"""The delays between the deliveries of a message that fails. They are part of the replicated state, so all nodes must agree on them."""
 DEAD_MAX = 10_000
 """Dead letters of a group. With more, messages go on being delivered every five minutes."""
 ERROR_LENGTH_MAX = 500
@@ -141,7 +142,7 @@ class Topic:
             group.failed.pop(sequence, None)
             group.dead[sequence] = Failed(message, count, now_ms, error[:ERROR_LENGTH_MAX])
         else:
-            delay_ms = delay_ms if delay_ms >= 0 else min(DELAY_MS << min(before, 16), DELAY_MS_MAX)
+            delay_ms = delay_ms if delay_ms >= 0 else REDELIVERY_BACKOFF_MS.delay(before)
             group.failed[sequence] = Failed(message, count, now_ms + delay_ms, error[:ERROR_LENGTH_MAX])
         if known is not None:
             return 0

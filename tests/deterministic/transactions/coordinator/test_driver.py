@@ -1,9 +1,11 @@
 """What the coordinator's leader does about transactions that nobody finishes, at chosen times and without I/O."""
 
 from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.driver import EXPIRED_MAX, GRACE_MS, LOOKED_AT_MAX, LOST_MS, RETRY_MS, SILENT_MS
+from quorate.transactions.coordinator.driver import BACKOFF_MS, EXPIRED_MAX, GRACE_MS, LOOKED_AT_MAX, LOST_MS, SILENT_MS
 from quorate.transactions.records import BranchState, Mode
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
+
+RETRY_MS = BACKOFF_MS.first
 
 
 def test_the_process_that_decided_has_time_to_finish_its_own_branches_and_others_are_asked_at_once() -> None:
