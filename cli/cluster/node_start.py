@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from quorate.cli.cluster.parent_watch import end_with_stdin
 from quorate.cli.exits import UsageError
 from quorate.cluster.node.process.startup import hiding_module
+from quorate.cluster.node.process.termination import end_with_stdin
 
 if TYPE_CHECKING:
     from quorate.cluster.config.loading import Loaded
@@ -70,7 +70,7 @@ def run_node(options: NodeOptions) -> int:
     with hiding_module("rich"):
         import structlog  # noqa: F401
     from quorate.cluster.config.address_checks import reachability_problems
-    from quorate.cluster.node.process.node_process import run
+    from quorate.cluster.node.process.main import run
     from quorate.cluster.node.security import check_start
 
     config, location, doubts = load_config(options)

@@ -74,7 +74,7 @@ def _check(loaded: "Loaded") -> None:
     from quorate.cluster.config.address_checks import reachability_problems
     from quorate.cluster.config.loading import unknown_variables
     from quorate.cluster.config.settings import ConfigError
-    from quorate.cluster.node.process.node_process import check_log_file
+    from quorate.cluster.node.process.main import check_log_file
     from quorate.cluster.node.security import check_start, exposure
     from quorate.cluster.node.services import make_machine
     from quorate.cluster.peers.member_discovery import member_file_problems

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
-from quorate.cli.cluster.parent_watch import end_with_stdin
 from quorate.cli.options import JsonOption
 from quorate.cluster.node.process.hangup import surviving_hangup
+from quorate.cluster.node.process.termination import end_with_stdin
 
 if TYPE_CHECKING:
     from quorate.testkit.proxy.api.control import Control

@@ -11,7 +11,7 @@ from quorate.cluster.http.caller import current_caller
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.results import RangeResult
-from quorate.cluster.node.rpc.client_rpc import ServingNode
+from quorate.cluster.node.rpc.client import ServingNode
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.cluster.wire.needs import Need, Verb

@@ -325,7 +325,7 @@ class Watching:
 
     def _release(self, sink: "_Sink") -> None:
         self._blocked.pop(sink, None)
-        # The two refer to each other, and a node hardly ever collects such garbage (see runtime/node_process.py).
+        # The two refer to each other, and a node hardly ever collects such garbage (see node/process/main.py).
         del sink.watcher
 
 

@@ -22,7 +22,7 @@ from quorate.cluster.node.monitoring.activity import ActivityRecorder, Readings
 from quorate.cluster.node.monitoring.metrics import RecentSyncs
 from quorate.cluster.node.monitoring.readiness import Readiness
 from quorate.cluster.node.ports import CONNECTIONS_MAX, Ports
-from quorate.cluster.node.rpc.client_rpc import ServingNode, answering
+from quorate.cluster.node.rpc.client import ServingNode, answering
 from quorate.cluster.node.security import NodeSecurity
 from quorate.cluster.node.services import Fact, Service, groups_of_services, installed
 from quorate.cluster.node.upgrade import Upgrade

@@ -85,6 +85,6 @@ async def _say_hello(
             return stream, await stream.welcomed
         except BaseException:
             stream.abort("no welcome")
-            # The stream holds the error, and the error this frame: a node hardly ever collects such cycles (see node_process.py).
+            # The stream holds the error, and the error this frame: a node hardly ever collects such cycles (see node/process/main.py).
             del stream
             raise

@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from quorate.cluster.node.rpc.backup_rpc import BackupService
-from quorate.cluster.node.rpc.client_rpc import ClientService
+from quorate.cluster.node.rpc.backup import BackupService
+from quorate.cluster.node.rpc.client import ClientService
 from quorate.cluster.node.rpc.digest_rpc import DigestService
 from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.wire.rpc import Method

@@ -6,7 +6,7 @@ import pytest
 
 from quorate.cluster.backup.taking import take
 from quorate.cluster.backup.verification import verify
-from quorate.cluster.node.rpc import backup_rpc
+from quorate.cluster.node.rpc import backup as backup_rpc
 from quorate.errors import Unavailable
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster

@@ -16,7 +16,7 @@ from quorate.cluster.config.data_location import location_warning
 from quorate.cluster.config.loading import load, load_with_origin
 from quorate.cluster.config.setting_values import Converter, WrittenFloat, load_values
 from quorate.cluster.config.settings import ConfigError, NodeConfig
-from quorate.cluster.node.rpc.client_rpc import decode_change
+from quorate.cluster.node.rpc.client import decode_change
 from quorate.cluster.node.services import settings_of_services
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.errors import BadRequest

@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from quorate.cluster.node.rpc.backup_rpc import BUSY_ENTRIES, PIECE_BYTES, FrozenState
+from quorate.cluster.node.rpc.backup import BUSY_ENTRIES, PIECE_BYTES, FrozenState
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 
 

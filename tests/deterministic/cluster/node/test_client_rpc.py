@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.node.rpc.client_rpc import ClientService, ServingNode, answering, decode_change
+from quorate.cluster.node.rpc.client import ClientService, ServingNode, answering, decode_change
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.wire.rpc import ServerConnection

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from quorate.cluster.backup import disk, files, merging, taking, verification
 from quorate.cluster.kv.snapshot import View
-from quorate.cluster.node.rpc.backup_rpc import BackupService
+from quorate.cluster.node.rpc.backup import BackupService
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage import backups

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgpack
 
-from quorate.cli.cluster.parent_watch import end_with_stdin
+from quorate.cluster.node.process.termination import end_with_stdin
 
 SLICE_S = 0.02
 

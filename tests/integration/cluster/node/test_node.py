@@ -87,7 +87,7 @@ STALLED = """
 import sys, time
 from pathlib import Path
 from quorate.cluster.node.environment import Environment
-from quorate.cluster.node.process.node_process import run
+from quorate.cluster.node.process.main import run
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 from quorate.cluster.storage.files import RealFiles
 from tests.support.cluster.node.single_node import alone
