@@ -7,9 +7,9 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from quorate.cluster.node.process.first_process import end_on_signals
 from quorate.cluster.node.process.hangup import hold_back
 from quorate.cluster.node.process.startup import pause_garbage_collection
+from quorate.cluster.node.process.termination import end_on_signals
 
 if TYPE_CHECKING:
     from quorate.cli.invocation import Invocation

@@ -1,1 +1,1 @@
-"""Floor 1: the runtime. All that touches a socket, a disk, a clock or a person."""
+"""The runtime: nodes, their storage and connections, the key-value service, and its client."""

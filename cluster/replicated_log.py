@@ -19,13 +19,13 @@ BUILT_IN_GROUPS = (ACCESS_GROUP, "_topics", "_transactions")
 """The groups of Quorate's own services. Other groups that begin with OWN_GROUP belong to services of other packages."""
 
 COMMANDS_VERSION = 2
-"""Names the replicated commands of this release: those of the key-value service, and the envelopes of runtime/group_machine.py. A release
-that adds commands or groups, or changes what a command does, raises it together with PROTOCOL_VERSION (runtime/hello.py). 0 stands for the
+"""Names the replicated commands of this release: those of the key-value service, and the envelopes of replica/group_machine.py. A release
+that adds commands or groups, or changes what a command does, raises it together with PROTOCOL_VERSION (peers/hello.py). 0 stands for the
 releases without versions."""
 
 OLDER_COMMANDS_VERSION = 1
 OLDER_OWN_GROUPS = ("_topics", "_transactions")
-"""What the release before this one knows: no log goes beyond it until the upgrade is finished (runtime/upgrade.py)."""
+"""What the release before this one knows: no log goes beyond it until the upgrade is finished (node/upgrade.py)."""
 
 COMMAND_BYTES_MAX = 2 * 1_048_576
 """The largest command: a value of the key-value service and everything around it, well below the wire's frame limit."""

@@ -3,8 +3,8 @@
 These rules keep the new cluster from being mistaken for the old one:
 - Its disks get new storage ids, so it has a different cluster id. Nodes with different cluster ids refuse each other, whatever their names.
 - Its log indexes, and with them revisions, lease ids and fencing tokens, begin above those of every earlier cluster. The members agree on
-  that index at their first start (runtime/restored.py). Watches of earlier revisions end with Compacted, and sessions are dropped.
-- A storage id names the backup that the node holds, and the cluster forms only from nodes that hold the same one (runtime/forming.py).
+  that index at their first start (node/restored.py). Watches of earlier revisions end with Compacted, and sessions are dropped.
+- A storage id names the backup that the node holds, and the cluster forms only from nodes that hold the same one (peers/forming.py).
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The settings of a node, and what makes them valid. config_loading.py reads them."""
+"""The settings of a node, and what makes them valid. loading.py reads them."""
 
 from collections import Counter
 from collections.abc import Mapping

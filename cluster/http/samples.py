@@ -1,4 +1,4 @@
-"""Values of metrics, from which http.py makes the text for Prometheus."""
+"""Values of metrics, from which exposition.py makes the text for Prometheus."""
 
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple

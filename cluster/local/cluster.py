@@ -14,6 +14,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
 
+import tomli_w
+
 from quorate.cluster.client.probe import TIMEOUT_S, Silent, has_stopped
 from quorate.cluster.client.probe import call as call
 from quorate.cluster.client.probe import identity as identity
@@ -32,7 +34,6 @@ from quorate.cluster.local.directory import (
     new_node,
     node_settings,
     remove_at_once,
-    toml,
 )
 from quorate.cluster.local.endings import Endings
 from quorate.cluster.local.logs import readable, tail
@@ -271,7 +272,7 @@ class LocalCluster:
         directory.mkdir(parents=True, exist_ok=True)
         config = self._directory.config_path(name)
         head = "# Made from cluster.json at every start: changes here are lost.\n"
-        config.write_text(head + toml(node_settings(record, name, self.data_path(name))), "utf-8")
+        config.write_text(head + tomli_w.dumps(node_settings(record, name, self.data_path(name))), "utf-8")
         old = self._children.pop(name, None)
         if old is not None:
             _forget(old)

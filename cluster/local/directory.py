@@ -351,23 +351,6 @@ def merged(base: Settings, over: Settings) -> dict[str, Setting]:
     return result
 
 
-def toml(settings: Settings, section: str = "") -> str:
-    """Nested settings as TOML: plain values first, then the sections."""
-    lines = [f"[{section}]"] if section else []
-    # JSON strings, booleans and numbers are valid TOML.
-    lines += [f"{_toml_name(name)} = {json.dumps(value)}" for name, value in settings.items() if not isinstance(value, Mapping)]
-    text = "\n".join(lines) + "\n"
-    for name, value in settings.items():
-        if isinstance(value, Mapping):
-            text += "\n" + toml(value, f"{section}.{_toml_name(name)}" if section else _toml_name(name))
-    return text
-
-
-def _toml_name(name: str) -> str:
-    """Without quotes where TOML allows it."""
-    return name if name and all(letter.isascii() and (letter.isalnum() or letter in "-_") for letter in name) else json.dumps(name)
-
-
 def remove_at_once(folder: Path) -> None:
     """Remove a folder atomically, even if this process is killed meanwhile: a partly deleted one is damaged."""
     leaving = folder.with_name(f"{folder.name}.leaving")

@@ -11,7 +11,9 @@ import time
 from collections.abc import Iterator, Sequence
 from itertools import permutations
 
-from quorate.cluster.local.directory import ClusterRecord, Directory, ProxyRecord, Settings, toml
+import tomli_w
+
+from quorate.cluster.local.directory import ClusterRecord, Directory, ProxyRecord, Settings
 from quorate.cluster.local.logs import tail
 from quorate.cluster.local.process import identity_of, is_running, leave_to_parent, send, spawn, wait_gone
 from quorate.cluster.security.tls.credentials import VARIABLES
@@ -70,7 +72,9 @@ class LocalProxy:
         place = self._place
         place.mkdir(parents=True, exist_ok=True)
         config = self._directory.proxy_config_path
-        config.write_text("# Made from cluster.json at every start: changes here are lost.\n" + toml(proxy_settings(record)), "utf-8")
+        config.write_text(
+            "# Made from cluster.json at every start: changes here are lost.\n" + tomli_w.dumps(proxy_settings(record)), "utf-8"
+        )
         command = [sys.executable, "-m", "quorate.cluster.cli.main", "proxy", str(config), "--json"]
         command += ["--until-stdin-closes"] if self._attached else []
         credentials = dict.fromkeys(VARIABLES.values(), "") | record.credentials.as_environment()  # it asks the nodes who leads

@@ -5,10 +5,10 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
-from quorate.cluster.replica.local_calls import call_locally
+from quorate.cluster.replica.applying import Responder
 from quorate.cluster.replica.request_handling import RequestHandler
 from quorate.cluster.replicated_log import Consistency, Leadership
-from quorate.errors import BadRequest, QuorateError, SessionExpired
+from quorate.errors import BadRequest, QuorateError, SessionExpired, Uncertain
 from quorate.protocols.core import Change, NodeId
 from quorate.protocols.shared import sessions
 
@@ -91,3 +91,34 @@ async def _each(callbacks: list[Callable[[], None]], value: Callable[[], T]) -> 
             called.clear()
     finally:
         callbacks.remove(called.set)
+
+
+async def call_locally(timeout: float, start: Callable[[Responder, int], None]) -> object:
+    """Makes a request of this process to its own replica, and returns or raises the answer. `start` is given the responder and the id."""
+    call = _LocalCall()
+    try:
+        async with asyncio.timeout(timeout):
+            start(call, 0)
+            return await call.answer
+    except TimeoutError:
+        raise Uncertain(f"no outcome within {timeout} s") from None
+
+
+class _LocalCall:
+    """A Responder for one request."""
+
+    takes_more = True
+
+    def __init__(self) -> None:
+        self.answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+
+    def defer(self, work: Callable[[], None]) -> None:
+        work()
+
+    def reply(self, request_id: int, result: object) -> None:
+        if not self.answer.done():
+            self.answer.set_result(result)
+
+    def fail(self, request_id: int, error: QuorateError) -> None:
+        if not self.answer.done():
+            self.answer.set_exception(error)

@@ -10,10 +10,9 @@ from time import perf_counter
 from typing import Protocol
 
 from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder
-from quorate.cluster.replica.deadlines import PROPOSAL_MS_MAX, Deadlines
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
-from quorate.cluster.replica.origins import Incarnations, Origins
+from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
 from quorate.errors import ChangeRefused, NotLeader, Overloaded, QuorateError, Superseded, TooLarge, Unavailable, Uncertain

@@ -1,1 +1,1 @@
-"""What survives: the write-ahead log, snapshots and the data directory, over real or faulty files."""
+"""What survives a crash: the write-ahead log, snapshots, backups and the data directory."""

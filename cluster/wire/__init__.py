@@ -1,1 +1,1 @@
-"""What goes over a connection: message codec, msgpack-RPC, errors."""
+"""What goes over a connection: the message codec, msgpack-RPC, and the limits and permissions of requests."""

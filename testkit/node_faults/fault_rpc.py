@@ -11,7 +11,7 @@ from random import Random
 
 from quorate.clock import SkewedClock
 from quorate.cluster.config.settings import FaultConfig
-from quorate.cluster.node.process.first_process import kill_self
+from quorate.cluster.node.process.termination import kill_self
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.wire.needs import OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection

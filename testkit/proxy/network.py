@@ -95,10 +95,6 @@ class ProxyNetwork:
         for link in self.links.values():
             link.tap = None
 
-    @property
-    def peer_pairs(self) -> list[Pair]:
-        return list(permutations(self.nodes, 2))
-
     async def adjust(self) -> None:
         """After faults have changed: listen where nothing refuses, and reset connections whose hello was lost to a fault that has ended."""
         for port in self.ports.values():

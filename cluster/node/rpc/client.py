@@ -1,13 +1,17 @@
 """What clients may ask of a node: the methods of its client port. Parameter types are checked before a handler runs."""
 
+import asyncio
 from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
+
+import xxhash
 
 from quorate.cluster.config.address_checks import destination_problems
 from quorate.cluster.config.settings import checked_name
 from quorate.cluster.node.engines import ENVELOPED_BYTES_MAX
 from quorate.cluster.node.rpc.log_needs import LogNeeds
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
+from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
@@ -55,6 +59,7 @@ class ClientService:
             "reconfigure": Method(self._reconfigure, (str, list), lambda group, change: audited(f"members of group {group}: {change}")),
             "transfer": Method(self._transfer, (str, str), lambda group, to: audited(f"hand group {group} over to {to or 'another'}")),
             "snapshot": Method(self._snapshot, (str,), OPERATOR),
+            "digest": Method(self._digest, (str,), OPERATOR),
         }
 
     def _propose(self, connection: ServerConnection, id: int, group: str, command: bytes) -> None:
@@ -76,6 +81,9 @@ class ClientService:
     def _transfer(self, connection: ServerConnection, id: int, group: str, to: str) -> None:
         replica = self._node.replica(group)
         replica.transfer_for(connection, id, to or replica.successor())
+
+    def _digest(self, connection: ServerConnection, id: int, group: str) -> None:
+        self._node.answer(connection, id, digest(self._node.replica(group)))
 
     def _snapshot(self, connection: ServerConnection, id: int, group: str) -> None:
         replica = self._node.replica(group)
@@ -135,3 +143,17 @@ def _check_member(member: Member) -> None:
         raise BadRequest(f"member {member.name}: a number is 1 to {NUMBER_MAX}, not {member.number}")
     if not 1 <= len(member.storage) <= STORAGE_LENGTH_MAX:
         raise BadRequest(f"member {member.name}: a storage id is needed; `quorate status` of the node shows it")
+
+
+async def digest(replica: Replica) -> dict[str, object]:
+    """Returns the digest of all sessions and the whole state, which is equal on replicas that have applied the same entries.
+
+    The state is frozen at one index, and encoded in slices between other work. Raises Unavailable if the replica has stopped."""
+    applier = replica.applier
+    async with applier.paused():
+        index, term, encode = applier.index, applier.term, applier.machine.freeze()
+    hashed = xxhash.xxh3_128()
+    for part in encode():
+        hashed.update(part)
+        await asyncio.sleep(0)
+    return {"index": index, "term": term, "digest": hashed.hexdigest()}

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 
 from quorate.cluster.node.rpc.backup import BackupService
 from quorate.cluster.node.rpc.client import ClientService
-from quorate.cluster.node.rpc.digest_rpc import DigestService
 from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.wire.rpc import Method
 from quorate.errors import BadRequest
@@ -13,7 +12,7 @@ from quorate.errors import BadRequest
 def method_table(node: WiredNode, faults: Mapping[str, Method]) -> Mapping[str, Method]:
     """Collects the methods of the node's parts and services. Raises BadRequest for a name in use or a method without `needs`."""
     backups = BackupService(node, lambda group: node.config.of_group(group).machine, node.opened.directory.record_backup)
-    methods = ClientService(node).methods() | DigestService(node).methods() | backups.methods()
+    methods = ClientService(node).methods() | backups.methods()
     methods |= node.security.methods() | node.opened.upgrade.methods() | node.activity.methods()
     methods |= faults
     for service in node.services:

@@ -99,9 +99,6 @@ class ProxyClient:
         rows = (await self._document("GET", f"/frames?from_ns={from_ns}&until_ns={until_ns}")).get("frames")
         return rows if isinstance(rows, list) else []
 
-    async def forget_frames(self) -> None:
-        await self._request("DELETE", "/frames")
-
     async def events(self, since: int | None = None) -> AsyncIterator[Document]:
         """All events from now on, or those after this number first; ends with the proxy."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=REQUEST_S)

@@ -41,7 +41,7 @@ def test_a_signal_that_comes_while_modules_are_imported_ends_it() -> None:
 
 
 def test_it_can_kill_itself() -> None:
-    program = "from quorate.cluster.node.process.first_process import kill_self; kill_self(); print('still here')"
+    program = "from quorate.cluster.node.process.termination import kill_self; kill_self(); print('still here')"
     ran = subprocess.run([*CONTAINER, sys.executable, "-c", program], capture_output=True, text=True, check=False)
 
     assert (128 + signal.SIGKILL, "", "") == (ran.returncode, ran.stdout, ran.stderr)

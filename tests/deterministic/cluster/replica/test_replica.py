@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.replica.deadlines import DEPOSED_MS, PROPOSAL_MS_MAX
+from quorate.cluster.replica.origins import DEPOSED_MS, PROPOSAL_MS_MAX
 from quorate.cluster.replica.request_handling import BACKLOG_MAX, CHANGE_S, WAITING_MAX
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import (

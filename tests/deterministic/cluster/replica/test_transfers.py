@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from quorate.cluster.replica.deadlines import DEPOSED_MS
+from quorate.cluster.replica.origins import DEPOSED_MS
 from quorate.protocols.core import Note, Promote
 from tests.support.cluster.node.world import Answers, World
 

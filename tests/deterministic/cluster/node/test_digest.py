@@ -7,7 +7,7 @@ import pytest
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import encode
-from quorate.cluster.node.rpc.digest_rpc import digest
+from quorate.cluster.node.rpc.client import digest
 from quorate.cluster.replica.replica import Replica
 from quorate.errors import Unavailable
 from quorate.protocols.core import Entry, Kind

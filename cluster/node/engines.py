@@ -1,0 +1,154 @@
+"""How a node's configuration becomes the core of an engine. Each engine has a function here that returns its factory and options.
+
+Only the engine that a node runs is imported: all of them would make every start longer.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from importlib import import_module
+from random import Random
+
+from quorate.cluster.config.settings import TICK_MS, NodeConfig
+from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
+from quorate.protocols.core import TAGS, Configuration, Core, CoreFactory, Message, Recovered
+from quorate.protocols.engines import ENGINES
+from quorate.protocols.shared.options import LogOptions
+
+ENVELOPED_BYTES_MAX = COMMAND_BYTES_MAX + 64
+"""A command of the largest size in its session envelope."""
+
+
+def load(engine: str) -> None:
+    """Import one engine. From then on the codec knows its messages: a node does this before it reads its log."""
+    import_module(f"quorate.protocols.{engine}")
+
+
+def known_messages() -> Mapping[int, type[Message]]:
+    """By tag, those of every engine: for who stands between nodes and does not know which one they run."""
+    for engine in ENGINES:
+        load(engine)
+    return TAGS
+
+
+def options_of(config: NodeConfig) -> LogOptions:
+    """The options that this configuration gives its engine."""
+    return _ADAPTERS[config.engine](config)[1]
+
+
+def make_core(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered) -> Core:
+    """The core of one group, fresh or from what the log gave back."""
+    factory, options = _ADAPTERS[config.engine](config)
+    options = replace(options, storage=recovered.storage)
+    return factory(config.node, initial, options, rng, incarnation, recovered.promise, recovered.snapshot, recovered.entries)
+
+
+def _raft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
+    from quorate.protocols.raft import RaftOptions, raft
+
+    timing = config.timing
+    return raft, RaftOptions(
+        election_ticks=timing.election_timeout_ms // TICK_MS,
+        heartbeat_ticks=timing.heartbeat_ms // TICK_MS,
+        lease_ticks=timing.lease_ms // TICK_MS,
+        heartbeats_aligned=timing.coalesced,
+        starts_quickly=True,
+        commit_ticks=1,
+        entry_bytes_max=ENVELOPED_BYTES_MAX,
+        margin_bytes=config.log.keep_mib << 20,
+        priority=config.priority,
+        target_priority=config.target_priority,
+    )
+
+
+def _zab(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
+    from quorate.protocols.zab import ZabOptions, zab
+
+    timing = config.timing
+    election_ticks, heartbeat_ticks = timing.election_timeout_ms // TICK_MS, timing.heartbeat_ms // TICK_MS
+    return zab, ZabOptions(
+        election_ticks=election_ticks,
+        discovery_ticks=3 * election_ticks,
+        heartbeat_ticks=heartbeat_ticks,
+        lease_ticks=timing.lease_ms // TICK_MS,
+        notify_ticks_min=1,
+        notify_ticks_max=max(1, election_ticks // 5),
+        # Where nothing else is said, the next ping confirms: what is sent again sooner was seldom lost.
+        retry_ticks=2 * heartbeat_ticks,
+        commit_ticks=1,
+        entry_bytes_max=ENVELOPED_BYTES_MAX,
+        margin_bytes=config.log.keep_mib << 20,
+    )
+
+
+def _kraft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
+    from quorate.protocols.kraft import KRaftOptions, kraft
+
+    timing = config.timing
+    heartbeat_ticks = timing.heartbeat_ms // TICK_MS
+    return kraft, KRaftOptions(
+        election_ticks=timing.election_timeout_ms // TICK_MS,
+        heartbeat_ticks=heartbeat_ticks,
+        # A fetch that the leader would have answered one heartbeat ago is lost.
+        fetch_retry_ticks=2 * heartbeat_ticks,
+        lease_ticks=timing.lease_ms // TICK_MS,
+        starts_quickly=True,
+        commit_ticks=1,
+        entry_bytes_max=ENVELOPED_BYTES_MAX,
+        margin_bytes=config.log.keep_mib << 20,
+        priority=config.priority,
+        target_priority=config.target_priority,
+    )
+
+
+def _multipaxos(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
+    from quorate.protocols.multipaxos import MultiPaxosOptions, multipaxos
+
+    timing = config.timing
+    return multipaxos, MultiPaxosOptions(
+        election_ticks=timing.election_timeout_ms // TICK_MS,
+        heartbeat_ticks=timing.heartbeat_ms // TICK_MS,
+        lease_ticks=timing.lease_ms // TICK_MS,
+        starts_quickly=True,
+        commit_ticks=1,
+        entry_bytes_max=ENVELOPED_BYTES_MAX,
+        margin_bytes=config.log.keep_mib << 20,
+    )
+
+
+def _fastpaxos(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
+    from quorate.protocols.fastpaxos import FastPaxosOptions, fastpaxos
+
+    timing = config.timing
+    heartbeat_ticks = timing.heartbeat_ms // TICK_MS
+    return fastpaxos, FastPaxosOptions(
+        election_ticks=timing.election_timeout_ms // TICK_MS,
+        heartbeat_ticks=heartbeat_ticks,
+        lease_ticks=timing.lease_ms // TICK_MS,
+        starts_quickly=True,
+        commit_ticks=1,
+        entry_bytes_max=ENVELOPED_BYTES_MAX,
+        margin_bytes=config.log.keep_mib << 20,
+        # An acceptor that missed two heartbeats counts as down.
+        live_ticks=3 * heartbeat_ticks,
+        # Some fsyncs of a busy disk fit.
+        recovery_ticks=10,
+        repropose_ticks=20,
+    )
+
+
+def _logship(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
+    from quorate.protocols.logship import LogshipOptions, logship
+
+    timing, modes = config.timing, config.logship
+    return logship, LogshipOptions(
+        semisync=modes.mode == "semisync",
+        acks=modes.acks,
+        ack_timeout_ticks=modes.ack_timeout_ms // TICK_MS,
+        heartbeat_ticks=timing.heartbeat_ms // TICK_MS,
+        silence_ticks=timing.election_timeout_ms // TICK_MS,
+        entry_bytes_max=ENVELOPED_BYTES_MAX,
+        margin_bytes=config.log.keep_mib << 20,
+    )
+
+
+_ADAPTERS = {"raft": _raft, "zab": _zab, "kraft": _kraft, "multipaxos": _multipaxos, "fastpaxos": _fastpaxos, "logship": _logship}
