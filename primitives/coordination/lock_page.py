@@ -55,7 +55,7 @@ async def _show(node: HostingNode, query: layout.Query) -> web.Response:
     return layout.respond(
         layout.render(
             "locks.html",
-            package="quorate.primitives",
+            package="quorate.primitives.coordination",
             tab=layout.LOCKS,
             node=node.name,
             reader=reader,
