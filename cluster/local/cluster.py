@@ -272,7 +272,7 @@ class LocalCluster:
         directory.mkdir(parents=True, exist_ok=True)
         config = self._directory.config_path(name)
         head = "# Made from cluster.json at every start: changes here are lost.\n"
-        config.write_text(head + tomli_w.dumps(node_settings(record, name, self.data_path(name))), "utf-8")
+        config.write_text(head + tomli_w.dumps(node_settings(record, name, self.data_path(name))), "utf-8", "backslashreplace")
         old = self._children.pop(name, None)
         if old is not None:
             _forget(old)
