@@ -41,17 +41,11 @@ NOT_FOR_GET = (
     "quorate.transactions",
     "xxhash",
 )
-NOT_FOR_NODES = (
-    *NEVER_AT_START,
-    *COMMAND_LINE,
-    "quorate.testkit.chaos",
-    "quorate.cluster.client",
-    "quorate.cluster.local",
-    "quorate.testkit.checkers",
-    "quorate.testkit.engine_simulator",
-    "quorate.protocols.zab",
-    "typer",
-)
+NOT_FOR_NODES = (*NEVER_AT_START, "quorate.cluster.client", "quorate.cluster.local", "quorate.protocols.zab", "typer")
+ABOVE_NODES = ("quorate.cli", "quorate.testkit")
+LAUNCHER = ["quorate.cli", "quorate.cli.cluster", "quorate.cli.cluster.node_start", "quorate.cli.exits", "quorate.cli.output"]
+"""What `quorate node` loads besides cli/main.py: the reading of its flags, and the reporting of a failed start."""
+PAGES = ("/", "/dashboard/groups", "/dashboard/keys", "/dashboard/locks", "/dashboard/runbooks", "/transactions")
 
 
 def modules_in(verbose_output: str) -> set[str]:
@@ -69,7 +63,9 @@ def imported_by_command(cluster: LocalCluster, *words: str) -> set[str]:
 
 
 def among(imported: set[str], forbidden: Iterable[str]) -> list[str]:
-    return sorted(imported.intersection(forbidden))
+    """Returns the imported modules that are forbidden, or are inside a forbidden package."""
+    prefixes = tuple(f"{name}." for name in forbidden)
+    return sorted(name for name in imported if f"{name}.".startswith(prefixes))
 
 
 def http_status(cluster: LocalCluster, path: str) -> int:
@@ -102,7 +98,7 @@ def test_a_command_imports_neither_other_commands_nor_the_server(cluster: LocalC
     assert [] == among(by_version, (*NOT_FOR_GET, *COMMAND_LINE, "asyncio"))
 
 
-def test_a_node_imports_no_command_and_aiohttp_only_for_a_request_that_is_not_a_probe(cluster: LocalCluster) -> None:
+def test_a_node_imports_no_command_or_test_kit_and_aiohttp_only_for_a_request_that_is_not_a_probe(cluster: LocalCluster) -> None:
     assert [200, 200] == [http_status(cluster, path) for path in ("/health", "/ready")]
     imported = modules_in(cluster.log_path("n1").read_text())
 
@@ -113,8 +109,26 @@ def test_a_node_imports_no_command_and_aiohttp_only_for_a_request_that_is_not_a_
     for_pages = ("jinja2", "markdown_it", "quorate.cluster.dashboard.page", "typer")
     assert [] == among(modules_in(cluster.log_path("n1").read_text()), for_pages)
 
-    assert 200 == http_status(cluster, "/")
-    assert "aiohttp" in modules_in(cluster.log_path("n1").read_text())
+    assert dict.fromkeys(PAGES, 200) == {path: http_status(cluster, path) for path in PAGES}
+    imported = modules_in(cluster.log_path("n1").read_text())
+    assert {"aiohttp", "quorate.cluster.dashboard.page", "quorate.transactions.coordinator.page"} <= imported
+    assert LAUNCHER == among(imported, ABOVE_NODES)
+
+
+def test_an_embedded_node_imports_neither_the_command_line_nor_the_test_kit(tmp_path) -> None:
+    program = f"""
+import asyncio, quorate
+
+async def main():
+    async with quorate.embedded({str(tmp_path / "data")!r}) as client:
+        await client.put("key", "value")
+
+asyncio.run(main())
+"""
+    imported = imported_by("-c", program)
+
+    assert {"quorate.cluster.node.node", "quorate.primitives.service", "quorate.transactions.coordinator.service"} <= imported
+    assert [] == among(imported, ABOVE_NODES)
 
 
 @pytest.mark.parametrize(

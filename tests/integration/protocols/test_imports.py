@@ -5,7 +5,7 @@ import sys
 
 IMPORT_ALL_THAT_A_NODE_IS = """
 import importlib, pkgutil, sys
-for package in ("runtime", "service", "storage", "wire"):
+for package in ("node", "kv", "storage", "wire"):
     package = importlib.import_module("quorate.cluster." + package)
     for module in pkgutil.iter_modules(package.__path__, package.__name__ + "."):
         if not module.name.endswith("__main__"):
