@@ -1,7 +1,7 @@
 """Middlewares and hooks with which services over HTTP take part in each other's transactions: ASGI, aiohttp and httpx."""
 
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.client.joining import Joined, invite, take_answer
@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
     from aiohttp.web import Request, StreamResponse
 
-    from quorate.transactions.api.coordinator_client import Coordinator
-
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
@@ -26,13 +24,19 @@ Middleware = Callable[["Request", Handler], Awaitable["StreamResponse"]]
 ASGI_HEADER = HEADER.lower().encode()
 
 
+class CanJoin(Protocol):
+    """What the middlewares need of a `Coordinator`."""
+
+    def join(self, header: str) -> Joined: ...
+
+
 class Join:
     """ASGI middleware that sends a response only once the request's work is decided: `app.add_middleware(Join, coordinator=tx)`.
 
     A request with the header `Quorate-Transaction` joins that transaction, and its response carries the vote. In any request, the `begin`
     and `session` blocks that dependencies hold end before the response starts; if one cannot commit, its error replaces the response."""
 
-    def __init__(self, app: Application, coordinator: "Coordinator") -> None:
+    def __init__(self, app: Application, coordinator: CanJoin) -> None:
         self._app = app
         self._coordinator = coordinator
 
@@ -86,7 +90,7 @@ async def _refuse(send: Send, error: QuorateError) -> None:
     await send({"type": "http.response.body", "body": body})
 
 
-def aiohttp_server(coordinator: "Coordinator") -> Middleware:
+def aiohttp_server(coordinator: CanJoin) -> Middleware:
     """The middleware of `web.Application(middlewares=[tx.aiohttp])`."""
     from aiohttp import web
 
