@@ -12,7 +12,7 @@ from types import TracebackType
 from quorate.errors import BadRequest
 from quorate.logs import program_logger
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.participation import Participation, current, described
+from quorate.transactions.client.participation import Participation, Status, current, described
 from quorate.transactions.commands import Taken
 from quorate.transactions.errors import NotJoined, RolledBack
 from quorate.transactions.header import Invitation, parse_header, voted_branches
@@ -28,6 +28,7 @@ class Joined(Participation):
         self._left = invitation.left
         self._around: Participation | None = None
         self._answer = ""
+        self._become(Status.ACTIVE)
 
     async def __aenter__(self) -> "Joined":
         self.until = asyncio.get_running_loop().time() + self._left
@@ -38,7 +39,7 @@ class Joined(Participation):
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if current.get() is self:  # a generator may be closed in another context
             current.set(self._around)
-        if self._answer:
+        if self._status is Status.VOTED:
             return
         self.fail(error or RolledBack("its request ended without an answer"))
         if kind is not GeneratorExit:
@@ -63,7 +64,7 @@ class Joined(Participation):
         """Prepares this service's branches, and returns the value for the `Quorate-Transaction` header of the response.
 
         Raises BadRequest inside an action or an AT session, which has to end before the vote."""
-        if not self._answer:
+        if self._status is not Status.VOTED:
             if asyncio.current_task() in self.working_tasks:
                 raise BadRequest("vote() was called inside an action or an AT session, and would wait for it; call it after that block")
             self.ended_by = asyncio.current_task()
@@ -81,6 +82,8 @@ class Joined(Participation):
             else:
                 voted = [*self.branches, *self.votes]
                 self._answer = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
+            if self._status is Status.CLOSED:  # Another task may have voted meanwhile.
+                self._become(Status.VOTED)
         return self._answer
 
 

@@ -1,7 +1,7 @@
-"""What one process does inside a transaction, whether it began that or joined it: its branches, up to their votes.
+"""What one process does inside a transaction, whether it began or joined it: its life cycle, and its branches up to their votes.
 
-Rules kept here: what outlives this process is in the log before it exists; a branch that has failed fails the whole, whoever has caught its
-exception.
+The invariants: work that outlives this process is in the log before it exists, and a branch that has failed fails the whole transaction,
+even if the application has caught its exception.
 """
 
 import asyncio
@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from enum import IntEnum, auto
 
 from quorate.errors import BadRequest, Refused
 from quorate.transactions.client.participants import Participants
@@ -19,6 +20,53 @@ from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, Mode, State, pack, row_named
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
 from quorate.transactions.topics.client.branch import MessagesWork
+
+
+class Status(IntEnum):
+    """The life cycle of a transaction in this process. It only moves forward, in this order."""
+
+    NEW = auto()
+    NESTED = auto()
+    """The block stands inside another one, whose transaction does all the work."""
+    ACTIVE = auto()
+    """Work is accepted, also after a failure: that is kept in `failure`, and takes effect when the block ends."""
+    LAST_STEP_DONE = auto()
+    """A saga step without a compensation has run, so nothing may follow it."""
+    CLOSED = auto()
+    """The block has ended, and the branches are being prepared or abandoned. A service that joined and never votes stays here."""
+    VOTED = auto()
+    """The answer of a service that joined is ready. The coordinator has its branches finished."""
+    DECIDING = auto()
+    """Every branch has voted yes, and the commit has been requested."""
+    IN_DOUBT = auto()
+    """The decision is unknown, so this process must neither commit nor roll back."""
+    COMMITTING = auto()
+    ROLLING_BACK = auto()
+    ENDED = auto()
+    """This process has finished the branches that it could, and `outcome` has the result."""
+
+
+TRANSITIONS = {
+    Status.NEW: (Status.ACTIVE, Status.NESTED),
+    Status.ACTIVE: (Status.LAST_STEP_DONE, Status.CLOSED),
+    Status.LAST_STEP_DONE: (Status.CLOSED,),
+    Status.CLOSED: (Status.DECIDING, Status.ROLLING_BACK, Status.VOTED, Status.ENDED),  # An empty transaction ends without a decision.
+    Status.DECIDING: (Status.COMMITTING, Status.ROLLING_BACK, Status.IN_DOUBT),
+    Status.COMMITTING: (Status.ENDED,),
+    Status.ROLLING_BACK: (Status.ENDED,),
+}
+"""The statuses that may follow each status. One that is not a key is final. `Participation._become` makes every change."""
+
+
+class PartStatus(IntEnum):
+    """The life cycle of an open branch, which begins as WORKING and takes one of the other two ways."""
+
+    WORKING = auto()
+    DECIDING = auto()
+    """The branch's own commit is the decision, so it can be abandoned until then."""
+    PREPARING = auto()
+    """PREPARE may have been sent. From then on only the decision can end the branch."""
+
 
 PAUSE_S = 0.005
 """Before asking again, also where the coordinator answers at once."""
@@ -49,10 +97,7 @@ class Part:
         self.resource = resource
         self.work = work
         self.id = id
-        self.decides = False
-        """Its own commit is the decision, so it is not prepared for another."""
-        self.is_preparing = False
-        """Or prepared: from then on only the decision ends it."""
+        self.status = PartStatus.WORKING
         self.used_by: asyncio.Task[object] | None = None
         self._freed: asyncio.Event | None = None
         """While others wait for it."""
@@ -78,7 +123,8 @@ class Part:
         """`ended_by` ends the block. If it has the session still, then in a generator that it has left, or for after its answer."""
         is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.take(asyncio.current_task())
         try:
-            self.is_preparing = not self.decides
+            if self.status is PartStatus.WORKING:
+                self.status = PartStatus.PREPARING
             await self.work.prepare()
         finally:
             if is_taken:
@@ -99,6 +145,7 @@ class Participation(ABC):
         self.log = log
         self.participants = participants
         self.gid = gid
+        self._status = Status.NEW
         self.until = 0.0
         """The deadline, in the event loop's time."""
         self._wanted: dict[str, ResourceManager] = {}
@@ -120,18 +167,30 @@ class Participation(ABC):
         them wait for a connection that the other has."""
         self._registering = asyncio.Lock()
         self._registering_early: asyncio.Task[None] | None = None
-        self.is_closed = False
-        """The block has ended, or is about to."""
         self.ended_by: asyncio.Task[object] | None = None
         self._at_work: dict[asyncio.Timeout, asyncio.Event] = {}
         """What interrupts each function that runs now, and tells that it has ended."""
         self.working_tasks: list[asyncio.Task[object] | None] = []
         """The tasks that are inside `at_work`."""
-        self._last = ""
-        """The action that cannot be taken back, once it was done: nothing may follow it."""
+        self._last_step = ""
+        """Names the step of LAST_STEP_DONE in errors."""
         self._counts: dict[str, int] = {}
         self._deferred: list[tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[object]]]] = []
         """With three phases: what is checked first, and what is run after all checks."""
+
+    def _become(self, status: Status) -> None:
+        assert status in TRANSITIONS.get(self._status, ()), f"transaction {self.gid} cannot go from {self._status.name} to {status.name}"
+        self._status = status
+
+    def _close(self) -> None:
+        """Stops accepting work. An abandonment may follow a prepare, or overtake it in another task."""
+        if self._status in (Status.ACTIVE, Status.LAST_STEP_DONE):
+            self._become(Status.CLOSED)
+
+    @property
+    def is_closed(self) -> bool:
+        """True once the block has ended."""
+        return self._status >= Status.CLOSED
 
     @property
     def left(self) -> float:
@@ -145,8 +204,10 @@ class Participation(ABC):
     def check_open(self) -> None:
         if self.is_closed:
             raise Closed(f"transaction {self.gid} takes no more work: its block has ended")
-        if self._last:
-            raise BadRequest(f"{self._last} cannot be taken back, so it has to be the last step: do this before it, or give it a `cancel`")
+        if self._status is Status.LAST_STEP_DONE:
+            raise BadRequest(
+                f"{self._last_step} cannot be taken back, so it has to be the last step: do this before it, or give it a `cancel`"
+            )
 
     def fail(self, error: BaseException) -> None:
         """Whatever becomes of the exception, the transaction is rolled back."""
@@ -296,7 +357,9 @@ class Participation(ABC):
         self.refused.append(branch)
 
     def is_last(self, action: str) -> None:
-        self._last = action
+        self._last_step = action
+        if self._status is Status.ACTIVE:  # A step in another task may outlast the block, or a second such step.
+            self._become(Status.LAST_STEP_DONE)
 
     def defer(self, check: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[object]]) -> None:
         """At the end of the block: first all checks, then all that is to be run."""
@@ -342,7 +405,7 @@ class Participation(ABC):
         await together([check() for check, _ in self._deferred])
         for _, run in self._deferred:
             await run()
-        self.is_closed = True
+        self._close()
         for ended in list(self._at_work.values()):
             await ended.wait()
         if self.failure is not None:
@@ -363,14 +426,14 @@ class Participation(ABC):
 
     async def abandon(self) -> None:
         """Interrupt what is at work, and roll back what is not being prepared: that needs no decision."""
-        self.is_closed = True
+        self._close()
         if self._registering_early is not None:
             self._registering_early.cancel()
             await asyncio.gather(self._registering_early, return_exceptions=True)
         self.interrupt()
         for ended in list(self._at_work.values()):
             await ended.wait()
-        open_parts = [part for part in self.parts.values() if not part.is_preparing]
+        open_parts = [part for part in self.parts.values() if part.status is not PartStatus.PREPARING]
         await asyncio.gather(*(part.work.abandon() for part in open_parts))
         for part in open_parts:
             if part.id in self.branches:

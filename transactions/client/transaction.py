@@ -1,11 +1,7 @@
-"""A transaction in the process that began it.
+"""A transaction in the process that began it: the block, the votes, the decision, and carrying it out. See `Status` in participation.py.
 
-    block      sessions are opened, actions run; nothing is prepared
-    prepare    the branches are in the log; then each votes
-    decide     one entry of the log: from here on the outcome is certain
-    finish     every branch carries it out; what fails now is done later, by whichever process can
-
-The rule: only this process asks for a commit, so whatever it gives up may be rolled back at once.
+The invariant: only this process can ask for a commit, so it may roll back at once whatever it gives up before that. A branch that cannot be
+finished here is finished later, by any process that has declared it.
 """
 
 import asyncio
@@ -16,7 +12,7 @@ from typing import TypeVar
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.logs import program_logger
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.participation import Part, Participation, cannot_follow, current, described, together
+from quorate.transactions.client.participation import Part, Participation, PartStatus, Status, cannot_follow, current, described, together
 from quorate.transactions.client.responses import (
     PendingResponse,
     is_ending,
@@ -53,15 +49,13 @@ class Transaction(Participation):
         self._timer: asyncio.Timeout
         self._around: Participation | None = None
         """That in whose block this one stands."""
-        self._is_joined = False
-        """To the one around it, which does all the work."""
-        self._is_begun = False
         self._response: PendingResponse | None = None
         """The HTTP response before which the block must end, if a dependency or a middleware holds it."""
-        self._is_ended_by_response = False
         self._holder: asyncio.Task[object] | None = None
         """The task that entered the block, until the block ends."""
         self._inner_response: PendingResponse | None = None
+        self._is_in_log = False
+        """True once the first entry has been sent to the log, even without an answer. That happens on demand, whatever the status."""
         self._is_announced = False
         """Whether other services may have joined."""
         self._results: dict[str, Branch] = {}
@@ -71,12 +65,13 @@ class Transaction(Participation):
         return f"<Transaction {self.gid} {self.outcome.value}>"
 
     async def __aenter__(self) -> "Transaction":
-        if self.gid:
+        if self._status is not Status.NEW:
             raise BadRequest(f"transaction {self.gid} can be entered once; call `begin()` for each")
         around = self._around = current.get()
         # A task may outlive the block in which it was made: its transactions are its own.
-        self._is_joined = around is not None and around.log is self.log and not around.is_closed
-        self.gid = around.gid if around is not None and self._is_joined else self.log.new_gid()
+        is_nested = around is not None and around.log is self.log and not around.is_closed
+        self.gid = around.gid if around is not None and is_nested else self.log.new_gid()
+        self._become(Status.NESTED if is_nested else Status.ACTIVE)
         self.until = asyncio.get_running_loop().time() + self._timeout
         self._timer = asyncio.timeout(self._timeout)
         await self._timer.__aenter__()
@@ -84,7 +79,7 @@ class Transaction(Participation):
         if (response := pending_response()) is not None and is_held_across_response():
             self._response = response
             self._response.blocks.append(self._end_before_response)
-        if self._is_joined:
+        if is_nested:
             return around if isinstance(around, Transaction) else self
         current.set(self)
         self.log.gathering.open_count += 1
@@ -94,13 +89,13 @@ class Transaction(Participation):
         if kind is GeneratorExit and not _has_loop():
             return  # the event loop has gone without ending this task: nothing can be awaited
         try:
-            if self._is_ended_by_response:
-                if error is not None and not self._is_joined and self._note not in getattr(error, "__notes__", ()):
+            if self._response is not None and self._end_before_response not in self._response.blocks:  # The response has ended it.
+                if error is not None and self._status is not Status.NESTED and self._note not in getattr(error, "__notes__", ()):
                     error.add_note(self._note)
                 return
             if self._response is not None:
                 self._response.blocks.remove(self._end_before_response)
-            elif error is None and not self._is_joined:
+            elif error is None and self._status is not Status.NESTED:
                 warn_if_response_was_sent()
             await self._leave(kind, error, trace)
         finally:
@@ -116,8 +111,7 @@ class Transaction(Participation):
 
     async def _end_before_response(self, error: BaseException | None) -> None:
         """Leaves the block on behalf of the task that holds it."""
-        self._is_ended_by_response = True
-        if not self._is_joined:
+        if self._status is not Status.NESTED:
             current.set(self)  # The actions that three phases defer look for it. The caller's context is a copy.
         await self._leave(None if error is None else type(error), error, None)
 
@@ -126,7 +120,7 @@ class Transaction(Participation):
             await self._leave_timer_and_end(kind, error, trace)
         finally:
             self._holder = None  # The task's context refers to this transaction, so both would be left to the garbage collector.
-            if not self._is_joined:
+            if self._status is not Status.NESTED:
                 self.log.gathering.open_count -= 1
 
     async def _leave_timer_and_end(
@@ -136,11 +130,11 @@ class Transaction(Participation):
             await self._timer.__aexit__(kind, error, trace)  # never waits
         except TimeoutError:
             late = f"its {self._timeout:g} s are over"
-            if self._is_joined:
+            if self._status is Status.NESTED:
                 raise self._fail_around(RolledBack(f"transaction {self.gid}: {late}; it is rolled back")) from error
             await settled(self._roll_back(late))
             raise self._rolled_back(late) from error
-        if self._is_joined:
+        if self._status is Status.NESTED:
             if error is not None:
                 self._fail_around(error)
         elif kind is GeneratorExit:  # of a generator that is closed, or of a task that was destroyed, which cannot wait
@@ -184,12 +178,12 @@ class Transaction(Participation):
     async def announce(self) -> None:
         self._is_announced = True
         async with self._registering:  # its first entry may be under way
-            if not self._is_begun:
+            if not self._is_in_log:
                 await self.write_branches([])
 
     @property
     def can_be_decided_here(self) -> bool:  # type: ignore[override]
-        return not self._is_begun and self.phases == 2
+        return not self._is_in_log and self.phases == 2
 
     def _deciding_part(self) -> Part | None:
         """The one whose own commit is the decision; the messages are told who decides."""
@@ -203,26 +197,26 @@ class Transaction(Participation):
             elif len(self.parts) == 1 and self.can_be_decided_here and not self.branches:
                 messages.work.decider, deciding = None, messages
         if deciding is not None:
-            deciding.decides = True
+            deciding.status = PartStatus.DECIDING
         return deciding
 
     async def write_branches(self, branches: list[Branch]) -> None:
         local = self.local
         if local is not None and not (branches and all(branch.resource in (local.name, TOPICS) for branch in branches)):
             raise cannot_follow(local.name)
-        if self._is_begun:
+        if self._is_in_log:
             await self.log.register(self.gid, branches, timeout=self.left)
         elif branches and self.phases == 2 and all(self._asks_for_decision(branch) for branch in branches):
             return  # one entry of the log both begins and commits it
         else:
-            self._is_begun = True  # also if no answer comes
+            self._is_in_log = True
             await self.log.begin(self.gid, branches, phases=self.phases, lasts=self.left)
 
     async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | Taken:
         if self.local is not None:
             raise cannot_follow(self.local.name)
-        lasts = None if self._is_begun else self.left
-        self._is_begun = True  # also if no answer comes
+        lasts = None if self._is_in_log else self.left
+        self._is_in_log = True
         return await self.log.lock(self.gid, branch, keys, lasts=lasts, phases=self.phases, timeout=self.left)
 
     def _asks_for_decision(self, branch: Branch) -> bool:
@@ -249,20 +243,23 @@ class Transaction(Participation):
             why = "its time is over" if isinstance(error, TimeoutError) else described(error)
             await self._roll_back(why)
             raise self._rolled_back(why) from error
-        if not self._is_begun and not self.branches:
+        if not self._is_in_log and not self.branches:
             self.outcome = Outcome.COMMITTED  # nothing was done in it
+            self._become(Status.ENDED)
             return
+        self._become(Status.DECIDING)
         if deciding is not None:
             await self._decide_by(deciding)
             return
         try:
-            if self._is_begun:
+            if self._is_in_log:
                 ready = [*self.branches, *self.votes]
                 decision, why = await self.log.decide(self.gid, commit=True, ready=ready, refused=self.refused, timeout=DECIDE_S)
             else:
-                self._is_begun = True
+                self._is_in_log = True
                 decision, why = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_S)
         except QuorateError as error:
+            self._become(Status.IN_DOUBT)
             raise InDoubt(f"transaction {self.gid}: the coordinator does not say whether it is committed: {error}", gid=self.gid) from error
         await self._finish(commit=decision is Outcome.COMMITTED)
         if decision is not Outcome.COMMITTED:
@@ -275,6 +272,7 @@ class Transaction(Participation):
         try:
             await part.work.commit()
         except Uncertain as error:
+            self._become(Status.IN_DOUBT)
             raise InDoubt(f"transaction {self.gid}: nobody can say yet whether it is committed: {error}", gid=self.gid) from error
         except QuorateError as error:
             await self._roll_back(described(error))
@@ -286,7 +284,7 @@ class Transaction(Participation):
         self.outcome = Outcome.ROLLING_BACK
         await self._end_inner_sessions(RolledBack(why))
         await self.abandon()
-        if self._is_begun:
+        if self._is_in_log:
             try:
                 await self.log.decide(self.gid, commit=False, refused=self.refused, reason=why, timeout=DECIDE_S)
             except QuorateError as error:
@@ -296,6 +294,7 @@ class Transaction(Participation):
 
     async def _finish(self, *, commit: bool) -> None:
         """Carry out the decision. What was built on another branch is taken back before that; everything else at the same time."""
+        self._become(Status.COMMITTING if commit else Status.ROLLING_BACK)
         self.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
         in_turn: dict[str, list[Branch]] = {}
         others = []
@@ -312,6 +311,7 @@ class Transaction(Participation):
         self.outcome, self.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
         if leftovers:
             self.outcome, self.differences = Outcome.MIXED, (*leftovers, *self.differences)
+        self._become(Status.ENDED)
         if self.outcome is Outcome.MIXED:
             # The application may be handling an exception of its own, and never look at the outcome.
             program_logger().error("a transaction ended mixed", gid=self.gid, difference="; ".join(self.differences))
@@ -345,13 +345,13 @@ class Transaction(Participation):
                 "a branch could not be finished yet; it is tried again", gid=self.gid, branch=branch.id, commit=commit, reason=str(error)
             )
             self._results[branch.id] = branch._replace(note=described(error))
-            if self._is_begun:
+            if self._is_in_log:
                 await self.log.failed(self.gid, branch.id, f"{type(error).__name__}: {error}")
             return False
         self._results[branch.id] = branch._replace(state=state, note=note)
         if branch.mode == Mode.AT and not commit:
             await self.log.undone(self.gid, branch.id, state, note)
-        elif self._is_begun:
+        elif self._is_in_log:
             self.log.finished(self.gid, branch.id, state, note)
         return True
 

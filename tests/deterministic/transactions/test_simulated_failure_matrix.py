@@ -19,7 +19,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.client.participation import Part, Participation
+from quorate.transactions.client.participation import Part, Participation, PartStatus
 from quorate.transactions.coordinator.driver import Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine, Rules
 from quorate.transactions.log import CoordinatorLog
@@ -407,7 +407,7 @@ def error_counts_as_not_prepared(patch: pytest.MonkeyPatch) -> None:
         try:
             await prepare(part, ended_by)
         except Unavailable:
-            part.is_preparing = False
+            part.status = PartStatus.WORKING
             raise
 
     patch.setattr(Part, "prepare", prepare_or_forget)

@@ -1,0 +1,143 @@
+"""The life cycle of a transaction in the application: each scenario takes a known path through the table of transitions."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import pairwise, product
+from unittest.mock import patch
+
+import pytest
+
+from quorate.errors import BadRequest, Unavailable
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from quorate.transactions import Closed, Coordinator, InDoubt, Mixed, RolledBack
+from quorate.transactions.client.joining import invite, take_answer
+from quorate.transactions.client.participants import Participants
+from quorate.transactions.client.participation import TRANSITIONS, Participation, Status
+from quorate.transactions.client.transaction import Transaction
+from tests.support.transactions.memory_database import MemoryDatabase, Server
+
+
+class Application:
+    """Each scenario is a method that returns the transaction whose path is checked."""
+
+    def __init__(self, tx: Coordinator) -> None:
+        async def email() -> None: ...
+
+        self.tx, self.email, self.database = tx, tx.action(email), MemoryDatabase("one", Server({}))
+        tx._participants.add_resource(self.database)
+
+    async def write(self, transaction: Participation) -> None:
+        async with transaction.work_on(self.database) as work:
+            await work.write(transaction.gid, 1)
+
+    async def commit(self) -> Participation:
+        async with self.tx.begin() as transaction:
+            await self.write(transaction)
+        with pytest.raises(Closed):
+            await self.write(transaction)
+        with pytest.raises(BadRequest, match="entered once"):
+            await transaction.__aenter__()
+        await transaction.abandon()
+        return transaction
+
+    async def empty(self) -> Participation:
+        async with self.tx.begin() as transaction:
+            return transaction
+
+    async def nested(self) -> Participation:
+        async with self.tx.begin(), (inner := self.tx.begin()):
+            return inner
+
+    async def timeout(self) -> Participation:
+        with pytest.raises(RolledBack):
+            async with self.tx.begin(timeout=0.1) as transaction:
+                await self.write(transaction)
+                await asyncio.Event().wait()
+        return transaction
+
+    async def last_step(self) -> Participation:
+        async with self.tx.begin() as transaction:
+            await asyncio.gather(self.email(), self.email())
+            with pytest.raises(BadRequest, match="last step"):
+                await self.write(transaction)
+        return transaction
+
+    async def failure_after_the_last_step(self) -> Participation:
+        with pytest.raises(Mixed):
+            async with self.tx.begin() as transaction:
+                await self.email()
+                transaction.fail(LookupError())
+        return transaction
+
+    async def refused_commit(self) -> Participation:
+        with pytest.raises(RolledBack):
+            async with self.tx.begin() as transaction:
+                await transaction.announce()
+                await transaction.log.decide(transaction.gid, commit=False, timeout=1)
+        return transaction
+
+    async def lost_decision(self) -> Participation:
+        with pytest.raises(InDoubt), patch.object(self.tx._opened(), "decide", side_effect=Unavailable("no leader")):
+            async with self.tx.begin() as transaction:
+                await self.write(transaction)
+        return transaction
+
+    async def concurrent_votes(self) -> Participation:
+        async with self.tx.begin() as transaction:
+            await transaction.announce()
+            async with self.tx.join(invite(transaction)) as joined:
+                await self.write(joined)
+                assert 1 == len(set(await asyncio.gather(joined.vote(), joined.vote())))
+            take_answer(transaction, await joined.vote(), "service", 200)
+        return joined
+
+    async def vote_after_the_request(self) -> Participation:
+        with suppress(LookupError):
+            async with self.tx.join("0" * 32) as joined:
+                raise LookupError
+        assert (await joined.vote()).endswith("failed=1")
+        return joined
+
+
+PATHS = {
+    Application.commit: "NEW ACTIVE CLOSED DECIDING COMMITTING ENDED",
+    Application.empty: "NEW ACTIVE CLOSED ENDED",
+    Application.nested: "NEW NESTED",
+    Application.timeout: "NEW ACTIVE CLOSED ROLLING_BACK ENDED",
+    Application.last_step: "NEW ACTIVE LAST_STEP_DONE CLOSED DECIDING COMMITTING ENDED",
+    Application.failure_after_the_last_step: "NEW ACTIVE LAST_STEP_DONE CLOSED ROLLING_BACK ENDED",
+    Application.refused_commit: "NEW ACTIVE CLOSED DECIDING ROLLING_BACK ENDED",
+    Application.lost_decision: "NEW ACTIVE CLOSED DECIDING IN_DOUBT",
+    Application.concurrent_votes: "NEW ACTIVE CLOSED VOTED",
+    Application.vote_after_the_request: "NEW ACTIVE CLOSED VOTED",
+}
+TAKEN = {(Status[old], Status[new]) for path in PATHS.values() for old, new in pairwise(path.split())}
+
+
+@pytest.mark.parametrize("scenario", PATHS, ids=lambda scenario: scenario.__name__)
+def test_a_scenario_takes_its_path(scenario: Callable[[Application], Awaitable[Participation]]) -> None:
+    with quiet_cluster(1) as cluster, patch.object(Participation, "_become", autospec=True, side_effect=Participation._become) as become:
+        client, process = cluster.client("application")
+        application = Application(Coordinator(client))
+
+        async def run() -> Participation:
+            async with application.tx:
+                return await scenario(application)
+
+        transaction = cluster.run(process.spawn(run()))
+
+    assert PATHS[scenario].split() == ["NEW", *(call.args[1].name for call in become.call_args_list if call.args[0] is transaction)]
+
+
+def test_the_scenarios_take_every_transition_of_the_table_and_each_leads_forward() -> None:
+    assert {(old, new) for old, following in TRANSITIONS.items() for new in following} == TAKEN
+    assert all(old < new for old, new in TAKEN)
+
+
+def test_every_other_transition_is_refused() -> None:
+    transaction = Transaction(None, Participants(), timeout=1, phases=2)
+    for old, new in set(product(Status, Status)) - TAKEN:
+        transaction._status = old
+        with pytest.raises(AssertionError, match=f"from {old.name} to {new.name}"):
+            transaction._become(new)
