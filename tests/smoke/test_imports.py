@@ -71,7 +71,7 @@ def among(imported: set[str], forbidden: Iterable[str]) -> list[str]:
 def http_status(cluster: LocalCluster, path: str) -> int:
     connection = HTTPConnection(cluster.http_address("n1"), timeout=PATIENCE_S)
     try:
-        connection.request("GET", path)
+        connection.request("GET", path, headers={"Accept": "text/html"})
         return connection.getresponse().status
     finally:
         connection.close()

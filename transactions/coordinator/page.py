@@ -10,7 +10,7 @@ from quorate.transactions.records import State
 from quorate.transactions.survey import STATES, Survey, Unfinished
 from quorate.units import format_duration
 
-PACKAGE = "quorate.transactions"
+PACKAGE = "quorate.transactions.coordinator"
 WHY_LENGTH_MAX = 300
 """Of one row; `quorate transactions show` has all of it."""
 
