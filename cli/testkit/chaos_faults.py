@@ -80,8 +80,8 @@ def _help(verb: str) -> str:
 
 async def _inject(cluster: "LocalCluster", fault: Fault, ttl_s: float, seed: int, *, hold: bool, json: bool) -> None:
     """If this process is killed, a watchdog ends faults that do not end by themselves."""
+    from quorate.testkit.chaos.faults.fault_watchdog import FaultWatchdog
     from quorate.testkit.chaos.faults.injector import FaultInjector
-    from quorate.testkit.chaos.faults.watchdogs import FaultWatchdog
 
     guard = FaultWatchdog(cluster)
     async with FaultInjector(cluster) as injector, _signals_cancel():

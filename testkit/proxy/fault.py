@@ -3,7 +3,8 @@
 The random decisions per frame are the simulator's (`Rule`); faults that only real connections have are added here. Each random choice is a
 pure function of (seed, link, frame number), like those of the policy."""
 
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from enum import Enum
 from zlib import crc32
 
@@ -78,6 +79,30 @@ _NONE, _NONE_STREAM = Fault(), Fault(Rule(stream=True))
 
 def no_fault(mode: Mode) -> Fault:
     return _NONE_STREAM if mode is Mode.STREAM else _NONE
+
+
+def merged(faults: Sequence[Fault]) -> Fault:
+    """Combines one or more faults of one direction: delays add up, the lowest limit applies, and any fault can set a flag."""
+    rules = [fault.rule for fault in faults]
+    rule = replace(
+        rules[0],
+        delay_ns=sum(rule.delay_ns for rule in rules),
+        jitter_ns=sum(rule.jitter_ns for rule in rules),
+        bytes_per_s=_least(rule.bytes_per_s or None for rule in rules) or 0,
+    )
+    return Fault(
+        rule,
+        slicer=next((fault.slicer for fault in faults if fault.slicer is not None), None),
+        close_after_bytes=_least(fault.close_after_bytes for fault in faults),
+        slow_close_ns=sum(fault.slow_close_ns for fault in faults),
+        black_hole=any(fault.black_hole for fault in faults),
+        reset_after_ns=_least(fault.reset_after_ns for fault in faults),
+        close_after_ns=_least(fault.close_after_ns for fault in faults),
+    )
+
+
+def _least(values: Iterable[int | None]) -> int | None:
+    return min((value for value in values if value is not None), default=None)
 
 
 def tears_at(key: int, frame: int, fault: Fault, size: int) -> int:

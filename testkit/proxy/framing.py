@@ -5,7 +5,7 @@ inside ("Append", "Vote"), or "hello" and "welcome", or a client's method ("put"
 
 from dataclasses import dataclass, fields
 from functools import cache
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Protocol, cast
 
 import msgpack
 
@@ -20,9 +20,7 @@ from quorate.cluster.wire.rpc import (
     RESPONSE,
     TLS_RECORD,
 )
-
-if TYPE_CHECKING:
-    from quorate.testkit.proxy.tap import TappedFrame
+from quorate.testkit.proxy.tap import TappedFrame
 
 MESSAGES = known_messages()
 ENCRYPTED = "encrypted"
@@ -46,7 +44,7 @@ class Frame:
     """Of the message inside, which ends the frame and is covered by its checksum."""
     handshake: object = None
     """What a hello or a welcome says: such a frame belongs to its connection, it is never doubled, damaged or delivered on another."""
-    tapped_frame: "TappedFrame | None" = None
+    tapped_frame: TappedFrame | None = None
     """The record of a tap on its link, if there is one."""
 
 

@@ -6,20 +6,16 @@ the same faults again.
 
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from quorate.testkit.engine_simulator.faults.shapes import Pair
 from quorate.testkit.engine_simulator.world.directed_link import Delivery, DirectedLink
 from quorate.testkit.engine_simulator.world.policy import PPM, link_key, mix
 from quorate.testkit.proxy.events import Events
-from quorate.testkit.proxy.fault import Fault, Mode, no_fault
+from quorate.testkit.proxy.fault import Fault, Mode, merged, no_fault
 from quorate.testkit.proxy.framing import Frame
 from quorate.testkit.proxy.in_flight import UndeliveredFrames
-from quorate.testkit.proxy.merging import merged
 from quorate.testkit.proxy.tap import Tap
-
-if TYPE_CHECKING:
-    from quorate.testkit.proxy.pipe import Pipe
 
 KINDS_MAX = 256
 """Types that are counted separately; a client may send any method name."""
@@ -62,6 +58,17 @@ class Layer(NamedTuple):
     fault: Fault
 
 
+class OpenPipe(Protocol):
+    """What a link needs of each pipe that carries its frames."""
+
+    queued_bytes: int
+
+    @property
+    def queued_frames(self) -> int: ...
+
+    def changed(self) -> None: ...
+
+
 class Link:
     def __init__(self, pair: Pair, mode: Mode, seed: int, events: Events) -> None:
         self.pair = pair
@@ -75,7 +82,7 @@ class Link:
         """The transaction that set the fault; empty if nothing does."""
         self.policy = DirectedLink(link_key(seed, *pair), self.fault.rule)
         self.counts = Counts()
-        self.pipes: list[Pipe] = []
+        self.pipes: list[OpenPipe] = []
         """One for each open connection, oldest first."""
         self.undelivered = UndeliveredFrames()
         self.connections = 0
@@ -130,7 +137,7 @@ class Link:
         counts.frames[kind] += 1
         counts.bytes[kind] += len(frame.data)
         if self.tap is not None:
-            self.tap.see(self.name, frame)
+            frame.tapped_frame = self.tap.see(self.name, frame.kind, frame.term)
 
     @property
     def queued_frames(self) -> int:

@@ -6,15 +6,14 @@ no other process can take the port."""
 import asyncio
 import socket
 from collections.abc import Callable
-from typing import NamedTuple
 
 from quorate.cluster.security.tls.listening import Port as Served
-from quorate.cluster.security.tls.node import Listening, NodeTls
+from quorate.cluster.security.tls.node import Listening
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 from quorate.errors import QuorateError
 from quorate.testkit.proxy.framing import Framer
 from quorate.testkit.proxy.link import Link
-from quorate.testkit.proxy.relay import Relay
+from quorate.testkit.proxy.relay import Relay, Route
 from quorate.testkit.proxy.timing import Timing
 
 CONNECTIONS_MAX = 1_024
@@ -28,15 +27,8 @@ class PortTaken(QuorateError):
     """The proxy cannot listen at the configured address."""
 
 
-class LinkTls(NamedTuple):
-    """The proxy accepts as the destination, and connects as the source."""
-
-    source: NodeTls
-    destination: NodeTls
-
-
-class Port:
-    """From `forward.pair[0]` to `forward.pair[1]`, and the answers back."""
+class Port(Route):
+    """Listens for the connections of one route, and starts a relay for each."""
 
     def __init__(
         self,
@@ -50,27 +42,19 @@ class Port:
         *,
         is_of_peers: bool,
     ) -> None:
-        self.listen, self.upstream = listen, upstream
-        self.forward, self.backward = forward, backward
-        self.framer, self.reply_framer = framer, reply_framer
-        self.is_of_peers = is_of_peers
+        super().__init__(upstream, forward, backward, framer, reply_framer, is_of_peers)
+        self.listen = listen
         self.enabled = True
-        self.tls: LinkTls | None = None
         self._timing = timing
         self._reservation: socket.socket | None = None
         self._server: Listening | None = None
         self._changing = asyncio.Lock()
         self._stopped = False
         self.relays: dict[Relay, None] = {}
-        self.accepted = self.refusals = self.failed_dials = 0
-        self.last_problem = ""
+        self.accepted = 0
 
     def __repr__(self) -> str:
         return f"<Port {self.forward.name} {self.address} relays={len(self.relays)}>"
-
-    @property
-    def name(self) -> str:
-        return self.forward.name
 
     @property
     def address(self) -> str:
@@ -150,16 +134,6 @@ class Port:
         relay = Relay(self, self._timing, lambda ended: self.relays.pop(ended, None))
         self.relays[relay] = None
         return relay.near
-
-    def refused(self, because: str) -> None:
-        self.refusals += 1
-        self.last_problem = because
-        self.forward.events.add("refused", link=self.name, because=because)
-
-    def unreachable(self, error: BaseException) -> None:
-        self.failed_dials += 1
-        self.last_problem = f"{self.upstream}: {getattr(error, 'strerror', None) or error or 'no answer in time'}"
-        self.forward.events.add("unreachable", link=self.name, because=self.last_problem)
 
     def heal(self) -> None:
         for relay in list(self.relays):

@@ -15,7 +15,8 @@ from quorate.testkit.proxy.events import Events
 from quorate.testkit.proxy.fault import Mode
 from quorate.testkit.proxy.framing import ClientFramer, PeerFramer, RawFramer, ReplyFramer
 from quorate.testkit.proxy.link import Link
-from quorate.testkit.proxy.listener import LinkTls, Port
+from quorate.testkit.proxy.listener import Port
+from quorate.testkit.proxy.relay import LinkTls
 from quorate.testkit.proxy.tap import Tap
 from quorate.testkit.proxy.timing import Timing
 

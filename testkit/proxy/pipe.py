@@ -8,10 +8,10 @@ Rules:
 
 from collections import deque
 from heapq import heapify, heappop, heappush
+from typing import Protocol
 
 from quorate.testkit.engine_simulator.world.directed_link import LOST, DirectedLink
 from quorate.testkit.engine_simulator.world.policy import link_key
-from quorate.testkit.proxy.endpoints import Sink, Source
 from quorate.testkit.proxy.fault import Fault, damaged, slices, tears_at
 from quorate.testkit.proxy.framing import Frame
 from quorate.testkit.proxy.in_flight import FrameInFlight
@@ -24,6 +24,36 @@ HELD_FRAMES_MAX = 100_000
 """The same for many small ones: each costs some hundred bytes more than it is long."""
 LINE_RETRY_NS = 5_000_000
 """A stream whose line is full asks again so soon; its source waits meanwhile."""
+
+
+class Sink(Protocol):
+    """The end to which a pipe writes."""
+
+    @property
+    def writable(self) -> bool:
+        """It is connected, and its buffer is not full."""
+
+    def want(self) -> None:
+        """There is something to write: connect if needed; `resumed` is called when it is writable."""
+
+    def write(self, data: bytes) -> None: ...
+
+    def close(self) -> None:
+        """Write out what was written, then close."""
+
+    def reset(self) -> None:
+        """The other side sees the connection reset."""
+
+
+class Source(Protocol):
+    """The end from which a pipe's frames are read."""
+
+    def hold(self, stop: bool) -> None:
+        """Stop reading, or continue."""
+
+    def reset(self) -> None: ...
+
+    def close(self) -> None: ...
 
 
 class Pipe:

@@ -9,10 +9,12 @@ import socket
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import NamedTuple, cast
 
 from quorate.cluster.security.tls.names import Certificate, certificate_of
+from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.wire.rpc import RESPONSE, WRITE_HIGH_WATER, pack
 from quorate.cluster.wire.tcp import Connect, connect, end_if_silent, resolve, split_address
 from quorate.errors import BadRequest, to_wire
@@ -21,18 +23,52 @@ from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.pipe import Pipe
 from quorate.testkit.proxy.timing import Timing
 
-if TYPE_CHECKING:
-    from quorate.testkit.proxy.listener import Port
-
 DIAL_S_MAX = 2.0
 """A destination that does not answer in this time is down; the source's connection is closed, and it retries by itself."""
 PEER_SILENT_S = 10
 """A side that acknowledges nothing for so long is gone."""
 HELLO_SOURCE, HELLO_DESTINATION, HELLO_INCARNATION, HELLO_STORAGE = 2, 3, 4, 5
-"""Places in the parameters of hello (runtime/hello.py)."""
+"""Places in the parameters of hello (cluster/peers/hello.py)."""
 PROBE = "proxy.probe"
 """The method of the first frame on a connection that probes a link."""
 _NO_LINGER = struct.pack("ii", 1, 0)
+
+
+class LinkTls(NamedTuple):
+    """The proxy accepts as the destination, and connects as the source."""
+
+    source: NodeTls
+    destination: NodeTls
+
+
+@dataclass(eq=False)
+class Route:
+    """Where relays connect to: from `forward.pair[0]` to `forward.pair[1]` at the address `upstream`, with the answers on `backward`."""
+
+    upstream: str
+    forward: Link
+    backward: Link
+    framer: Callable[[], Framer]
+    reply_framer: Callable[[], Framer]
+    is_of_peers: bool
+    tls: LinkTls | None = None
+    refusals: int = 0
+    failed_dials: int = 0
+    last_problem: str = ""
+
+    @property
+    def name(self) -> str:
+        return self.forward.name
+
+    def refused(self, because: str) -> None:
+        self.refusals += 1
+        self.last_problem = because
+        self.forward.events.add("refused", link=self.name, because=because)
+
+    def unreachable(self, error: BaseException) -> None:
+        self.failed_dials += 1
+        self.last_problem = f"{self.upstream}: {getattr(error, 'strerror', None) or error or 'no answer in time'}"
+        self.forward.events.add("unreachable", link=self.name, because=self.last_problem)
 
 
 class End(asyncio.Protocol):
@@ -161,13 +197,13 @@ class _Loopback(asyncio.Transport):
 
 
 class Relay:
-    def __init__(self, port: "Port", timing: Timing, on_ended: Callable[["Relay"], None]) -> None:
-        self._port = port
+    def __init__(self, route: Route, timing: Timing, on_ended: Callable[["Relay"], None]) -> None:
+        self._route = route
         self._on_ended = on_ended
-        self.near, self.far = End(self, port.framer()), End(self, port.reply_framer())
-        forward: Link = port.forward
+        self.near, self.far = End(self, route.framer()), End(self, route.reply_framer())
+        forward: Link = route.forward
         self.forward = Pipe(forward, timing, self.near, self.far)
-        self.backward = Pipe(port.backward, timing, self.far, self.near)
+        self.backward = Pipe(route.backward, timing, self.far, self.near)
         self.near.into = self.far.out_of = self.forward
         self.far.into = self.near.out_of = self.backward
         self._is_accepted = self._is_probe = False
@@ -177,21 +213,21 @@ class Relay:
         self._dialling: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"<Relay {self._port.forward.name} welcomed={self._welcomed}>"
+        return f"<Relay {self._route.forward.name} welcomed={self._welcomed}>"
 
     def received(self, end: End, frames: list[Frame]) -> None:
         if not self._is_accepted and end is self.near and not self._accept_first_frame(frames[0]):
             return
-        if self._port.is_of_peers and not self._welcomed and end is self.far and frames[0].kind == "welcome":
+        if self._route.is_of_peers and not self._welcomed and end is self.far and frames[0].kind == "welcome":
             self._on_welcome(frames[0])
         end.into.put(frames)
 
     def _accept_first_frame(self, first: Frame) -> bool:
         """Whether the first frame lets this connection in."""
-        if not self._port.is_of_peers:
+        if not self._route.is_of_peers:
             self._is_accepted, self._is_probe = True, first.kind == PROBE
             return True
-        source, destination = self._port.forward.pair
+        source, destination = self._route.forward.pair
         match first.handshake:
             case [_, str(method), _] if method == PROBE:
                 self._is_accepted = self._is_probe = True
@@ -203,13 +239,13 @@ class Relay:
                     return True
                 wrong = f"{fields[HELLO_SOURCE]!r:.70} looks for {fields[HELLO_DESTINATION]!r:.70}"
             case _ if first.kind == ENCRYPTED:
-                self._port.refused(f"{source} speaks TLS: name the nodes' `certificates` in the proxy's file")
+                self._route.refused(f"{source} speaks TLS: name the nodes' `certificates` in the proxy's file")
                 self.near.close()
                 return False
             case _:
                 request_id, wrong = 0, f"the first frame is no hello but {first.kind!r}"
         problem = BadRequest(f"this port of the fault proxy belongs to {source}>{destination} alone, but {wrong}; check the peer addresses")
-        self._port.refused(problem.message)
+        self._route.refused(problem.message)
         self.near.write(pack((RESPONSE, request_id if type(request_id) is int else 0, to_wire(problem), None)))
         self.near.close()
         return False
@@ -225,20 +261,20 @@ class Relay:
         if self._is_probe:
             self.far.connection_made(_Loopback(self.far))
         elif self._dialling is None:
-            self._dialling = asyncio.get_running_loop().create_task(self._dial(), name=f"dial {self._port.forward.name}")
+            self._dialling = asyncio.get_running_loop().create_task(self._dial(), name=f"dial {self._route.forward.name}")
 
     async def _dial(self) -> None:
-        source, destination = self._port.forward.pair
+        source, destination = self._route.forward.pair
         dial: Connect[End] = connect
         # Only for who has proven to be the source: else the proxy would lend its key to anybody.
-        if self._port.tls is not None and self.near.certificate is not None and self.near.certificate.names_node(source, ()):
-            dial = partial(self._port.tls.source.connect, destination)
+        if self._route.tls is not None and self.near.certificate is not None and self.near.certificate.names_node(source, ()):
+            dial = partial(self._route.tls.source.connect, destination)
         try:
             async with asyncio.timeout(DIAL_S_MAX):
-                await dial(lambda: self.far, await resolve(*split_address(self._port.upstream)))
+                await dial(lambda: self.far, await resolve(*split_address(self._route.upstream)))
         except (OSError, TimeoutError, ValueError, BadRequest) as error:
-            self._port.unreachable(error)
-            self.reset_both(f"{self._port.upstream} cannot be reached")
+            self._route.unreachable(error)
+            self.reset_both(f"{self._route.upstream} cannot be reached")
             return
         self.forward.resumed()
 
@@ -253,7 +289,7 @@ class Relay:
 
     def reset_both(self, because: str) -> None:
         """Reset both sides; not for a fault, whose resets the link counts."""
-        self._port.forward.events.add("broken off", link=self._port.name, because=because)
+        self._route.forward.events.add("broken off", link=self._route.name, because=because)
         self.near.reset()
         self.far.reset()
 

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
-from quorate.testkit.proxy.framing import Frame
 from quorate.testkit.proxy.timing import Timing
 
 KEEP_MAX = 1_000_000
@@ -98,21 +97,22 @@ class Tap:
         """Where the frame of that place is kept; None if it no longer is."""
         return place % self._keep if place >= self.count - self._keep else None
 
-    def see(self, link: str, frame: Frame) -> None:
+    def see(self, link: str, kind: str, term: int) -> TappedFrame:
+        """Records a frame that was just read, and returns the record that its pipe updates."""
         place, kinds = self.count, self._kinds
         slot = place % self._keep
         self.count += 1
         self._counts[link] += 1
-        kind = frame.kind if frame.kind in kinds or len(kinds) < KINDS_MAX else OTHER
+        kind = kind if kind in kinds or len(kinds) < KINDS_MAX else OTHER
         self._link_of[slot] = self._links.setdefault(link, len(self._links))
         self._kind_of[slot] = kinds.setdefault(kind, len(kinds))
-        self._terms[slot] = frame.term & UNSIGNED
+        self._terms[slot] = term & UNSIGNED
         self._numbers[slot] = self._counts[link]
         self._sent_ns[slot], self.arrived_ns[slot] = self._timing.now_ns(), 0
         self.copies[slot], self.marks[slot] = 1, 0
         if self.later_ns:
             self.later_ns.pop(place - self._keep, None)
-        frame.tapped_frame = TappedFrame(self, place)
+        return TappedFrame(self, place)
 
     @property
     def missed(self) -> int:

@@ -1,8 +1,8 @@
 """Faults of processes: kill, stop, restart, pause.
 
-A paused process continues when its time is over even if the process that paused it was killed (see `watchdogs`); one that was ended is
-started again by `end`. A power failure hits all its nodes in one moment: no disk takes anything any more when the first node dies, or what
-one node kept would hide that it was acknowledged too early.
+A paused process continues when its time is over even if the process that paused it was killed (see pause_watchdog.py); one that was ended
+is started again by `end`. A power failure hits all its nodes in one moment: no disk takes anything any more when the first node dies, or
+what one node kept would hide that it was acknowledged too early.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import Kill, NotAFault, Pause, Restart, Stop
-from quorate.testkit.chaos.faults.watchdogs import PauseWatchdog
+from quorate.testkit.chaos.faults.pause_watchdog import PauseWatchdog
 
 T = TypeVar("T")
 STALL_S = 0.2

@@ -152,12 +152,11 @@ def test_a_second_copy_that_the_ring_has_passed_is_nobody_elses() -> None:
 def test_a_ring_does_not_grow_while_it_fills() -> None:
     """Nor does what it keeps of a frame outlive the frame: 10,000 of them would be two megabytes."""
     tap, frame = Tap(HandTiming(), 10_000), frame_of(Heartbeat(7, 0, 1))
-    tap.see("n1>n2", frame)
+    tap.see("n1>n2", frame.kind, frame.term)
     tracemalloc.start()
     try:
         for _ in range(10_000):
-            tap.see("n1>n2", frame)
-            assert frame.tapped_frame is not None
+            frame.tapped_frame = tap.see("n1>n2", frame.kind, frame.term)
             frame.tapped_frame.arrived(1_000 * MS)
         grown, _ = tracemalloc.get_traced_memory()
     finally:

@@ -1,0 +1,55 @@
+"""A child process that resumes paused nodes when their time is over, or earlier if the process that paused them is killed.
+
+It reads its standard input, which ends with its parent. The module imports little, because a paused node must not wait for imports.
+"""
+
+import os
+import select
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+
+from quorate.cluster.local.process import Identity, send
+
+
+def spawn(module: str, *words: str) -> subprocess.Popen[bytes]:
+    """Runs a watchdog's module in a session of its own, so that a terminal's Ctrl-C does not end it."""
+    return subprocess.Popen(
+        [sys.executable, "-m", module, *words],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
+
+
+class PauseWatchdog:
+    """Resumes exactly these processes, and never one that later got the same pid."""
+
+    def __init__(self, identities: Sequence[Identity], ttl_s: float) -> None:
+        words = [word for identity in identities for word in (str(identity.pid), identity.started)]
+        self._process = spawn(__name__, f"{ttl_s:.3f}", *words)
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    def resume(self) -> None:
+        """The nodes continue now."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        self._process.wait()
+
+
+def _watch(seconds: str, *words: str) -> None:
+    ready, _, _ = select.select([sys.stdin.fileno()], [], [], float(seconds))
+    if ready:
+        os.read(sys.stdin.fileno(), 1)
+    for pid, started in zip(words[::2], words[1::2], strict=True):
+        send(Identity(int(pid), started), signal.SIGCONT)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    _watch(*sys.argv[1:])
