@@ -38,7 +38,7 @@ KRAFT = Engine(
     kraft,
     options,
     KRaftOptions,
-    TermView(),
+    view=TermView(),
     election_ticks=2 * ELECTION_TICKS,
     messages=MESSAGES,
     votes=True,

@@ -73,7 +73,7 @@ LOGSHIP = Engine(
     logship,
     options,
     LogshipOptions,
-    LogshipView(),
+    view=LogshipView(),
     election_ticks=2 * SILENCE_TICKS,
     messages=MESSAGES,
     own_term=False,

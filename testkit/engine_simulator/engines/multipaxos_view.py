@@ -94,7 +94,7 @@ MULTIPAXOS = Engine(
     multipaxos,
     options,
     MultiPaxosOptions,
-    MultiPaxosView(),
+    view=MultiPaxosView(),
     election_ticks=2 * ELECTION_TICKS,
     messages=MESSAGES,
     own_term=False,

@@ -38,7 +38,7 @@ RAFT = Engine(
     raft,
     options,
     RaftOptions,
-    TermView(),
+    view=TermView(),
     election_ticks=2 * ELECTION_TICKS,
     messages=MESSAGES,
     votes=True,

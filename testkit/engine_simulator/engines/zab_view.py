@@ -87,7 +87,7 @@ ZAB = Engine(
     zab,
     options,
     ZabOptions,
-    ZabView(),
+    view=ZabView(),
     election_ticks=2 * ELECTION_TICKS,
     messages=MESSAGES,
     votes=True,

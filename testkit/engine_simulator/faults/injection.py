@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from quorate.protocols.core import NodeId
-from quorate.testkit.engine_simulator.coverage import role
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.policy import mix
 from quorate.testkit.engine_simulator.world.world import World
@@ -30,7 +29,7 @@ class Injection:
 
     def add_hits(self, *nodes: Node) -> None:
         """Record that these nodes are hit. Call it before the fault changes them: it notes their roles."""
-        self.hit += [(node.name, role(self._world, node)) for node in nodes]
+        self.hit += [(node.name, self._world.role(node)) for node in nodes]
 
     def add_hits_by_name(self, names: Sequence[NodeId]) -> None:
         self.add_hits(*(self._world.nodes[name] for name in names))

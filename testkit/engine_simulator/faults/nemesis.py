@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from random import Random
 
 from quorate.protocols.core import NodeId
-from quorate.testkit.engine_simulator.coverage import phase
 from quorate.testkit.engine_simulator.faults.disk_faults import DiskFaults
 from quorate.testkit.engine_simulator.faults.injection import Fault, Injection
 from quorate.testkit.engine_simulator.faults.link_faults import LinkFaults
@@ -112,7 +111,7 @@ class Nemesis:
 
     def _carry_out(self, injection: Injection, fault: str, act: Fault) -> None:
         world = self._world
-        during = phase(world)
+        during = world.phase()
         if not act(injection):
             return
         for _, was in injection.hit:

@@ -49,9 +49,7 @@ class ProcessFaults:
         if node is None:
             return False
         injection.add_hits(node)
-        node.crash_point = CrashPoint(
-            injection.rng.randint(1, CRASH_STEPS_MAX), after=lambda dead: self._repairs.restart_later(injection, dead)
-        )
+        node.crash_point = CrashPoint(injection.rng.randint(1, CRASH_STEPS_MAX), after=lambda: self._repairs.restart_later(injection, node))
         return True
 
     def _crash_at(self, injection: Injection) -> bool:
@@ -66,7 +64,7 @@ class ProcessFaults:
         injection.add_hits(*victims)
         injection.detail = f"at {act} {count}"
         for victim in victims:
-            victim.crash_point = CrashPoint(count, act, types, self._soon(injection))
+            victim.crash_point = CrashPoint(count, act, types, self._soon(injection, victim))
         return True
 
     def _crash_loop(self, injection: Injection) -> bool:
@@ -78,14 +76,14 @@ class ProcessFaults:
         left = injection.rng.randint(2, CRASHES_IN_A_ROW_MAX)
         injection.detail = f"{left} times"
 
-        def again(dead: Node) -> None:
+        def again() -> None:
             nonlocal left
             left -= 1
             crash_point = CrashPoint(injection.rng.randint(1, CRASH_STEPS_MAX), after=again) if left else None
-            self._world.schedule.after(injection.rng.randrange(self._world.settings.tick_ns), self._repairs.restart, dead, crash_point)
+            self._world.schedule.after(injection.rng.randrange(self._world.settings.tick_ns), self._repairs.restart, node, crash_point)
 
         self._world.crash(node)
-        again(node)
+        again()
         return True
 
     def _crash_all(self, injection: Injection) -> bool:
@@ -111,12 +109,12 @@ class ProcessFaults:
     def _running(self) -> list[Node]:
         return [node for node in self._world.nodes.values() if node.core is not None]
 
-    def _soon(self, injection: Injection) -> Callable[[Node], None]:
+    def _soon(self, injection: Injection, dead: Node) -> Callable[[], None]:
         """Restart the dead at once, within a tick, or some time later."""
         tick_ns = self._world.settings.tick_ns
         delay = injection.rng.choice((0, injection.rng.randrange(tick_ns), injection.rng.randrange(tick_ns), None))
 
-        def restart(dead: Node) -> None:
+        def restart() -> None:
             if delay is None:
                 self._repairs.restart_later(injection, dead)
             else:

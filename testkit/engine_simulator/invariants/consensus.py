@@ -4,18 +4,15 @@ Every check is incremental over the node that changed and costs O(1), with a ful
 engine's View gives its terms, votes and matches."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from quorate.protocols.core import Configuration, Core, Effects, Entry, Kind, Member, Message, NodeId, first_term
-from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.engines.traits import EngineTraits
 from quorate.testkit.engine_simulator.invariants.committed_log import COMMITTED_PREFIXES, CommittedLog, Violation
 from quorate.testkit.engine_simulator.invariants.exactly_once import ExactlyOnce
 from quorate.testkit.engine_simulator.workload import Operation
 from quorate.testkit.engine_simulator.world.machine import Image
+from quorate.testkit.engine_simulator.world.observed import ObservedNode
 from quorate.testkit.engine_simulator.world.policy import mix
-
-if TYPE_CHECKING:
-    from quorate.testkit.engine_simulator.world.node import Node
 
 ONE_LEADER = "one node and incarnation leads a term, ever"
 QUORUM_DURABLE = "a quorum's durable logs hold every committed entry"
@@ -48,12 +45,12 @@ MATCH_CHECK_STEPS = 16
 class InvariantChecker:
     """Checks everything that the nodes of one world do, and raises Violation."""
 
-    def __init__(self, engine: Engine, bootstrap: Configuration, nodes: Mapping[NodeId, "Node"]) -> None:
+    def __init__(self, engine: EngineTraits, bootstrap: Configuration, nodes: Mapping[NodeId, ObservedNode]) -> None:
         self._engine = engine
         self._view = engine.view
-        self._invariants = None if engine.invariants is None else engine.invariants(nodes)
         self._nodes = nodes
         self.committed_log = CommittedLog(bootstrap)
+        self._invariants = None if engine.invariants is None else engine.invariants(nodes, self.committed_log)
         self.exactly_once = ExactlyOnce()
         self.acknowledged = 0
         """The highest index that any client has seen the effect of."""
@@ -69,7 +66,7 @@ class InvariantChecker:
 
     # --- what a node does, in the order in which it does it ---
 
-    def started(self, node: "Node", core: Core) -> None:
+    def started(self, node: ObservedNode, core: Core) -> None:
         """The node begins an incarnation from what its disk gave back."""
         term, _, commit, _ = self._view.summary(core)
         if node.disk.durable.promise is not None:
@@ -80,7 +77,7 @@ class InvariantChecker:
         node.term, node.commit = term, commit
         self._matches.pop(node.name, None)
 
-    def took(self, node: "Node", core: Core, effects: Effects) -> None:
+    def took(self, node: ObservedNode, core: Core, effects: Effects) -> None:
         """The node took effects and has carried out none of them yet."""
         term, leads, commit, last = self._view.summary(core)
         state = (
@@ -105,7 +102,7 @@ class InvariantChecker:
         if effects.committed:
             self._committed(node, core, effects.committed, leads)
 
-    def wrote(self, node: "Node", core: Core, effects: Effects) -> None:
+    def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
         """The node's batch is in its log, though not durable yet."""
         if self._invariants is not None:
             self._invariants.wrote(node, core, effects)
@@ -131,7 +128,7 @@ class InvariantChecker:
         if not self._steps % MATCH_CHECK_STEPS:
             self._compare_matches(node, core, term)
 
-    def synced(self, node: "Node", core: Core) -> None:
+    def synced(self, node: ObservedNode, core: Core) -> None:
         """The core was told that batches are durable, and has taken in nothing else since its last turn."""
         index = self._view.durable(core)
         entry = node.written.entries.get(index)
@@ -141,7 +138,7 @@ class InvariantChecker:
                 f"{node} counts {index} of term {entry.term} as durable; its disk holds {node.disk.durable.entries.get(index)}",
             )
 
-    def sends(self, node: "Node", to: NodeId, message: Message) -> None:
+    def sends(self, node: ObservedNode, to: NodeId, message: Message) -> None:
         """The node sends a message."""
         grant = self._view.granted(message)
         if grant is not None:
@@ -157,13 +154,13 @@ class InvariantChecker:
             if lost or not self._has_promised(node, term, node.name):
                 raise Violation(ASKED_DURABLE, f"{node} asks for votes in term {term} with a log up to {index}; its disk knows less")
 
-    def _has_promised(self, node: "Node", term: int, vote: NodeId) -> bool:
+    def _has_promised(self, node: ObservedNode, term: int, vote: NodeId) -> bool:
         """Whether the disk knows of this vote, or of a later term."""
         promise = node.disk.durable.promise
         kept = vote if self._engine.keeps_votes else None
         return promise is not None and (self._view.promised(promise) == (term, kept) or self._view.promised(promise)[0] > term)
 
-    def applied(self, node: "Node", entry: Entry, result: bytes) -> None:
+    def applied(self, node: ObservedNode, entry: Entry, result: bytes) -> None:
         """The node's state machine moved forward by one entry."""
         machine = node.machine
         if machine.digest != self.committed_log.digests[machine.applied]:
@@ -171,14 +168,14 @@ class InvariantChecker:
         if entry.kind == Kind.COMMAND and machine.tracker is not None:
             self.exactly_once.applied(node, entry, result, machine.tracker.index == entry.index)
 
-    def freezes(self, node: "Node", image: Image) -> None:
+    def freezes(self, node: ObservedNode, image: Image) -> None:
         """The node takes a snapshot of its own state."""
         index, term = image.snapshot.index, image.snapshot.term
         if not node.disk.durable.holds(index, term):
             raise Violation(FROZEN_DURABLE, f"{node} freezes at {index} of term {term}, but its disk ends at {node.disk.durable.last}")
         self.snapshot(node, image)
 
-    def snapshot(self, node: "Node", image: Image) -> None:
+    def snapshot(self, node: ObservedNode, image: Image) -> None:
         """A snapshot image was made or is about to be restored."""
         index = image.snapshot.index
         if (
@@ -188,7 +185,7 @@ class InvariantChecker:
         ):
             raise Violation(SNAPSHOT_STATE, f"{node} has {image}, which no replay of the committed log gives")
 
-    def answers(self, node: "Node", operation: Operation) -> None:
+    def answers(self, node: ObservedNode, operation: Operation) -> None:
         """A read is answered from the node's state as it is now."""
         applied = node.machine.applied
         if applied < operation.floor:
@@ -196,7 +193,7 @@ class InvariantChecker:
             raise Violation(invariant, f"{node} answers from {applied} a read that began when {operation.floor} was acknowledged")
         self.acknowledged = max(self.acknowledged, applied)
 
-    def floor(self, node: "Node") -> int:
+    def floor(self, node: ObservedNode) -> int:
         """What had been acknowledged to anyone when this node is asked."""
         return self.acknowledged
 
@@ -208,11 +205,11 @@ class InvariantChecker:
         """The members that must agree."""
         return list(self.committed_log.configuration.members)
 
-    def agreed(self, node: "Node") -> int:
+    def agreed(self, node: ObservedNode) -> int:
         """How far the node has applied the history that all must agree on."""
         return node.machine.applied
 
-    def acknowledges(self, node: "Node", operation: Operation, index: int) -> None:
+    def acknowledges(self, node: ObservedNode, operation: Operation, index: int) -> None:
         """A write is acknowledged to its client."""
         if self.committed_log.origin(index) != operation.token:
             raise Violation(
@@ -239,7 +236,7 @@ class InvariantChecker:
 
     # --- the rules, one by one ---
 
-    def _committed(self, node: "Node", core: Core, committed: list[Entry], leads: bool) -> None:
+    def _committed(self, node: ObservedNode, core: Core, committed: list[Entry], leads: bool) -> None:
         committed_log, first = self.committed_log, False
         if committed[0].index != node.taken + 1 or committed[-1].index != node.taken + len(committed):
             raise Violation(COMMITTED_PREFIXES, f"{node} commits {[entry.index for entry in committed]} after {node.taken}")
@@ -287,7 +284,7 @@ class InvariantChecker:
         held = [name for name, node in self._nodes.items() if node.disk.durable.holds(index, term)]
         return f"{index} of term {term}, durable on {held} only, voters {sorted(self.committed_log.configuration.voters)}"
 
-    def _truncates(self, node: "Node", effects: Effects, leading: bool) -> None:
+    def _truncates(self, node: ObservedNode, effects: Effects, leading: bool) -> None:
         assert effects.truncate is not None
         index = effects.truncate + 1
         here = node.written.entries.get(index)
@@ -299,12 +296,12 @@ class InvariantChecker:
         if effects.entries and effects.entries[0].index == index and effects.entries[0].term == here.term:
             raise Violation(MATCHING_KEPT, f"{node} drops {index} of term {here.term} only to write it again")
 
-    def _drops(self, node: "Node", index: int, term: int) -> None:
+    def _drops(self, node: ObservedNode, index: int, term: int) -> None:
         """The node's log loses this entry and what follows it."""
         if index <= self.committed_log.end and term == self.committed_log.terms[index]:
             raise Violation(MATCHING_KEPT, f"{node} drops {index} of term {term}, which is committed")
 
-    def _promises(self, node: "Node", promise: Message) -> None:
+    def _promises(self, node: ObservedNode, promise: Message) -> None:
         term, vote = self._view.promised(promise)
         before, voted = node.promised
         if term < before:
@@ -317,7 +314,7 @@ class InvariantChecker:
         if candidate is not None and self._votes.setdefault((voter, term), candidate) != candidate:
             raise Violation(ONE_VOTE, f"{voter} votes in term {term} for {self._votes[voter, term]} and for {candidate}")
 
-    def _identify(self, node: "Node", entries: list[Entry]) -> None:
+    def _identify(self, node: ObservedNode, entries: list[Entry]) -> None:
         """Log matching by induction: (index, term) decides the entry and the term of the one before it."""
         identities, log = self._identities, node.written
         before = entries[0].index - 1
@@ -329,7 +326,7 @@ class InvariantChecker:
                 raise Violation(LOG_MATCHING, f"{node} writes {entry} after term {term}; elsewhere it is {known}")
             term = entry.term
 
-    def _begins_to_lead(self, node: "Node", core: Core, term: int) -> None:
+    def _begins_to_lead(self, node: ObservedNode, core: Core, term: int) -> None:
         who = (node.name, node.incarnation)
         if self._leaders.setdefault(term, who) != who:
             raise Violation(ONE_LEADER, f"{node} leads term {term}, which {self._leaders[term]} has led")
@@ -347,7 +344,7 @@ class InvariantChecker:
         if not node.written.holds(end, self.committed_log.terms[end]):
             raise Violation(LEADER_COMPLETE, f"{node} leads term {term} without {self._holders(end)}")
 
-    def _changes(self, node: "Node", entry: Entry, commit: int) -> None:
+    def _changes(self, node: ObservedNode, entry: Entry, commit: int) -> None:
         """Ongaro's thesis 4.1, and the correction of 2015: the change before this is committed, and so is an entry of this term."""
         former = node.written_configuration(below=entry.index)
         if former.index > commit:
@@ -358,7 +355,7 @@ class InvariantChecker:
         if len(now.voters ^ former.voters) > 1:
             raise Violation(ONE_CHANGE, f"{node} goes from voters {sorted(former.voters)} to {sorted(now.voters)} in one step")
 
-    def _compare_matches(self, node: "Node", core: Core, term: int) -> None:
+    def _compare_matches(self, node: ObservedNode, core: Core, term: int) -> None:
         members = core.configuration
         # By number, not by name: what is known of a member says nothing of who comes back under its name, on another disk or its own.
         now = {member.number: match for name, match in self._view.matches(core).items() if (member := members.get(name)) is not None}

@@ -5,16 +5,13 @@ Votes are read from what nodes write, and their safety is checked against the si
 (ballot, stage), as in protocols/fastpaxos/votes.py."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from quorate.protocols.core import Configuration, Core, Effects, Entry, NodeId, first_term
 from quorate.protocols.fastpaxos import FastPaxos, FastPromised
 from quorate.protocols.fastpaxos.votes import CLASSIC, Round, Value, Vote, classic_quorum_size, fast_quorum_size, stage_of, vote_of
 from quorate.protocols.multipaxos.roles import Leader
-from quorate.testkit.engine_simulator.invariants.committed_log import Violation
-
-if TYPE_CHECKING:
-    from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.invariants.committed_log import CommittedLog, Violation
+from quorate.testkit.engine_simulator.world.observed import ObservedNode
 
 ONE_VALUE = "one value per slot and classic round"
 VOTES_RISE = "an acceptor votes once per round and slot, and never below an earlier vote or promise of its own"
@@ -29,8 +26,9 @@ WINDOW = "at most alpha slots are open, and no fast vote is given beyond the fas
 class FastPaxosInvariants:
     """Of one world."""
 
-    def __init__(self, nodes: Mapping[NodeId, "Node"]) -> None:
+    def __init__(self, nodes: Mapping[NodeId, ObservedNode], committed_log: CommittedLog) -> None:
         self._nodes = nodes
+        self._committed_log = committed_log
         self._proposed: dict[tuple[int, int], tuple[Value, bytes]] = {}
         """By slot and ballot: what the classic round is for."""
         self._begun: dict[Round, int] = {}
@@ -40,7 +38,7 @@ class FastPaxosInvariants:
         self._began: dict[str, tuple[int, Round]] = {}
         """By disk: its latest incarnation that has written, and the round promised when that incarnation began."""
 
-    def wrote(self, node: "Node", core: Core, effects: Effects) -> None:
+    def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
         """The node's batch is in its log, though not durable yet, and no message that must wait for the disk was sent."""
         assert isinstance(core, FastPaxos)
         self._began[node.storage] = node.incarnation, self._promised_at_start(node)
@@ -60,7 +58,7 @@ class FastPaxosInvariants:
         for entry in effects.committed:
             self._chosen(node, entry)
 
-    def _votes(self, node: "Node", core: FastPaxos, entry: Entry) -> None:
+    def _votes(self, node: ObservedNode, core: FastPaxos, entry: Entry) -> None:
         slot, (round_, value) = entry.index, vote_of(entry)
         if round_[1] == CLASSIC:
             # A vote that a learner gives to what it knows to be chosen is one of the classic round too.
@@ -77,14 +75,14 @@ class FastPaxosInvariants:
         durable = node.disk.durable.promise
         if isinstance(durable, FastPromised) and round_ < (durable.ballot, durable.stage):
             raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in {round_} after promising {durable}")
-        committed_log = node.host.checker.committed_log
+        committed_log = self._committed_log
         if slot <= committed_log.end and entry.term >= committed_log.decided_in[slot] and round_[1] == CLASSIC:
             chosen = (committed_log.terms[slot], committed_log.origin(slot))
             if value != chosen:
                 raise Violation(CHOSEN_STAYS, f"{node} votes for {value} in slot {slot} and {round_}; {chosen} is chosen")
         self._is_safe(node, slot, round_, value)
 
-    def _fast(self, node: "Node", core: FastPaxos, entry: Entry, round_: Round) -> None:
+    def _fast(self, node: ObservedNode, core: FastPaxos, entry: Entry, round_: Round) -> None:
         slot, begun = entry.index, (round_[0], round_[1] & ~1)
         stage = core.voting.stage
         if begun not in self._begun and stage is not None and not self._is_led(begun[0]):
@@ -107,9 +105,9 @@ class FastPaxosInvariants:
         cores = [one.core for one in self._nodes.values() if isinstance(one.core, FastPaxos)]
         return any(core.state.ballot == ballot and isinstance(core.state.role, Leader) for core in cores)
 
-    def _is_safe(self, node: "Node", slot: int, round_: Round, value: Value) -> None:
+    def _is_safe(self, node: ObservedNode, slot: int, round_: Round, value: Value) -> None:
         """Nothing else can have been chosen in a lower round, or still be."""
-        configuration = node.host.checker.committed_log.governing(slot)
+        configuration = self._committed_log.governing(slot)
         # A different disk under an acceptor's name has no vote.
         voters = [one for one in self._nodes.values() if one.votes_in(configuration)]
         votes = [(one, one.disk.durable.entries.get(slot)) for one in voters]
@@ -119,11 +117,11 @@ class FastPaxosInvariants:
             if len(able) >= needed(rival.round, configuration):
                 raise Violation(VOTES_SAFE, f"{node} votes for {value} in slot {slot} in {round_}; {able} may still choose {rival}")
 
-    def _may_have_voted(self, node: "Node", slot: int, vote: Entry | None, rival: Vote) -> bool:
+    def _may_have_voted(self, node: ObservedNode, slot: int, vote: Entry | None, rival: Vote) -> bool:
         """Whether this acceptor voted for that value in that round, or still may: it promised nothing above, and has not voted."""
         round_, (_, origin) = rival
         if slot <= node.disk.durable.base:
-            committed_log = node.host.checker.committed_log
+            committed_log = self._committed_log
             return rival.value == (
                 committed_log.terms[slot],
                 committed_log.origin(slot),
@@ -142,16 +140,16 @@ class FastPaxosInvariants:
         kept = node.disk.durable.entries.get(where)
         return where == slot or life != node.incarnation or kept is None or vote_of(kept).round < round_
 
-    def _promised_at_start(self, node: "Node") -> Round:
+    def _promised_at_start(self, node: ObservedNode) -> Round:
         """What the acceptor had promised when its incarnation began; for one that is down, what its next incarnation will begin with."""
         life, promise = self._began.get(node.storage, (0, (0, 0)))
         return promise if life == node.incarnation and node.core is not None else promised(node)
 
-    def _chosen(self, node: "Node", entry: Entry) -> None:
+    def _chosen(self, node: ObservedNode, entry: Entry) -> None:
         """A node reports this entry as chosen: a quorum of one round must have it on disk. Disks show only the last vote; if that is for
         the same value in a classic round, a classic quorum is enough."""
         slot, value = entry.index, (entry.term, entry.origin)
-        configuration = node.host.checker.committed_log.governing(slot)
+        configuration = self._committed_log.governing(slot)
         fast: dict[Round, int] = {}
         held = classic = 0
         for one in self._nodes.values():
@@ -172,7 +170,7 @@ class FastPaxosInvariants:
             raise Violation(FAST_QUORUM, f"{node} commits {slot} by the fast votes {fast} among {sorted(configuration.voters)}")
 
 
-def promised(node: "Node") -> Round:
+def promised(node: ObservedNode) -> Round:
     """Durably: no vote below this round."""
     promise = node.disk.durable.promise
     return (promise.ballot, promise.stage) if isinstance(promise, FastPromised) else (0, 0)

@@ -7,14 +7,13 @@ are gone, is counted here and is no violation. `InvariantChecker`, which checks 
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from quorate.protocols.core import Configuration, Core, Effects, Entry, Kind, Member, Message, NodeId
 from quorate.protocols.logship import Logship
 from quorate.protocols.logship.messages import Ship, Shipped
 from quorate.protocols.logship.roles import Heir, Primary
 from quorate.protocols.shared.log import unpack
-from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.engines.traits import EngineTraits
 from quorate.testkit.engine_simulator.invariants.committed_log import COMMITTED_PREFIXES, CommittedLog, Violation
 from quorate.testkit.engine_simulator.invariants.consensus import (
     ANSWER_TRUE,
@@ -30,10 +29,8 @@ from quorate.testkit.engine_simulator.invariants.consensus import (
 from quorate.testkit.engine_simulator.workload import Operation
 from quorate.testkit.engine_simulator.world.disk import LogContents
 from quorate.testkit.engine_simulator.world.machine import Image, chain
+from quorate.testkit.engine_simulator.world.observed import ObservedNode
 from quorate.testkit.engine_simulator.world.policy import mix
-
-if TYPE_CHECKING:
-    from quorate.testkit.engine_simulator.world.node import Node
 
 ONE_PRIMARY = "a generation has one primary, ever"
 PREFIX = "a replica's log is a prefix of its primary's"
@@ -101,7 +98,7 @@ class RewrittenLog(CommittedLog):
 class LogshipChecker(InvariantChecker):
     """Checks everything that the nodes of one world do, and raises Violation."""
 
-    def __init__(self, engine: Engine, bootstrap: Configuration, nodes: Mapping[NodeId, "Node"]) -> None:
+    def __init__(self, engine: EngineTraits, bootstrap: Configuration, nodes: Mapping[NodeId, ObservedNode]) -> None:
         super().__init__(engine, bootstrap, nodes)
         self.committed_log: RewrittenLog = RewrittenLog(bootstrap)
         self._places: dict[Place, Written] = {}
@@ -115,7 +112,7 @@ class LogshipChecker(InvariantChecker):
 
     # --- what a node does ---
 
-    def started(self, node: "Node", core: Core) -> None:
+    def started(self, node: ObservedNode, core: Core) -> None:
         super().started(node, core)
         # A primary never sends entries that are not durable, and its next incarnation writes others in their place.
         generation, last = node.term, node.disk.durable.last
@@ -126,17 +123,17 @@ class LogshipChecker(InvariantChecker):
                 self._places.pop((index, generation), None)
                 self._identities.pop((index, generation), None)
 
-    def floor(self, node: "Node") -> int:
+    def floor(self, node: ObservedNode) -> int:
         history = self._histories.get(node.term)
         return 0 if history is None else history.floor
 
-    def _saw(self, node: "Node", index: int) -> None:
+    def _saw(self, node: ObservedNode, index: int) -> None:
         """Clients have seen the effect of `index` at this node."""
         history = self._histories.get(node.leads)
         if history is not None:
             history.floor = max(history.floor, index)
 
-    def _primary(self) -> "Node | None":
+    def _primary(self) -> ObservedNode | None:
         leading = [node for node in self._nodes.values() if node.core is not None and node.leads]
         return max(leading, key=lambda node: node.leads, default=None)
 
@@ -148,11 +145,11 @@ class LogshipChecker(InvariantChecker):
         primary = self._primary()
         return [] if primary is None or primary.core is None else list(primary.core.configuration.members)
 
-    def agreed(self, node: "Node") -> int:
+    def agreed(self, node: ObservedNode) -> int:
         primary, applied, term = self._primary(), node.machine.applied, node.machine.term
         return 0 if primary is None or not self._is_of(primary.term, (applied, term)) else applied
 
-    def took(self, node: "Node", core: Core, effects: Effects) -> None:
+    def took(self, node: ObservedNode, core: Core, effects: Effects) -> None:
         term, leads, commit, last = self._view.summary(core)
         self.fingerprint = mix(self.fingerprint ^ (((term << 20) ^ commit) << 24) ^ (last << 4) ^ node.number, effects.serial)
         if term < node.term:
@@ -177,7 +174,7 @@ class LogshipChecker(InvariantChecker):
         if effects.committed:
             self._commits(node, core, effects.committed, leads, before)
 
-    def sends(self, node: "Node", to: NodeId, message: Message) -> None:
+    def sends(self, node: ObservedNode, to: NodeId, message: Message) -> None:
         match message:
             case Ship(generation, index, term):
                 if message.entries:
@@ -194,23 +191,23 @@ class LogshipChecker(InvariantChecker):
                     raise Violation(PREFIX, f"{node} acknowledges {match} of {at} to {to}, which its disk does not hold")
                 history.acked[node.storage] = max(history.acked.get(node.storage, 0), match)
 
-    def applied(self, node: "Node", entry: Entry, result: bytes) -> None:
+    def applied(self, node: ObservedNode, entry: Entry, result: bytes) -> None:
         written = self._places.get((entry.index, entry.term))
         if written is None or node.machine.digest != written.digest:
             raise Violation(COMMITTED_PREFIXES, f"{node} has applied what no primary has written up to {entry.index} of {entry.term}")
 
-    def freezes(self, node: "Node", image: Image) -> None:
+    def freezes(self, node: ObservedNode, image: Image) -> None:
         index, term = image.snapshot.index, image.snapshot.term
         if not node.disk.durable.holds(index, term):
             raise Violation(FROZEN_DURABLE, f"{node} freezes at {index} of {term}, but its disk ends at {node.disk.durable.last}")
         self.snapshot(node, image)
 
-    def snapshot(self, node: "Node", image: Image) -> None:
+    def snapshot(self, node: ObservedNode, image: Image) -> None:
         written = self._places.get((image.snapshot.index, image.snapshot.term))
         if written is None or image.digest != written.digest:
             raise Violation(SNAPSHOT_STATE, f"{node} has {image}, which is no replay of any log")
 
-    def answers(self, node: "Node", operation: Operation) -> None:
+    def answers(self, node: ObservedNode, operation: Operation) -> None:
         applied = node.machine.applied
         if applied < operation.floor:
             raise Violation(
@@ -218,7 +215,7 @@ class LogshipChecker(InvariantChecker):
             )
         self._saw(node, applied)
 
-    def acknowledges(self, node: "Node", operation: Operation, index: int) -> None:
+    def acknowledges(self, node: ObservedNode, operation: Operation, index: int) -> None:
         place = (index, node.machine.term)
         if self._places[place].entry.origin != operation.token:
             raise Violation(ANSWER_TRUE, f"{node} acknowledges {operation.data!r} at {index}, where another's entry is committed")
@@ -235,7 +232,7 @@ class LogshipChecker(InvariantChecker):
 
     # --- the rules ---
 
-    def _identify(self, node: "Node", entries: list[Entry]) -> None:
+    def _identify(self, node: ObservedNode, entries: list[Entry]) -> None:
         """As of all engines, and the digest of the history up to each place."""
         super()._identify(node, entries)
         before, log = entries[0].index - 1, node.written
@@ -251,13 +248,13 @@ class LogshipChecker(InvariantChecker):
                 history.terms[entry.index] = entry.term
             before, term = place
 
-    def _begins_to_lead(self, node: "Node", core: Core, term: int) -> None:
+    def _begins_to_lead(self, node: ObservedNode, core: Core, term: int) -> None:
         node.leads, self._newest = term, max(self._newest, term)
 
-    def _drops(self, node: "Node", index: int, term: int) -> None:
+    def _drops(self, node: ObservedNode, index: int, term: int) -> None:
         """Allowed: what is committed may be lost."""
 
-    def _begins(self, node: "Node", core: Core, term: int) -> None:
+    def _begins(self, node: ObservedNode, core: Core, term: int) -> None:
         assert isinstance(core, Logship)
         history = self._histories.get(term)
         if history is None:
@@ -270,7 +267,7 @@ class LogshipChecker(InvariantChecker):
         elif history.primary != node.storage:
             raise Violation(ONE_PRIMARY, f"{node} is primary of generation {term}, which {history.primary} was")
 
-    def _begins_in_good_order(self, node: "Node", former: int) -> None:
+    def _begins_in_good_order(self, node: ObservedNode, former: int) -> None:
         """The former primary held all that its generation has committed, and commits nothing more."""
         history = self._histories[former]
         history.succeeded = True
@@ -278,7 +275,7 @@ class LogshipChecker(InvariantChecker):
         if at is not None and not node.written.holds(history.committed, at):
             raise Violation(GOOD_ORDER, f"{node} takes over from generation {former} without {history.committed} of {at}")
 
-    def _commits(self, node: "Node", core: Core, committed: list[Entry], leads: bool, before: int) -> None:
+    def _commits(self, node: ObservedNode, core: Core, committed: list[Entry], leads: bool, before: int) -> None:
         """`before` is the generation in which the turn began: it may have received these entries, and then learned of newer generations."""
         assert isinstance(core, Logship)
         if committed[0].index != node.taken + 1 or committed[-1].index != node.taken + len(committed):
@@ -299,7 +296,7 @@ class LogshipChecker(InvariantChecker):
         if generation >= max((other.leads for other in self._nodes.values() if other.core is not None), default=0):
             self._rewrite((last.index, last.term), node)
 
-    def _compare_matches(self, node: "Node", core: Core, term: int) -> None:
+    def _compare_matches(self, node: ObservedNode, core: Core, term: int) -> None:
         """Forget the matches of nodes that started with an empty log again, or were removed and added again."""
         _, known = self._matches.get(node.name, (0, {}))
         for name, match in self._view.matches(core).items():
@@ -316,14 +313,14 @@ class LogshipChecker(InvariantChecker):
         # The first place is where the snapshot that the primary began with ends: all below is behind that.
         return history.terms.get(place[0]) == place[1] or place[0] < min(history.terms)
 
-    def _is_on_primary(self, node: "Node", generation: int, last: Entry) -> None:
+    def _is_on_primary(self, node: ObservedNode, generation: int, last: Entry) -> None:
         primary = self._histories[generation].primary
         for other in self._nodes.values():
             holds = other.disk.durable.holds(last.index, last.term)
             if other.storage == primary and other.term == generation and not holds:
                 raise Violation(PRIMARY_HOLDS, f"{node} commits {last.index} of {last.term}, which {other} has not on its disk")
 
-    def _is_acknowledged(self, node: "Node", core: Logship, history: History, last: Entry) -> None:
+    def _is_acknowledged(self, node: ObservedNode, core: Logship, history: History, last: Entry) -> None:
         role = core.state.role
         if not isinstance(role, Primary) or not role.semisync:
             return
@@ -333,7 +330,7 @@ class LogshipChecker(InvariantChecker):
         if len(holding) < acks:
             raise Violation(ACKNOWLEDGED, f"{node} commits {last.index}; only {holding} have acknowledged it, {acks} are asked for")
 
-    def _rewrite(self, place: Place, node: "Node") -> None:
+    def _rewrite(self, place: Place, node: ObservedNode) -> None:
         """Make the committed log the history that leads to this place; entries that it drops for that are lost."""
         committed_log, path = self.committed_log, list[Written]()
         while place[0] and not (place[0] <= committed_log.end and committed_log.terms[place[0]] == place[1]):
@@ -347,8 +344,8 @@ class LogshipChecker(InvariantChecker):
             committed_log.cut(place[0])
             lost = {one for one in gone if one in self._answered}
             self.lost |= lost
-            node.host.coverage.reach("history rewritten")
+            node.coverage.reach("history rewritten")
             if lost:
-                node.host.coverage.reach("acknowledged writes lost", len(lost))
+                node.coverage.reach("acknowledged writes lost", len(lost))
         for written in reversed(path):
             committed_log.commit(written.entry, str(node), node.term)

@@ -4,15 +4,12 @@ Simple", 2.2), slot by slot.
 Votes are read from what nodes write, and their safety is checked against the simulated disks, never against a node's own state."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from quorate.protocols.core import NO_ORIGIN, Core, Effects, Entry, NodeId, first_term
 from quorate.protocols.multipaxos import MultiPaxos, Promised
 from quorate.protocols.multipaxos.roles import Leader
-from quorate.testkit.engine_simulator.invariants.committed_log import Violation
-
-if TYPE_CHECKING:
-    from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.invariants.committed_log import CommittedLog, Violation
+from quorate.testkit.engine_simulator.world.observed import ObservedNode
 
 ONE_VALUE = "one value per ballot and slot"
 VOTES_RISE = "an acceptor votes once per ballot and slot, and never below an earlier vote or promise of its own"
@@ -25,14 +22,15 @@ WINDOW = "at most alpha slots are open"
 class MultiPaxosInvariants:
     """Of one world."""
 
-    def __init__(self, nodes: Mapping[NodeId, "Node"]) -> None:
+    def __init__(self, nodes: Mapping[NodeId, ObservedNode], committed_log: CommittedLog) -> None:
         self._nodes = nodes
+        self._committed_log = committed_log
         self._proposed: dict[tuple[int, int], tuple[int, int, int, bytes]] = {}
         """By slot and ballot: the value, and the ballot of its birth."""
         self._slots: dict[int, int] = {}
         """By origin: where it was voted for."""
 
-    def wrote(self, node: "Node", core: Core, effects: Effects) -> None:
+    def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
         """The node's batch is in its log, though not durable yet, and no message that must wait for the disk was sent."""
         assert isinstance(core, MultiPaxos)
         promise = effects.promise.ballot if isinstance(effects.promise, Promised) else node.promised[0]
@@ -42,7 +40,7 @@ class MultiPaxosInvariants:
         if isinstance(role, Leader) and role.opened > core.state.commit + core.state.options.alpha:
             raise Violation(WINDOW, f"{node} has opened {role.opened}; all is chosen up to {core.state.commit}")
 
-    def _votes(self, node: "Node", core: MultiPaxos, entry: Entry, promise: int) -> None:
+    def _votes(self, node: ObservedNode, core: MultiPaxos, entry: Entry, promise: int) -> None:
         slot, ballot = entry.index, entry.term
         value = (first_term(entry), entry.origin, entry.kind, entry.data)
         known = self._proposed.get((slot, ballot))
@@ -59,18 +57,18 @@ class MultiPaxosInvariants:
         durable = node.disk.durable.promise
         if isinstance(durable, Promised) and ballot < durable.ballot:
             raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot} after promising {durable.ballot}")
-        committed_log = node.host.checker.committed_log
+        committed_log = self._committed_log
         if slot <= committed_log.end and ballot >= committed_log.decided_in[slot] and first_term(entry) != committed_log.terms[slot]:
             raise Violation(
                 CHOSEN_STAYS, f"{node} votes for {value} in slot {slot} and ballot {ballot}; {committed_log.terms[slot]} is chosen"
             )
 
-    def _proposes(self, node: "Node", entry: Entry) -> None:
+    def _proposes(self, node: ObservedNode, entry: Entry) -> None:
         """The first vote of a ballot in a slot."""
         slot, ballot = entry.index, entry.term
         if entry.origin != NO_ORIGIN and self._slots.setdefault(entry.origin, slot) != slot:
             raise Violation(ONE_SLOT, f"{node} votes for origin {entry.origin:x} in slot {slot}; it stands in {self._slots[entry.origin]}")
-        configuration = node.host.checker.committed_log.governing(slot)
+        configuration = self._committed_log.governing(slot)
         # A different disk under an acceptor's name has no vote.
         voters = [one for one in self._nodes.values() if one.votes_in(configuration)]
         votes = [(one, one.disk.durable.entries.get(slot)) for one in voters]
@@ -83,7 +81,7 @@ class MultiPaxosInvariants:
                 )
 
     @staticmethod
-    def _may_have_voted(node: "Node", vote: Entry | None, rival: tuple[int, int]) -> bool:
+    def _may_have_voted(node: ObservedNode, vote: Entry | None, rival: tuple[int, int]) -> bool:
         """Whether this acceptor voted for the rival, or still may: it promised nothing above."""
         if vote is not None and (vote.term, first_term(vote)) == rival:
             return True

@@ -3,15 +3,12 @@
 What a leader established is checked against the simulated disks, not against the leader's own state."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from quorate.protocols.core import Core, Effects, Entry, NodeId
 from quorate.protocols.zab import Epochs, Zab
 from quorate.protocols.zab.roles import BROADCAST, Leader
-from quorate.testkit.engine_simulator.invariants.committed_log import Violation
-
-if TYPE_CHECKING:
-    from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.invariants.committed_log import CommittedLog, Violation
+from quorate.testkit.engine_simulator.world.observed import ObservedNode
 
 EPOCH_ORDER = "the accepted epoch is never below the current one, and the current one never falls"
 ESTABLISHED = "a leader serves only after a quorum durably holds its history under its epoch"
@@ -23,7 +20,7 @@ ZXID_ORDER = "what is delivered comes in the order of zxids"
 class ZabInvariants:
     """Of one world."""
 
-    def __init__(self, nodes: Mapping[NodeId, "Node"]) -> None:
+    def __init__(self, nodes: Mapping[NodeId, ObservedNode], committed_log: CommittedLog) -> None:
         self._nodes = nodes
         self._beginnings: dict[int, tuple[int, int]] = {}
         """By epoch: the last zxid of the history that its leader began with."""
@@ -33,7 +30,7 @@ class ZabInvariants:
         self._delivered: dict[tuple[NodeId, int], tuple[int, int]] = {}
         """The zxid that each life of a node has delivered last."""
 
-    def wrote(self, node: "Node", core: Core, effects: Effects) -> None:
+    def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
         """The node's batch is in its log, though not durable yet, and no message that must wait for the disk was sent."""
         assert isinstance(core, Zab)
         state, role = core.state, core.state.role
@@ -56,7 +53,7 @@ class ZabInvariants:
             return entry.term == role.epoch
         return entry.index >= role.first_index and entry.term != role.epoch
 
-    def _delivers(self, node: "Node", committed: list[Entry]) -> None:
+    def _delivers(self, node: ObservedNode, committed: list[Entry]) -> None:
         life = (node.name, node.incarnation)
         before = self._delivered.get(life, (0, 0))
         for entry in committed:
@@ -65,7 +62,7 @@ class ZabInvariants:
             before = (entry.term, entry.index)
         self._delivered[life] = before
 
-    def _promises(self, node: "Node", promise: Epochs) -> None:
+    def _promises(self, node: ObservedNode, promise: Epochs) -> None:
         durable, life = node.disk.durable.promise, (node.name, node.incarnation)
         before = self._currents.get(life, durable.current if isinstance(durable, Epochs) else 0)
         self._currents[life] = promise.current
@@ -76,7 +73,7 @@ class ZabInvariants:
         if promise.current > before and not node.written.holds(index, term):
             raise Violation(HISTORY_FIRST, f"{node} writes {promise} without {index} of epoch {term}, with which it began")
 
-    def _establishes(self, node: "Node", role: Leader) -> None:
+    def _establishes(self, node: ObservedNode, role: Leader) -> None:
         self._established.add(role.epoch)
         term, index = self._beginnings[role.epoch]
         # Within this turn it may have proposed the next configuration already.
@@ -88,6 +85,6 @@ class ZabInvariants:
         if 2 * len(holders) <= len(voters):
             raise Violation(ESTABLISHED, f"{node} serves epoch {role.epoch} with the durable history of {holders} of {sorted(voters)}")
 
-    def _holds(self, node: "Node", epoch: int, index: int, term: int) -> bool:
+    def _holds(self, node: ObservedNode, epoch: int, index: int, term: int) -> bool:
         promise = node.disk.durable.promise
         return isinstance(promise, Epochs) and promise.current >= epoch and node.disk.durable.holds(index, term)

@@ -1,7 +1,7 @@
 """Verbs for disks and snapshots. What goes wrong is what world/disk.py says, by the names that random faults have."""
 
-from quorate.testkit.engine_simulator.scenario.language import Mistake, Words, verb
-from quorate.testkit.engine_simulator.scenario.scene import Scene
+from quorate.testkit.engine_simulator.scenario.language import Words, verb
+from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 
 
 @verb("hold NODE")

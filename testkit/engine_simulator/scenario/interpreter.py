@@ -7,8 +7,8 @@ how to write one, and lists the verbs of the modules beside this one."""
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
 from quorate.testkit.engine_simulator.scenario import disks, links, looking, processes, requests
-from quorate.testkit.engine_simulator.scenario.language import VERBS, Mistake, Unmet, Words, verb
-from quorate.testkit.engine_simulator.scenario.scene import Scene
+from quorate.testkit.engine_simulator.scenario.language import VERBS, Unmet, Words, verb
+from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 from quorate.testkit.engine_simulator.world.node import Node
 
 RULE = "----"

@@ -4,27 +4,18 @@ A word that is wrong is a Mistake that names it and what would be right; not a t
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from quorate.protocols.core import NodeId
 from quorate.testkit.engine_simulator.faults.shapes import Pair
+from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 from quorate.testkit.engine_simulator.world.node import Node
-
-if TYPE_CHECKING:
-    from quorate.testkit.engine_simulator.scenario.scene import Scene
-
-
-class Mistake(ValueError):
-    """A command that cannot be carried out. The interpreter adds its usage, file and line."""
-
-    usage = ""
 
 
 class Unmet(ValueError):
     """An expectation that does not hold. It is an error and not output, so that no rewriting of a file can accept it."""
 
 
-Act = Callable[["Scene", "Words"], None]
+Act = Callable[[Scene, "Words"], None]
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,8 @@
 
 from quorate.protocols.core import Message, NodeId
 from quorate.testkit.engine_simulator.faults import shapes
-from quorate.testkit.engine_simulator.scenario.language import Mistake, Words, verb
-from quorate.testkit.engine_simulator.scenario.scene import Scene
+from quorate.testkit.engine_simulator.scenario.language import Words, verb
+from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 from quorate.testkit.engine_simulator.trace import describe
 
 SETTLE_ROUNDS_MAX = 200

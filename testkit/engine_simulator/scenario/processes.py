@@ -3,9 +3,9 @@
 from inspect import signature
 
 from quorate.protocols.core import NodeId
-from quorate.testkit.engine_simulator.scenario.language import Mistake, Words, number, verb
+from quorate.testkit.engine_simulator.scenario.language import Words, number, verb
 from quorate.testkit.engine_simulator.scenario.links import deliver_all
-from quorate.testkit.engine_simulator.scenario.scene import Scene
+from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 from quorate.testkit.engine_simulator.world.node import Node
 
 NODES_MAX = 9

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from quorate.protocols.core import AddLearner, Change, Configuration, Member, NodeId, Promote, PromoteByHand, Remove
-from quorate.testkit.engine_simulator.scenario.language import Mistake, Words, verb
-from quorate.testkit.engine_simulator.scenario.scene import Scene
+from quorate.testkit.engine_simulator.scenario.language import Words, verb
+from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 from quorate.testkit.engine_simulator.workload import Operation, Outcome
 from quorate.testkit.engine_simulator.world.world import member
 

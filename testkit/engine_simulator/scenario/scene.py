@@ -5,7 +5,6 @@ from dataclasses import replace
 
 from quorate.protocols.core import Message, NodeId, Transfer
 from quorate.testkit.engine_simulator.engines.engine import Engine
-from quorate.testkit.engine_simulator.scenario.language import Mistake
 from quorate.testkit.engine_simulator.swarm import QUIET, Settings
 from quorate.testkit.engine_simulator.world.machine import Image
 from quorate.testkit.engine_simulator.world.network import Network
@@ -14,6 +13,12 @@ from quorate.testkit.engine_simulator.world.world import World
 
 Figures = Mapping[str, int]
 """An engine's options by name."""
+
+
+class Mistake(ValueError):
+    """A command that cannot be carried out. The interpreter adds its usage, file and line."""
+
+    usage = ""
 
 
 class Mailbox(Network):

@@ -3,15 +3,11 @@
 The process can crash directly after every step that has an effect outside the core."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 from zlib import crc32
 
 from quorate.protocols.core import Message
 from quorate.testkit.engine_simulator.world.policy import mix
-
-if TYPE_CHECKING:
-    from quorate.testkit.engine_simulator.world.node import Node
 
 STEPS = ("receive", "send", "write", "sync", "restore", "apply", "answer", "image", "stream")
 """A message arrives, and is lost with the process; one is given to the network; a batch is queued on the disk; it is durable, but not
@@ -21,19 +17,16 @@ reported yet; a snapshot is restored; an entry applied; a client answered; an im
 TYPES_PER_MATCH = 3
 
 
-def _nothing(node: "Node") -> None: ...
-
-
 @dataclass(slots=True)
 class CrashPoint:
-    """Counts the matching steps down, then the node crashes. `after` is called with the crashed node."""
+    """Counts the matching steps down, then the node crashes. `after` is called once it has crashed."""
 
     count: int
     act: str = ""
     """One of STEPS; empty: any."""
     types: int = 0
     """Seeded bits that choose among message types for send and receive; 0 for all."""
-    after: Callable[["Node"], None] = field(default=_nothing)
+    after: Callable[[], None] | None = None
 
     def reached(self, act: str, message: Message | None) -> bool:
         if self.act:

@@ -7,6 +7,7 @@ keeps the same order."""
 from collections import deque
 from collections.abc import Callable
 from random import Random
+from typing import Protocol
 
 from quorate.protocols.core import (
     Configuration,
@@ -19,20 +20,46 @@ from quorate.protocols.core import (
     NodeId,
     Send,
     Snapshot,
+    Transfer,
     Transport,
 )
-from quorate.testkit.engine_simulator.engines.engine import on_disk
+from quorate.testkit.engine_simulator.coverage import Coverage
+from quorate.testkit.engine_simulator.engines.engine import Engine, on_disk
+from quorate.testkit.engine_simulator.invariants.consensus import InvariantChecker
+from quorate.testkit.engine_simulator.swarm import Settings
+from quorate.testkit.engine_simulator.trace import Trace
 from quorate.testkit.engine_simulator.workload import Operation, Outcome
 from quorate.testkit.engine_simulator.world.clock import NodeClock
 from quorate.testkit.engine_simulator.world.crash_point import CrashPoint
-from quorate.testkit.engine_simulator.world.disk import LogContents, SimulatedDisk
-from quorate.testkit.engine_simulator.world.host import Host
+from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
+from quorate.testkit.engine_simulator.world.machine import Image, MakeMachine
+from quorate.testkit.engine_simulator.world.observed import ObservedNode
 from quorate.testkit.engine_simulator.world.requests import Requests
-from quorate.testkit.engine_simulator.world.snapshots import Snapshots
+from quorate.testkit.engine_simulator.world.schedule import Schedule
 
 
-class Node:
-    """`core` is None while the node is down; its disk, clock and name outlive that."""
+class Host(Protocol):
+    """What a node needs of its world."""
+
+    schedule: Schedule
+    settings: Settings
+    engine: Engine
+    checker: InvariantChecker
+    trace: Trace
+    coverage: Coverage
+    rng: Random
+    machine: MakeMachine
+    """Makes an empty replicated state."""
+
+    def options_of(self, name: NodeId) -> object: ...
+
+    def crash(self, node: "Node") -> None: ...
+
+    def transfer(self, source: "Node", transfer: Transfer, image: Image) -> None: ...
+
+
+class Node(ObservedNode):
+    """Drives one core through all its incarnations."""
 
     requests_class = Requests
     """A test-only subclass puts a broken one here."""
@@ -40,36 +67,16 @@ class Node:
     def __init__(
         self, host: Host, member: Member, bootstrap: Configuration, disk: SimulatedDisk, clock: NodeClock, transport: Transport
     ) -> None:
+        super().__init__(member, bootstrap, disk, clock, host.machine(), host.schedule, host.coverage)
         self.host = host
-        self.name: NodeId = member.name
-        self.number = member.number
-        self.storage = member.storage
-        """The id of its disk; a wiped disk has another."""
-        self.bootstrap = bootstrap
-        self.disk = disk
-        self.clock = clock
         self.transport = transport
-        self.core: Core | None = None
-        self.incarnation = 0
-        """Of this node, in all."""
-        self.uncounted = 0
-        """How many of its incarnations its disk knows nothing of: they were counted on one that is lost."""
-        self.machine = self.host.machine()
         self.configuration = bootstrap
         """As applied, which is what a snapshot must carry."""
         self.crash_point: CrashPoint | None = None
         """Where the process will crash."""
         self.paused = False
         """The process is stopped (SIGSTOP): messages wait until `resume`."""
-        # What the invariant checker stores for this node.
-        self.written = LogContents()
-        self.term = self.commit = self.leads = self.taken = 0
-        self.promised: tuple[int, NodeId | None] = (0, None)
         self._begin()
-
-    def __repr__(self) -> str:
-        state = "down" if self.core is None else f"term={self.term} commit={self.commit} applied={self.machine.applied}"
-        return f"<{self.name}#{self.incarnation} {state}>"
 
     # --- life and death ---
 
@@ -95,11 +102,6 @@ class Node:
         self.crash_point = crash_point
         self.turn()
 
-    @property
-    def counted(self) -> int:
-        """The incarnation as its disk counts, and so as it is known to the core: a new disk begins at 1."""
-        return self.incarnation - self.uncounted
-
     def _next_incarnation(self) -> int:
         """Counted up durably at each start, so that no origin is ever used twice."""
         return self.incarnation + 1
@@ -107,7 +109,7 @@ class Node:
     def _begin(self) -> None:
         """Everything that is lost with the process."""
         self.snapshots: Snapshots = Snapshots(self)
-        self.requests = self.requests_class(self)
+        self.requests = self.requests_class(self, self.host.checker, self.crashes_after)
         self._inbox: list[tuple[NodeId, Message]] = []
         self._after_sync: deque[tuple[int, list[Send]]] = deque()
         self._written_serial = self._synced_serial = -1
@@ -135,7 +137,8 @@ class Node:
             return False
         self.host.coverage.reach(f"died after {act}")
         self.host.crash(self)
-        crash_point.after(self)
+        if crash_point.after is not None:
+            crash_point.after()
         return True
 
     # --- what arrives ---
@@ -210,11 +213,6 @@ class Node:
             core.tick(elapsed)
             if self.leads:
                 self.requests.propose_due(core, now)
-
-    @property
-    def on_time(self) -> bool:
-        """Whether the core was told of every tick up to now."""
-        return self._ticks == self.clock.ticks(self.host.schedule.now)
 
     def flush(self) -> None:
         """Take the core's effects and carry them out."""
@@ -359,15 +357,6 @@ class Node:
 
     # --- snapshots and membership ---
 
-    def written_configuration(self, below: int | None = None) -> Configuration:
-        """The latest configuration in the log as written (before the index `below`), committed or not, running or not."""
-        return self.written.configuration(below) or self.bootstrap
-
-    def votes_in(self, configuration: Configuration) -> bool:
-        """Whether this node, with the disk that it has, is a voter."""
-        one = configuration.get(self.name)
-        return one is not None and one.voter and one.storage == self.storage and not self.disk.damaged
-
     def accepts_disk(self, peer: NodeId, storage: str, claim: tuple[int, ...] = ()) -> bool:
         """Whether to accept a peer that votes with this disk: its name must not belong to another disk, unless it knows a newer
         configuration that says so (`claim`, its place). As cluster/peers/handshake.py, `PeerIdentity.check_storage`, has it."""
@@ -379,3 +368,62 @@ class Node:
     def may_freeze(self, core: Core, index: int) -> bool:
         """Applied entries may be durable on other nodes only; a snapshot must not run ahead of the log that it replaces."""
         return core.status.durable >= index
+
+
+class Snapshots:
+    """The snapshots of one incarnation of a node: freezing its state, streaming images to others, and deleting old ones from its disk.
+
+    A snapshot is frozen only at an index that is durable here, and an image stays until a newer one is marked in the log."""
+
+    def __init__(self, node: Node, rollbacks: int = 0) -> None:
+        self._node = node
+        self.rollbacks = rollbacks
+        """How often this incarnation gave its state up: an index may be frozen once more, with another state."""
+        self._saving = False
+        self.index = 0
+        """Where the last one is."""
+
+    def transfer(self, transfer: Transfer) -> None:
+        node = self._node
+        image = node.disk.images.get(transfer.snapshot.id)
+        if image is None:  # a newer one has replaced it
+            node.host.schedule.after(1, node.tell, lambda core: core.transferred(transfer.to, transfer.snapshot, False))
+        else:
+            node.host.transfer(node, transfer, image)
+
+    def compact(self) -> None:
+        """Freeze the state when enough was applied since the last snapshot."""
+        every, applied = self._node.host.settings.compact_every, self._node.machine.applied
+        if every and applied - self.index >= every:
+            self.freeze()
+
+    def freeze(self) -> bool:
+        """Begin a snapshot of the state as it is now. False if its index is not durable here yet, or one is under way."""
+        node, index = self._node, self._node.machine.applied
+        assert node.core is not None, node
+        if self._saving or index <= self.index or not node.may_freeze(node.core, index):
+            return False
+        term = node.machine.term
+        name = f"{node.name}-{node.incarnation}-{index}" + f"-{self.rollbacks}" * bool(self.rollbacks)
+        snapshot = Snapshot(name, index, term, node.configuration, size=64 * index)
+        image = node.machine.freeze(snapshot)
+        node.host.checker.freezes(node, image)
+        self._saving = True
+        node.disk.save(image, lambda durable: self._frozen(snapshot, durable))
+        node.crashes_after("image")
+        return True
+
+    def _frozen(self, snapshot: Snapshot, durable: bool) -> None:
+        if self._node.snapshots is not self:
+            return  # it belongs to an earlier incarnation
+        self._saving = False  # on a full disk the next one is tried when it is due
+        if durable and snapshot.index > self.index:
+            self.index = snapshot.index
+            if not self._node.crashes_after("image"):
+                self._node.tell(lambda core: core.compact(snapshot))
+
+    def forget_older(self) -> None:
+        """Delete images older than the snapshot at which the durable log begins."""
+        disk = self._node.disk
+        if len(disk.images) > 1 and disk.durable.base:
+            disk.forget({name for name, image in disk.images.items() if image.snapshot.index >= disk.durable.base})

@@ -2,14 +2,13 @@
 
 A write is answered when the entry of its origin is applied here, a read when everything up to its confirmed index is."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from quorate.protocols.core import Core, Effects, Entry, NodeId, Token, origin
+from quorate.testkit.engine_simulator.invariants.consensus import InvariantChecker
 from quorate.testkit.engine_simulator.workload import Operation, Outcome
+from quorate.testkit.engine_simulator.world.observed import ObservedNode
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
-
-if TYPE_CHECKING:
-    from quorate.testkit.engine_simulator.world.node import Node
 
 # As the runtime's replicas do: about every 100 ms.
 LOOK_TICKS = 10
@@ -18,8 +17,10 @@ LOOK_TICKS = 10
 class Requests:
     """Tests replace it by a class that lacks one rule: `Node.requests_class`."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: ObservedNode, checker: InvariantChecker, crashes_after: Callable[[str], bool]) -> None:
         self._node = node
+        self._checker = checker
+        self._crashes_after = crashes_after
         self.queued: list[Operation] = []
         """Not yet told to the core."""
         self.open: dict[Token, Operation] = {}
@@ -53,7 +54,7 @@ class Requests:
 
     def _feed(self, core: Core, operation: Operation) -> None:
         operation.token = token = self._next_token()
-        operation.floor = self._node.host.checker.floor(self._node)
+        operation.floor = self._checker.floor(self._node)
         self.open[token] = operation
         match operation.kind:
             case "write":
@@ -89,7 +90,7 @@ class Requests:
         operation = self.asked(entry)
         if operation is not None:
             operation.index, operation.result = entry.index, result
-            self._node.host.checker.acknowledges(self._node, operation, entry.index)
+            self._checker.acknowledges(self._node, operation, entry.index)
             operation.settle(operation, Outcome.DONE, None)
 
     def asked(self, entry: Entry) -> Operation | None:
@@ -113,9 +114,9 @@ class Requests:
                 self.reads.append((index, operation))
             elif self.open.pop(operation.token, None) is not None:
                 operation.index, operation.result = applied, node.machine.state.query(operation.data)
-                node.host.checker.answers(node, operation)
+                self._checker.answers(node, operation)
                 operation.settle(operation, Outcome.DONE, None)
-                if node.crashes_after("answer"):
+                if self._crashes_after("answer"):
                     return
 
     def resolve(self, effects: Effects) -> None:
@@ -133,4 +134,4 @@ class Requests:
         if operation is None:
             return False
         operation.settle(operation, outcome, leader)
-        return self._node.crashes_after("answer")
+        return self._crashes_after("answer")

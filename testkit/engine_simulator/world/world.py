@@ -30,6 +30,9 @@ FULL_CHECK_EVENTS = 512
 # A connection's end is noticed within this time where it is noticed at once.
 HINT_NS_MAX = 5 * MILLISECOND
 
+# A node that is this many entries behind is not just waiting for the next message.
+BEHIND_ENTRIES = 20
+
 CORE_ASSERTION = "the core raises nothing, and its own assertions hold"
 
 
@@ -211,6 +214,28 @@ class World:
         """The node that leads the highest term, if any leads."""
         leading = [node for node in self.nodes.values() if node.core is not None and node.leads]
         return max(leading, key=lambda node: node.leads, default=None)
+
+    def role(self, node: Node) -> str:
+        """Returns one of coverage.ROLES."""
+        return "down" if node.core is None else self.engine.view.role(node.core)
+
+    def phase(self) -> str:
+        """Returns one of coverage.PHASES."""
+        committed = self.checker.committed_log.end
+        if not committed:
+            return "forming"
+        running = [node for node in self.nodes.values() if node.core is not None]
+        leader = self.leader()
+        if leader is None or leader.core is None or any(node.term > leader.term for node in running):
+            return "electing"
+        configuration = leader.core.configuration
+        if configuration.index > leader.commit:
+            return "changing members"
+        if self.streaming:
+            return "snapshot under way"
+        if any(node.machine.applied + BEHIND_ENTRIES < committed and node.name in configuration.names for node in running):
+            return "catching up"
+        return "steady"
 
     # --- quorums ---
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from random import Random
 
 import pytest
@@ -73,7 +74,7 @@ def test_a_node_dies_at_every_kind_of_act(act: str) -> None:
         world.run_clock(away)
     died: list[str] = []
     for node in world.nodes.values():
-        node.crash_point = CrashPoint(1, act, after=lambda dead: died.append(dead.name))
+        node.crash_point = CrashPoint(1, act, after=partial(died.append, node.name))
     until(world, lambda: bool(died))
 
     assert world.nodes[died[0]].core is None

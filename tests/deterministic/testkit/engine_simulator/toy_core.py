@@ -255,4 +255,4 @@ def _options(settings: Settings) -> object:
     return None
 
 
-TOY = Engine("toy", make, _options, dict, ToyView(), election_ticks=100)
+TOY = Engine("toy", make, _options, dict, view=ToyView(), election_ticks=100)
