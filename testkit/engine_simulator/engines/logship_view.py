@@ -1,12 +1,10 @@
 """Log shipping as the simulator sees it: its view of terms and matches, the options it is tried with, and its own checker."""
 
-from collections.abc import Mapping
-
 from quorate.protocols.core import Core, Message, NodeId
 from quorate.protocols.logship import Logship, LogshipOptions, Tenure, logship, messages
 from quorate.protocols.logship.roles import Heir, Primary
 from quorate.testkit.engine_simulator.engines.engine import Engine
-from quorate.testkit.engine_simulator.engines.view import Variant, names_of, place
+from quorate.testkit.engine_simulator.engines.view import RoleView, Variant, names_of
 from quorate.testkit.engine_simulator.invariants.logship import LogshipChecker
 from quorate.testkit.engine_simulator.swarm import Settings
 
@@ -16,8 +14,8 @@ SILENCE_TICKS = 20
 MESSAGES = names_of(messages, but=(Tenure,))
 
 
-class LogshipView:
-    """Reads the engine's state directly: it runs after every step."""
+class LogshipView(RoleView):
+    leader, candidates = Primary, (Heir,)
 
     def summary(self, core: Core) -> tuple[int, bool, int, int]:
         assert isinstance(core, Logship)
@@ -30,24 +28,6 @@ class LogshipView:
 
     def granted(self, message: Message) -> tuple[int, NodeId | None] | None:
         return None
-
-    def durable(self, core: Core) -> int:
-        assert isinstance(core, Logship)
-        return core.state.log.durable
-
-    def role(self, core: Core) -> str:
-        assert isinstance(core, Logship)
-        match core.state.role:
-            case Primary():
-                return "leader"
-            case Heir():
-                return "candidate"
-        return place(core, core.state.node)
-
-    def matches(self, core: Core) -> Mapping[NodeId, int]:
-        assert isinstance(core, Logship)
-        role = core.state.role
-        return {name: peer.match for name, peer in role.peers.items()} if isinstance(role, Primary) else {}
 
 
 def options(settings: Settings) -> LogshipOptions:

@@ -1,13 +1,54 @@
-"""What the views of all engines have in common."""
+"""What the adapters of all engines have in common: the base of their views, and the options that they choose alike."""
 
+from collections.abc import Callable, Mapping
 from types import ModuleType
+from typing import Any, ClassVar
 
-from quorate.protocols.core import TAGS, Core, Message, NodeId
+from quorate.protocols.core import TAGS, Message, NodeId
 from quorate.testkit.engine_simulator.swarm import Settings
+
+# Short, so that a run of ten thousand events sees many elections; the proportions are those of the defaults.
+ELECTION_TICKS = 20
+
+Pick = Callable[[tuple[int, ...]], int]
+Options = dict[str, Any]
+"""Keyword arguments for the options of an engine."""
+EngineCore = Any
+"""The core of a built-in engine. All have `state.role`, `state.log` and `state.node`, but no common type declares them."""
+
+
+class RoleView:
+    """The part of a View that depends only on an engine's role classes. It reads the state directly, because it runs after every step."""
+
+    leader: ClassVar[type[Any]]
+    candidates: ClassVar[tuple[type, ...]]
+
+    def durable(self, core: EngineCore) -> int:
+        durable: int = core.state.log.durable
+        return durable
+
+    def role(self, core: EngineCore) -> str:
+        if isinstance(core.state.role, self.leader):
+            return "leader"
+        if isinstance(core.state.role, self.candidates):
+            return "candidate"
+        member = core.configuration.get(core.state.node)
+        return "outsider" if member is None else "follower" if member.voter else "learner"
+
+    def matches(self, core: EngineCore) -> Mapping[NodeId, int]:
+        role = core.state.role
+        return {name: peer.match for name, peer in role.peers.items()} if isinstance(role, self.leader) else {}
+
+
+def has_lease(core: EngineCore) -> bool:
+    role = core.state.serving
+    return role is not None and core.leading.has_lease(role)
 
 
 class Variant:
-    """Chooses an engine's options for one world: equal variants choose the same options, and all variants together cover every choice."""
+    """Chooses an engine's options for one world: equal variants choose the same options, and all variants together cover every choice.
+
+    Each choice consumes some of the variant's bits, so a different order of choices changes the run of every seed."""
 
     def __init__(self, settings: Settings) -> None:
         self.bits = settings.variant
@@ -17,13 +58,19 @@ class Variant:
         return choices[at]
 
 
+def limits(pick: Pick) -> Options:
+    """Chooses the options that all consensus engines have. They are small, so that short runs reach the limits."""
+    return {
+        "margin_entries": pick((0, 3, 10_000)),
+        "transfer_retry_ticks": pick((2, 20)),
+        "read_retry_ticks": pick((2, 10)),
+        "uncommitted_bytes_max": pick((2_000, 1 << 20)),
+        "entry_bytes_max": 1_000,
+        "commit_ticks": pick((0, 1, 3)),
+    }
+
+
 def names_of(*modules: ModuleType, but: tuple[type[Message], ...]) -> tuple[str, ...]:
     """The messages that these modules define, by tag; `but` are those that are persisted and never sent."""
     speaking = {module.__name__ for module in modules}
     return tuple(one.__name__ for _, one in sorted(TAGS.items()) if one.__module__ in speaking and one not in but)
-
-
-def place(core: Core, node: NodeId) -> str:
-    """The role of a node that neither leads nor campaigns."""
-    member = core.configuration.get(node)
-    return "outsider" if member is None else "follower" if member.voter else "learner"
