@@ -10,20 +10,13 @@ from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, SEE
 
 __all__ = ["LIVENESS", "SAFETY", "SEEDS_MAX", "STEPS", "TABLES", "Row", "hunt", "rows_of"]
 
-TABLES = {
-    "fastpaxos": "quorate.testkit.engine_simulator.ablations.fastpaxos",
-    "multipaxos": "quorate.testkit.engine_simulator.ablations.multipaxos",
-    "raft": "quorate.testkit.engine_simulator.ablations.raft",
-    "zab": "quorate.testkit.engine_simulator.ablations.zab",
-    "kraft": "quorate.testkit.engine_simulator.ablations.kraft",
-    "logship": "quorate.testkit.engine_simulator.ablations.logship",
-}
-"""By engine: the module that holds its ROWS."""
+TABLES = ("fastpaxos", "multipaxos", "raft", "zab", "kraft", "logship")
+"""The engines that have a module here with their ROWS."""
 
 
 def rows_of(engine: str) -> tuple[Row, ...]:
     """The table of that engine; empty if it has none."""
     if engine not in TABLES:
         return ()
-    rows: tuple[Row, ...] = import_module(TABLES[engine]).ROWS
+    rows: tuple[Row, ...] = import_module(f"{__name__}.{engine}").ROWS
     return rows

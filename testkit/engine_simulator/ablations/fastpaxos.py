@@ -1,11 +1,17 @@
 """The table of Fast Paxos: every safeguard that it adds to Multi-Paxos's, and the seed of the ordinary random workload that misses it.
 
+Each rule is taken out by overriding one method of `FastRules`.
+
 FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
 """
 
-from quorate.protocols.fastpaxos import FastRules
-from quorate.testkit.engine_simulator.ablations import fastpaxos_rules as without
-from quorate.testkit.engine_simulator.ablations.row import SAFETY, Row
+from collections.abc import Mapping
+
+from quorate.protocols.fastpaxos import FastPaxos, FastRules
+from quorate.protocols.fastpaxos.votes import Value
+from quorate.testkit.engine_simulator.ablations.row import SAFETY, Row, without
+from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.engines.fastpaxos_view import FASTPAXOS
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE
 from quorate.testkit.engine_simulator.invariants.consensus import (
     ANSWER_TRUE,
@@ -27,6 +33,92 @@ from quorate.testkit.engine_simulator.invariants.fastpaxos import (
     WINDOW,
 )
 from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
+
+
+def fastpaxos_without(rules: type[FastRules]) -> Engine:
+    """Fast Paxos as the simulator runs it, but for one rule."""
+    return without(FASTPAXOS, FastPaxos, rules())
+
+
+class MajorityAsFastQuorum(FastRules):
+    def fast_quorum(self, count: int) -> int:
+        return self.recovery_quorum(count)
+
+
+class RecoversAlone(FastRules):
+    """Its own report is enough."""
+
+    def recovery_quorum(self, count: int) -> int:
+        return 1
+
+
+class PicksAnyValue(FastRules):
+    """The value with the lowest name, whatever may have been chosen."""
+
+    def may_be_chosen(self, counts: Mapping[Value, int], reported: int, count: int) -> Value | None:
+        return min(counts, default=None)
+
+
+class StageNotPersisted(FastRules):
+    def stage_to_persist(self, stage: int) -> int:
+        return 0
+
+
+class EntersAnyRound(FastRules):
+    """Also one that it has closed, or voted in before its process died."""
+
+    def may_enter(self, stage: int, promised: int) -> bool:
+        return True
+
+
+class VotesTwiceInASlot(FastRules):
+    def next_slot(self, following: int, known: int) -> int:
+        return max(following - 1, known + 1)
+
+
+class VotesForAnOriginTwice(FastRules):
+    def is_voted_for(self, *, voted: bool) -> bool:
+        return False
+
+
+class VotedBeforeSync(FastRules):
+    def voted_after_sync(self) -> bool:
+        return False
+
+
+class AnyBeforeTakingOver(FastRules):
+    """Over slots that phase 1 reported, and that have no proposal yet."""
+
+    def may_begin(self, opened: int, end: int) -> bool:
+        return True
+
+
+class BeginsAboveItsOwn(FastRules):
+    """As if what the acceptors report above the leader's last slot were nothing."""
+
+    def closes_at(self, reported: int, opened: int) -> int:
+        return opened
+
+
+class GivesAnOriginTwoSlots(FastRules):
+    def wins_one_slot(self, void: bool) -> bool:
+        return False
+
+
+class ProposesAgainTooSoon(FastRules):
+    def may_propose_again(self, commit: int, first: int) -> bool:
+        return True
+
+
+class ReadsWhatTheLeaderKnows(FastRules):
+    def read_floor(self, commit: int, tail: int) -> int:
+        return commit
+
+
+class LeaseInFastRounds(FastRules):
+    def lease_holds_in_fast_rounds(self) -> bool:
+        return True
+
 
 # Once a wrong value was chosen, many invariants break; which of them is detected first depends on the seed.
 WRONG = (
@@ -52,27 +144,27 @@ STALE = (FRESH_READ, FRESH_LEASE_READ, REAL_TIME)
 
 
 def _row(broken: type[FastRules], seed: int | None, source: str, safeguard: str, *invariants: str) -> Row:
-    return Row(broken.__name__, safeguard, source, invariants, seed, without.fastpaxos_without(broken), SAFETY)
+    return Row(broken.__name__, safeguard, source, invariants, seed, fastpaxos_without(broken), SAFETY)
 
 
 ROWS: tuple[Row, ...] = (
     # Quorums
-    _row(without.MajorityAsFastQuorum, 0, "Fast Paxos 2.2", "a fast quorum is three quarters", *WRONG),
-    _row(without.RecoversAlone, 1, "Fast Paxos 2.2", "a classic quorum's votes are needed to recover", *WRONG),
+    _row(MajorityAsFastQuorum, 0, "Fast Paxos 2.2", "a fast quorum is three quarters", *WRONG),
+    _row(RecoversAlone, 1, "Fast Paxos 2.2", "a classic quorum's votes are needed to recover", *WRONG),
     # Voting
-    _row(without.StageNotPersisted, 0, "Fast Paxos 2.2", "in which fast round one votes no more is durable", *WRONG),
-    _row(without.EntersAnyRound, 0, "Fast Paxos 2.2", "no vote in a fast round that was closed or outlived", *WRONG),
-    _row(without.VotesTwiceInASlot, 0, "Fast Paxos 2.2", "one vote per slot and fast round", *WRONG),
-    _row(without.VotesForAnOriginTwice, 0, "package page", "one vote per origin and fast round", *WRONG),
-    _row(without.VotedBeforeSync, 0, "Fast Paxos 2.2", "a fast vote is told when it is durable", *WRONG),
+    _row(StageNotPersisted, 0, "Fast Paxos 2.2", "in which fast round one votes no more is durable", *WRONG),
+    _row(EntersAnyRound, 0, "Fast Paxos 2.2", "no vote in a fast round that was closed or outlived", *WRONG),
+    _row(VotesTwiceInASlot, 0, "Fast Paxos 2.2", "one vote per slot and fast round", *WRONG),
+    _row(VotesForAnOriginTwice, 0, "package page", "one vote per origin and fast round", *WRONG),
+    _row(VotedBeforeSync, 0, "Fast Paxos 2.2", "a fast vote is told when it is durable", *WRONG),
     # The coordinator
-    _row(without.AnyBeforeTakingOver, 0, "Fast Paxos 2.2", "Any only where every value is safe", *WRONG),
-    _row(without.BeginsAboveItsOwn, 2, "Fast Paxos 2.2", "a fast round is decided before the next begins", *WRONG),
-    _row(without.PicksAnyValue, 2, "Fast Paxos 2.2, O4", "the value that a fast quorum may have chosen", *WRONG),
+    _row(AnyBeforeTakingOver, 0, "Fast Paxos 2.2", "Any only where every value is safe", *WRONG),
+    _row(BeginsAboveItsOwn, 2, "Fast Paxos 2.2", "a fast round is decided before the next begins", *WRONG),
+    _row(PicksAnyValue, 2, "Fast Paxos 2.2, O4", "the value that a fast quorum may have chosen", *WRONG),
     # One slot
-    _row(without.GivesAnOriginTwoSlots, 8, "package page", "an origin wins one slot", *WRONG),
-    _row(without.ProposesAgainTooSoon, 0, "package page", "a value is sent again when it is known to have lost", *WRONG),
+    _row(GivesAnOriginTwoSlots, 8, "package page", "an origin wins one slot", *WRONG),
+    _row(ProposesAgainTooSoon, 0, "package page", "a value is sent again when it is known to have lost", *WRONG),
     # Reads
-    _row(without.ReadsWhatTheLeaderKnows, 8, "package page", "a read waits for what others may have chosen", *STALE),
-    _row(without.LeaseInFastRounds, 8, "package page", "no lease in fast rounds", *STALE),
+    _row(ReadsWhatTheLeaderKnows, 8, "package page", "a read waits for what others may have chosen", *STALE),
+    _row(LeaseInFastRounds, 8, "package page", "no lease in fast rounds", *STALE),
 )

@@ -1,32 +1,85 @@
 """The table of KRaft: its own safeguards and those that it shares with Raft, each with the seed of the ordinary random workload that
 misses it. What the driver, the disk and the sessions keep is in Raft's table.
 
+Each rule is taken out by overriding one method of `Rules`.
+
 FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
 """
 
-from quorate.protocols.kraft import Rules
+from quorate.protocols.kraft import KRaft, Rules
+from quorate.protocols.shared.log import Log
 from quorate.protocols.shared.voting.rules import TermRules
-from quorate.testkit.engine_simulator.ablations import kraft_rules as without
-from quorate.testkit.engine_simulator.ablations import raft_rules as shared
+from quorate.testkit.engine_simulator.ablations import raft as shared
 from quorate.testkit.engine_simulator.ablations.raft import STALE, STALE_LEASE, STANDSTILL, WRONG_LOG
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, Row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, Row, without
+from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.engines.kraft_view import KRAFT
 from quorate.testkit.engine_simulator.invariants.consensus import ONE_CHANGE, ONE_VOTE, OWN_TERM, SNAPSHOT_STATE, TERM_GROWS
 
 
+def kraft_without(rules: type[Rules]) -> Engine:
+    """KRaft as the simulator runs it, but for one rule."""
+    return without(KRAFT, KRaft, rules())
+
+
+def as_in_raft(broken: type[TermRules]) -> type[Rules]:
+    """The same methods overridden, in KRaft. They must be of the rules that both share."""
+    overridden = {name: value for name, value in vars(broken).items() if not name.startswith("_")}
+    assert overridden.keys() <= set(dir(TermRules)), broken
+    return type(broken.__name__, (Rules,), overridden)
+
+
+class AcknowledgesBeforeSync(Rules):
+    def acknowledged(self, log: Log) -> int:
+        return log.last
+
+
+class CountsDivergingOffsets(Rules):
+    def counts_offset(self, *, meets: bool) -> bool:
+        return True
+
+
+class FetchesAnywhere(Rules):
+    def meets(self, log: Log, offset: int, epoch: int) -> bool:
+        return log.base <= offset <= log.last
+
+
+class TakesLateRecords(Rules):
+    def continues(self, log: Log, offset: int) -> bool:
+        return True
+
+
+class ActsOnLateDivergence(Rules):
+    def concerns(self, log: Log, offset: int, epoch: int) -> bool:
+        return True
+
+
+class TruncatesToTheEndThere(Rules):
+    def truncation_point(self, log: Log, diverging_epoch: int, end_offset: int) -> int:
+        return end_offset
+
+
+class TruncatesToTheEpochThere(Rules):
+    """To where the diverging epoch begins here: less would do."""
+
+    def truncation_point(self, log: Log, diverging_epoch: int, end_offset: int) -> int:
+        return log.last_at_most(diverging_epoch - 1, end_offset)
+
+
 def _row(broken: type[TermRules], seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY) -> Row:
-    rules = broken if issubclass(broken, Rules) else without.as_in_raft(broken)
-    return Row(broken.__name__, safeguard, source, invariants, seed, without.kraft_without(rules), kind)
+    rules = broken if issubclass(broken, Rules) else as_in_raft(broken)
+    return Row(broken.__name__, safeguard, source, invariants, seed, kraft_without(rules), kind)
 
 
 ROWS: tuple[Row, ...] = (
     # Fetching
-    _row(without.AcknowledgesBeforeSync, 0, "KIP-595", "a fetch acknowledges what is durable", *WRONG_LOG),
-    _row(without.CountsDivergingOffsets, 4, "KIP-595", "an offset that is not the leader's own counts for nothing", *WRONG_LOG),
-    _row(without.FetchesAnywhere, 5, "KIP-595", "records follow a place that both logs hold", *WRONG_LOG),
-    _row(without.TakesLateRecords, 0, "KIP-595", "records are taken in only where the log ends", *WRONG_LOG),
-    _row(without.ActsOnLateDivergence, 657, "KIP-595", "a late answer that the logs differ truncates nothing", *WRONG_LOG),
-    _row(without.TruncatesToTheEpochThere, 4, "KIP-595", "what matches is never truncated", *WRONG_LOG),
-    _row(without.TruncatesToTheEndThere, 33, "KIP-595", "a diverging epoch ends where it ends in both logs", *STANDSTILL, kind=LIVENESS),
+    _row(AcknowledgesBeforeSync, 0, "KIP-595", "a fetch acknowledges what is durable", *WRONG_LOG),
+    _row(CountsDivergingOffsets, 4, "KIP-595", "an offset that is not the leader's own counts for nothing", *WRONG_LOG),
+    _row(FetchesAnywhere, 5, "KIP-595", "records follow a place that both logs hold", *WRONG_LOG),
+    _row(TakesLateRecords, 0, "KIP-595", "records are taken in only where the log ends", *WRONG_LOG),
+    _row(ActsOnLateDivergence, 657, "KIP-595", "a late answer that the logs differ truncates nothing", *WRONG_LOG),
+    _row(TruncatesToTheEpochThere, 4, "KIP-595", "what matches is never truncated", *WRONG_LOG),
+    _row(TruncatesToTheEndThere, 33, "KIP-595", "a diverging epoch ends where it ends in both logs", *STANDSTILL, kind=LIVENESS),
     # Elections
     _row(shared.VoteNotPersisted, 0, "KIP-595", "the vote is durable before it is given", ONE_VOTE, *WRONG_LOG),
     _row(shared.TermNotPersisted, 0, "KIP-595", "the epoch is durable before anything is said in it", TERM_GROWS, ONE_VOTE, *WRONG_LOG),

@@ -2,13 +2,22 @@
 
 Without a row is `commit_to_believe`: a message seldom ends below the place where the logs part, and 150 ordinary seeds do not miss it.
 
+Each rule is taken out by overriding one method of `Rules`.
+
 FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
 """
 
-from quorate.protocols.logship import Rules
-from quorate.testkit.engine_simulator.ablations import logship_rules as without
+from collections.abc import Sequence
+from dataclasses import replace
+from random import Random
+
+from quorate.protocols.core import Configuration, Core, Entry, Message, NodeId, Snapshot
+from quorate.protocols.logship import Logship, LogshipOptions, Rules, Tenure
+from quorate.protocols.shared.log import Log
 from quorate.testkit.engine_simulator.ablations.raft import WRONG_LOG
 from quorate.testkit.engine_simulator.ablations.row import Row
+from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.engines.logship_view import LOGSHIP
 from quorate.testkit.engine_simulator.invariants.consensus import (
     COMMIT_GROWS,
     DURABLE_TRUE,
@@ -22,31 +31,141 @@ from quorate.testkit.engine_simulator.invariants.consensus import (
 )
 from quorate.testkit.engine_simulator.invariants.logship import ACKNOWLEDGED, GOOD_ORDER, ONE_PRIMARY, PREFIX, PRIMARY_HOLDS
 
+
+def logship_without(rules: type[Rules]) -> Engine:
+    """Log shipping as the simulator runs it, but for one rule."""
+
+    class Broken(Logship):
+        pass
+
+    Broken.rules = rules()
+
+    def factory(
+        node: NodeId,
+        members: Configuration,
+        options: object,
+        rng: Random,
+        incarnation: int,
+        promise: Message | None,
+        snapshot: Snapshot | None,
+        entries: list[Entry],
+    ) -> Core:
+        assert isinstance(options, LogshipOptions)
+        assert promise is None or isinstance(promise, Tenure)
+        return Broken(node, members, options, promise, snapshot, entries)
+
+    return replace(LOGSHIP, factory=factory)
+
+
+class GenerationNotPersisted(Rules):
+    def generation_to_persist(self, generation: int) -> int:
+        return 0
+
+
+class LeadsBeforeItsGenerationIsDurable(Rules):
+    def leads(self, *, durable: bool) -> bool:
+        return True
+
+
+class ListensToOlderGenerations(Rules):
+    def is_stale(self, heard: int, known: int) -> bool:
+        return False
+
+
+class ShipsBeforeSync(Rules):
+    def ships_after_sync(self) -> bool:
+        return False
+
+
+class AcknowledgesBeforeSync(Rules):
+    def acks_after_sync(self) -> bool:
+        return False
+
+
+class TakesEntriesAnywhere(Rules):
+    def previous_matches(self, log: Log, index: int, term: int) -> bool:
+        return log.base <= index <= log.last
+
+
+class TruncatesWhatMatches(Rules):
+    def first_new(self, log: Log, entries: Sequence[Entry]) -> int:
+        return 0
+
+
+class CommitsBeforeSync(Rules):
+    def own_match(self, log: Log) -> int:
+        return log.last
+
+
+class CountsOneTooFew(Rules):
+    def waits_for(self, matches: Sequence[int], acks: int) -> int:
+        return sorted(matches)[-acks + 1] if 1 < acks <= len(matches) else max(matches, default=0)
+
+
+class ReadsBeforeTakingOver(Rules):
+    def may_read(self, commit: int, first_index: int) -> bool:
+        return True
+
+
+class TwoChangesAtOnce(Rules):
+    def change_is_alone(self, latest: Configuration, commit: int) -> bool:
+        return True
+
+
+class HandsOverTooEarly(Rules):
+    def may_hand_over(self, match: int, last: int) -> bool:
+        return True
+
+    def may_take_over(self, log: Log, index: int, term: int) -> bool:
+        return True
+
+
+class ForgetsThatItHandedOver(Rules):
+    def heir_to_persist(self, heir: NodeId) -> NodeId:
+        return ""
+
+
+class DoesNotStepDown(Rules):
+    """No primary steps down for a newer generation: it takes the generation for its own."""
+
+    def steps_down(self, heard: int, known: int) -> bool:
+        return False
+
+
+class _LogThatTrustsLateSyncs(Log):
+    def clip(self, index: int) -> None:
+        pass
+
+
+class LateSyncsVouch(Rules):
+    log_type = _LogThatTrustsLateSyncs
+
+
 WRONG = (PREFIX, PRIMARY_HOLDS, ONE_PRIMARY, SNAPSHOT_STATE, COMMIT_GROWS, LEADER_APPENDS, REAL_TIME, *WRONG_LOG)
 
 
 def _row(broken: type[Rules], seed: int | None, source: str, safeguard: str, *invariants: str) -> Row:
-    return Row(broken.__name__, safeguard, source, invariants, seed, without.logship_without(broken))
+    return Row(broken.__name__, safeguard, source, invariants, seed, logship_without(broken))
 
 
 ROWS: tuple[Row, ...] = (
     # Generations
-    _row(without.GenerationNotPersisted, 0, "package page", "whom a node follows outlives a restart", TERM_GROWS, ONE_VOTE, *WRONG),
-    _row(without.LeadsBeforeItsGenerationIsDurable, 5, "rule Sends", "nothing leaves under a generation that is not durable", *WRONG),
-    _row(without.ListensToOlderGenerations, 0, "package page", "a message of an older generation is not acted upon", ONE_VOTE, *WRONG),
-    _row(without.DoesNotStepDown, 0, "package page", "who hears of a newer generation follows it", ONE_VOTE, *WRONG),
+    _row(GenerationNotPersisted, 0, "package page", "whom a node follows outlives a restart", TERM_GROWS, ONE_VOTE, *WRONG),
+    _row(LeadsBeforeItsGenerationIsDurable, 5, "rule Sends", "nothing leaves under a generation that is not durable", *WRONG),
+    _row(ListensToOlderGenerations, 0, "package page", "a message of an older generation is not acted upon", ONE_VOTE, *WRONG),
+    _row(DoesNotStepDown, 0, "package page", "who hears of a newer generation follows it", ONE_VOTE, *WRONG),
     # Shipping
-    _row(without.ShipsBeforeSync, 0, "sync_binlog", "nothing leaves that the primary's disk may still lose", *WRONG),
-    _row(without.AcknowledgesBeforeSync, 0, "sync_relay_log", "a replica acknowledges what is durable", *WRONG),
-    _row(without.TakesEntriesAnywhere, 0, "package page", "entries follow a place that both logs hold", *WRONG),
-    _row(without.TruncatesWhatMatches, 0, "package page", "what matches is never truncated", *WRONG),
-    _row(without.LateSyncsVouch, 0, "rule Truncation", "a truncation clips what is being written", DURABLE_TRUE, *WRONG),
+    _row(ShipsBeforeSync, 0, "sync_binlog", "nothing leaves that the primary's disk may still lose", *WRONG),
+    _row(AcknowledgesBeforeSync, 0, "sync_relay_log", "a replica acknowledges what is durable", *WRONG),
+    _row(TakesEntriesAnywhere, 0, "package page", "entries follow a place that both logs hold", *WRONG),
+    _row(TruncatesWhatMatches, 0, "package page", "what matches is never truncated", *WRONG),
+    _row(LateSyncsVouch, 0, "rule Truncation", "a truncation clips what is being written", DURABLE_TRUE, *WRONG),
     # Committing
-    _row(without.CommitsBeforeSync, 0, "sync_binlog", "the primary answers for what its disk holds", *WRONG),
-    _row(without.CountsOneTooFew, 3, "AFTER_SYNC", "semi-synchronous waits for as many replicas as asked for", ACKNOWLEDGED, *WRONG),
+    _row(CommitsBeforeSync, 0, "sync_binlog", "the primary answers for what its disk holds", *WRONG),
+    _row(CountsOneTooFew, 3, "AFTER_SYNC", "semi-synchronous waits for as many replicas as asked for", ACKNOWLEDGED, *WRONG),
     # Reads, changes, switch-over
-    _row(without.ReadsBeforeTakingOver, 0, "package page", "a primary reads once it has committed what it took over", FRESH_READ),
-    _row(without.TwoChangesAtOnce, 3, "package page", "one change at a time", ONE_CHANGE),
-    _row(without.HandsOverTooEarly, 6, "package page", "the heir holds the whole log", GOOD_ORDER, *WRONG),
-    _row(without.ForgetsThatItHandedOver, 148, "package page", "who has handed over stays out of commits", GOOD_ORDER, *WRONG),
+    _row(ReadsBeforeTakingOver, 0, "package page", "a primary reads once it has committed what it took over", FRESH_READ),
+    _row(TwoChangesAtOnce, 3, "package page", "one change at a time", ONE_CHANGE),
+    _row(HandsOverTooEarly, 6, "package page", "the heir holds the whole log", GOOD_ORDER, *WRONG),
+    _row(ForgetsThatItHandedOver, 148, "package page", "who has handed over stays out of commits", GOOD_ORDER, *WRONG),
 )

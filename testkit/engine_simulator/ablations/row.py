@@ -3,9 +3,10 @@
 A row adds nothing to the world that a seed stands for. Faults, clients and rates are the ordinary ones."""
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from random import Random
 
-from quorate.protocols.core import StateMachine
+from quorate.protocols.core import Configuration, Core, Entry, Message, NodeId, Snapshot, StateMachine
 from quorate.protocols.shared.sessions import Sessions
 from quorate.testkit.engine_simulator.campaign import EVENTS, Campaign, Result
 from quorate.testkit.engine_simulator.engines.engine import Engine
@@ -54,3 +55,23 @@ def hunt(row: Row, seeds: Iterable[int], steps: int = STEPS) -> Result | None:
     """The first of the seeds whose world breaks without the safeguard."""
     results = (row.run(seed, steps) for seed in seeds)
     return next((result for result in results if result.violation is not None), None)
+
+
+def without(engine: Engine, core: type, rules: object) -> Engine:
+    """The engine as the simulator runs it, but with these rules. `core`: its class, which is made as a CoreFactory is called."""
+    broken = type("Broken", (core,), {"rules": rules})
+
+    def factory(
+        node: NodeId,
+        members: Configuration,
+        options: object,
+        rng: Random,
+        incarnation: int,
+        promise: Message | None,
+        snapshot: Snapshot | None,
+        entries: list[Entry],
+    ) -> Core:
+        made: Core = broken(node, members, options, rng, incarnation, promise, snapshot, entries)
+        return made
+
+    return replace(engine, factory=factory)

@@ -1,12 +1,20 @@
 """The table of ZAB: safeguards that can be taken out, and the seed of the ordinary random workload that misses each.
 
+Each rule is taken out by overriding one method of `Rules`.
+
 FOR TESTS ONLY, as everything in this package: a node's configuration reaches none of it.
 """
 
-from quorate.protocols.zab import Rules
-from quorate.testkit.engine_simulator.ablations import zab_rules as without
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, Row
+from collections.abc import Collection, Sequence
+
+from quorate.protocols.core import Configuration, Message, NodeId
+from quorate.protocols.shared.fifo import Channel
+from quorate.protocols.shared.log import Log
+from quorate.protocols.zab import Rules, Zab
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, Row, without
 from quorate.testkit.engine_simulator.campaign import CONVERGENCE, PROGRESS, STABILITY
+from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.engines.zab_view import ZAB
 from quorate.testkit.engine_simulator.invariants.committed_log import COMMITTED_PREFIXES
 from quorate.testkit.engine_simulator.invariants.consensus import (
     ELECTED,
@@ -25,6 +33,124 @@ from quorate.testkit.engine_simulator.invariants.consensus import (
 from quorate.testkit.engine_simulator.invariants.zab import EPOCH_ORDER, ESTABLISHED, HISTORY_FIRST
 from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
 
+
+def zab_without(rules: type[Rules]) -> Engine:
+    """ZAB as the simulator runs it, but for one rule."""
+    return without(ZAB, Zab, rules())
+
+
+class AcceptedNotPersisted(Rules):
+    """An epoch is written down when it becomes current, not when it is accepted."""
+
+    def accepted_to_persist(self, accepted: int, current: int) -> int:
+        return current
+
+
+class CurrentNotPersisted(Rules):
+    def current_to_persist(self, current: int) -> int:
+        return 0
+
+
+class AcksNewLeaderBeforeSync(Rules):
+    def acks_new_leader_after_sync(self) -> bool:
+        return False
+
+
+class AcksProposalsBeforeSync(Rules):
+    def acks_proposals_after_sync(self) -> bool:
+        return False
+
+
+class TellsEpochBeforeSync(Rules):
+    """Sends: LEADERINFO leaves under an epoch that this node made and may yet forget."""
+
+    def tells_epoch_after_sync(self) -> bool:
+        return False
+
+
+class CountsItselfBeforeSync(Rules):
+    def own_match(self, log: Log) -> int:
+        return log.last
+
+
+class NeglectsHistory(Rules):
+    """The node with the highest number leads, whatever its log holds: in the election, and in discovery's check."""
+
+    def history_order(self, epoch: int, last_term: int, last_index: int) -> tuple[int, int, int]:
+        return 0, 0, 0
+
+
+class CountsEpochTwice(Rules):
+    def ack_counts(self, epoch: int, accepted: int, *, same_leader: bool) -> bool:
+        return True
+
+
+class CountsAnyone(Rules):
+    """Learners count towards a quorum."""
+
+    def quorum_of(self, nodes: Collection[NodeId], configuration: Configuration) -> bool:
+        return 2 * len(set(nodes)) > len(configuration.voters)
+
+
+class NeverTruncates(Rules):
+    def truncates(self) -> bool:
+        return False
+
+
+class CurrentAtDiscovery(Rules):
+    def current_at_discovery(self) -> bool:
+        return True
+
+
+class ServesBeforeTheQuorum(Rules):
+    def may_establish(self, acked: Collection[NodeId], configuration: Configuration) -> bool:
+        return True
+
+
+class LeadsWithoutQuorum(Rules):
+    def leaves_without_quorum(self, ticks_since_quorum: int, election_ticks: int) -> bool:
+        return False
+
+
+class Overtaking(Channel):
+    """Frames are handed out as they come, repeated ones too."""
+
+    __slots__ = ()
+
+    def accept(self, sequence: int, message: Message) -> list[Message]:
+        self.received = max(self.received, sequence)
+        return [message]
+
+
+class NoFifo(Rules):
+    channel_type = Overtaking
+
+
+class LeaseForEver(Rules):
+    def lease_holds(self, now: int, lease_from: int, lease_ticks: int) -> bool:
+        return True
+
+
+class LeaseFromTheAnswer(Rules):
+    def lease_start(self, sent_at: int, now: int) -> int:
+        return now
+
+
+class BreaksLeasePromises(Rules):
+    def keeps_promise(self, now: int, promised_until: int) -> bool:
+        return False
+
+
+class TwoChangesAtOnce(Rules):
+    def change_is_alone(self, latest: Configuration, commit: int) -> bool:
+        return True
+
+
+class GovernedByTheCommitted(Rules):
+    def governing(self, configurations: Sequence[Configuration], commit: int) -> Configuration:
+        return next(one for one in reversed(configurations) if one.index <= commit)
+
+
 # Once wrong entries are committed, many invariants break; which of them is detected first depends on the seed.
 WRONG_LOG = (ESTABLISHED, HISTORY_FIRST, QUORUM_DURABLE, LEADER_COMPLETE, COMMITTED_PREFIXES, LOG_MATCHING, MATCHING_KEPT, CORE_ASSERTION)
 TWO_LEADERS = (VOTE_DURABLE, ONE_VOTE, ONE_LEADER, ELECTED, TERM_GROWS, *WRONG_LOG)
@@ -37,33 +163,33 @@ BROADCAST = "DSN 2011, V.A, broadcast"
 
 
 def _row(broken: type[Rules], seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY) -> Row:
-    return Row(broken.__name__, safeguard, source, invariants, seed, without.zab_without(broken), kind)
+    return Row(broken.__name__, safeguard, source, invariants, seed, zab_without(broken), kind)
 
 
 ROWS: tuple[Row, ...] = (
     # Persistence
-    _row(without.AcceptedNotPersisted, 0, DISCOVERY, "the accepted epoch is durable before it is acknowledged", EPOCH_ORDER, *TWO_LEADERS),
-    _row(without.CurrentNotPersisted, 0, SYNCHRONIZATION, "the current epoch is durable before NEWLEADER is acknowledged", *WRONG_LOG),
-    _row(without.AcksNewLeaderBeforeSync, 1, SYNCHRONIZATION, "NEWLEADER is acknowledged after the fsync of the history", *WRONG_LOG),
-    _row(without.AcksProposalsBeforeSync, 0, BROADCAST, "a proposal is acknowledged after its fsync", *WRONG_LOG),
-    _row(without.TellsEpochBeforeSync, 18, DISCOVERY, "an epoch is durable at its leader before anybody hears of it", *TWO_LEADERS),
-    _row(without.CountsItselfBeforeSync, 0, BROADCAST, "the leader counts itself as far as its own log is durable", *WRONG_LOG),
+    _row(AcceptedNotPersisted, 0, DISCOVERY, "the accepted epoch is durable before it is acknowledged", EPOCH_ORDER, *TWO_LEADERS),
+    _row(CurrentNotPersisted, 0, SYNCHRONIZATION, "the current epoch is durable before NEWLEADER is acknowledged", *WRONG_LOG),
+    _row(AcksNewLeaderBeforeSync, 1, SYNCHRONIZATION, "NEWLEADER is acknowledged after the fsync of the history", *WRONG_LOG),
+    _row(AcksProposalsBeforeSync, 0, BROADCAST, "a proposal is acknowledged after its fsync", *WRONG_LOG),
+    _row(TellsEpochBeforeSync, 18, DISCOVERY, "an epoch is durable at its leader before anybody hears of it", *TWO_LEADERS),
+    _row(CountsItselfBeforeSync, 0, BROADCAST, "the leader counts itself as far as its own log is durable", *WRONG_LOG),
     # Discovery
-    _row(without.NeglectsHistory, 2, DISCOVERY, "nobody leads while a follower of its quorum holds more", *WRONG_LOG),
-    _row(without.CountsEpochTwice, 99, DISCOVERY, "an epoch is acknowledged to one leader only", *TWO_LEADERS),
-    _row(without.CountsAnyone, 25, DISCOVERY, "only voters count towards a quorum", *TWO_LEADERS),
+    _row(NeglectsHistory, 2, DISCOVERY, "nobody leads while a follower of its quorum holds more", *WRONG_LOG),
+    _row(CountsEpochTwice, 99, DISCOVERY, "an epoch is acknowledged to one leader only", *TWO_LEADERS),
+    _row(CountsAnyone, 25, DISCOVERY, "only voters count towards a quorum", *TWO_LEADERS),
     # Synchronization
-    _row(without.NeverTruncates, 2, SYNCHRONIZATION, "what the leader does not hold goes first: TRUNC", *WRONG_LOG),
-    _row(without.CurrentAtDiscovery, 0, SYNCHRONIZATION, "the epoch becomes current after its history is here", *WRONG_LOG),
-    _row(without.ServesBeforeTheQuorum, 0, SYNCHRONIZATION, "nothing is served before a quorum has acknowledged NEWLEADER", *WRONG_LOG),
-    _row(without.LeadsWithoutQuorum, 19, "ZooKeeper: syncLimit", "a leader without a quorum leaves", *STANDSTILL, kind=LIVENESS),
+    _row(NeverTruncates, 2, SYNCHRONIZATION, "what the leader does not hold goes first: TRUNC", *WRONG_LOG),
+    _row(CurrentAtDiscovery, 0, SYNCHRONIZATION, "the epoch becomes current after its history is here", *WRONG_LOG),
+    _row(ServesBeforeTheQuorum, 0, SYNCHRONIZATION, "nothing is served before a quorum has acknowledged NEWLEADER", *WRONG_LOG),
+    _row(LeadsWithoutQuorum, 19, "ZooKeeper: syncLimit", "a leader without a quorum leaves", *STANDSTILL, kind=LIVENESS),
     # Channels
-    _row(without.NoFifo, 4, "DSN 2011, III", "channels are FIFO", *WRONG_LOG),
+    _row(NoFifo, 4, "DSN 2011, III", "channels are FIFO", *WRONG_LOG),
     # Leases
-    _row(without.LeaseForEver, 2, "as Raft, thesis 6.4.1", "a lease is relied on for its time only", *STALE_LEASE),
-    _row(without.LeaseFromTheAnswer, 241, "as Raft, thesis 6.4.1", "a lease counts from the ping, not from its answer", *STALE_LEASE),
-    _row(without.BreaksLeasePromises, 4, "as Raft, thesis 6.4.1", "no later epoch is accepted while a lease may run", *STALE_LEASE),
+    _row(LeaseForEver, 2, "as Raft, thesis 6.4.1", "a lease is relied on for its time only", *STALE_LEASE),
+    _row(LeaseFromTheAnswer, 241, "as Raft, thesis 6.4.1", "a lease counts from the ping, not from its answer", *STALE_LEASE),
+    _row(BreaksLeasePromises, 4, "as Raft, thesis 6.4.1", "no later epoch is accepted while a lease may run", *STALE_LEASE),
     # Membership
-    _row(without.TwoChangesAtOnce, 19, "thesis 4.1", "one change at a time", ONE_CHANGE, *WRONG_LOG),
-    _row(without.GovernedByTheCommitted, 2, "thesis 4.1", "the latest configuration is in force", ONE_CHANGE, *TWO_LEADERS),
+    _row(TwoChangesAtOnce, 19, "thesis 4.1", "one change at a time", ONE_CHANGE, *WRONG_LOG),
+    _row(GovernedByTheCommitted, 2, "thesis 4.1", "the latest configuration is in force", ONE_CHANGE, *TWO_LEADERS),
 )

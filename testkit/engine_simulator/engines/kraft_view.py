@@ -4,12 +4,7 @@ from quorate.protocols.kraft import HardState, KRaftOptions, kraft, messages
 from quorate.protocols.shared import reads
 from quorate.protocols.shared.voting import ballots
 from quorate.testkit.engine_simulator.engines.terms_view import is_quick, term_engine
-from quorate.testkit.engine_simulator.engines.view import (
-    ELECTION_TICKS,
-    Variant,
-    limits,
-    names_of,
-)
+from quorate.testkit.engine_simulator.engines.view import ELECTION_TICKS, Variant, limits, names_of
 from quorate.testkit.engine_simulator.swarm import Settings
 
 

@@ -8,12 +8,7 @@ from quorate.protocols.shared.voting.ballots import HardState, Vote, VoteReply
 from quorate.protocols.shared.voting.core import TermCore
 from quorate.protocols.shared.voting.state import CAMPAIGNING, Leader
 from quorate.testkit.engine_simulator.engines.engine import Engine
-from quorate.testkit.engine_simulator.engines.view import (
-    ELECTION_TICKS,
-    Pick,
-    RoleView,
-    has_lease,
-)
+from quorate.testkit.engine_simulator.engines.view import ELECTION_TICKS, Pick, RoleView, has_lease
 from quorate.testkit.engine_simulator.swarm import Settings
 
 

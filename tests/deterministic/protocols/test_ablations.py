@@ -10,7 +10,7 @@ import pytest
 
 from quorate.protocols.raft import Rules
 from quorate.testkit.engine_simulator import Campaign, Result
-from quorate.testkit.engine_simulator.ablations import LIVENESS, SAFETY, TABLES, Row, hunt, raft, raft_rules, rows_of
+from quorate.testkit.engine_simulator.ablations import LIVENESS, SAFETY, TABLES, Row, hunt, raft, rows_of
 from quorate.testkit.engine_simulator.ablations.report import at_its_seed, document
 from quorate.testkit.engine_simulator.engines import load
 from tests.deterministic.protocols.ablation_schedules import SCHEDULES
@@ -51,7 +51,7 @@ def test_every_row_is_shown_by_a_seed_or_on_a_schedule_and_says_why() -> None:
 
 
 def test_every_rule_of_raft_is_taken_out_by_a_row_but_one_that_says_why() -> None:
-    broken = [one for one in vars(raft_rules).values() if isinstance(one, type) and issubclass(one, Rules) and one is not Rules]
+    broken = [one for one in vars(raft).values() if isinstance(one, type) and issubclass(one, Rules) and one is not Rules]
     taken_out = {name for one in broken for name in vars(one)}
 
     assert {one.__name__ for one in broken} <= {row.name for row in rows_of("raft")}

@@ -25,7 +25,7 @@ from quorate.protocols.raft import Rules
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History
 from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
-from quorate.testkit.engine_simulator.ablations.raft_rules import AcksBeforeSync, CountsItselfBeforeSync, raft_without
+from quorate.testkit.engine_simulator.ablations.raft import AcksBeforeSync, CountsItselfBeforeSync, raft_without
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.run import Result, run
 from quorate.testkit.node_simulator.settings import CONSENSUS, FAULTS, RunSettings, swarm
