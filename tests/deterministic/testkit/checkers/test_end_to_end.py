@@ -10,7 +10,6 @@ import pytest
 from quorate.protocols.core import Entry
 from quorate.protocols.shared.sessions import Sessions
 from quorate.testkit.checkers.checks import check
-from quorate.testkit.checkers.histories.simulation_recorder import SimulationRecorder
 from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.ablations import rows_of
@@ -19,6 +18,7 @@ from quorate.testkit.engine_simulator.invariants.consensus import InvariantCheck
 from quorate.testkit.engine_simulator.workload import Operation
 from quorate.testkit.engine_simulator.world.application import Application, Lists, Registers
 from quorate.testkit.engine_simulator.world.node import Node
+from tests.support.testkit.simulation_recorder import SimulationRecorder
 
 ROWS = {row.name: row for row in rows_of("raft")}
 BUDGET = Budget(seconds=20, states_max=500_000)

@@ -14,11 +14,11 @@ from quorate.cluster.kv_api.decoding import decode_delete, decode_get, decode_pu
 from quorate.protocols.core import Entry, StateMachine
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import branch, compared, deleted, item, ranged, transacted
-from quorate.testkit.checkers.histories.simulation_recorder import SimulationRecorder
 from quorate.testkit.checkers.verdict import Answer, Verdict
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.world.application import Call
+from tests.support.testkit.simulation_recorder import SimulationRecorder
 
 SEEDS = 12
 EVENTS = 4_000

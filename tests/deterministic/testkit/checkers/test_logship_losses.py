@@ -10,7 +10,6 @@ from dataclasses import replace
 import pytest
 
 from quorate.testkit.checkers.checks import check
-from quorate.testkit.checkers.histories.simulation_recorder import SimulationRecorder
 from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.engine import Engine
@@ -20,6 +19,7 @@ from quorate.testkit.engine_simulator.invariants.consensus import LEADER_COMPLET
 from quorate.testkit.engine_simulator.invariants.logship import LogshipChecker
 from quorate.testkit.engine_simulator.workload import Observer
 from quorate.testkit.engine_simulator.world.application import Application, Lists, Registers
+from tests.support.testkit.simulation_recorder import SimulationRecorder
 
 STEPS = 4_000
 BUDGET = Budget(seconds=20, states_max=500_000)

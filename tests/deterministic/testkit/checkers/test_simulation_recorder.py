@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 
 from quorate.testkit.checkers.histories.history import History, Outcome
-from quorate.testkit.checkers.histories.simulation_recorder import SimulationRecorder
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.world.application import Lists, Registers
+from tests.support.testkit.simulation_recorder import SimulationRecorder
 
 
 def history_of(seed: int, application: Registers | Lists, events: int = 3_000) -> History:
