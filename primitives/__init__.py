@@ -1,1 +1,4 @@
-"""Locks, elections and their kin. `quorate` exports their names; see docs/locks.md."""
+"""Coordination, resilience and discovery for applications. `quorate` exports the public names.
+
+Imports point one way: discovery; then balancing, coordination and gossip; resilience; ratelimit; backends and hashing.
+"""

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import gc
 import sys
-from collections.abc import Hashable
+from collections.abc import AsyncIterator, Callable, Hashable
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from opcode import opmap, opname
 from threading import get_ident
@@ -20,6 +20,7 @@ from typing import Any, Generic, TypeVar
 
 from quorate.backoff import Backoff
 from quorate.errors import BadRequest
+from quorate.timing import Timing, to_ms
 
 T = TypeVar("T")
 
@@ -113,18 +114,19 @@ class BlockCancellation:
     task is advancing the generator, as soon as the generator is found waiting at an `await`. A generator under `@asynccontextmanager`
     does not count, because the body of its caller's `async with` is part of the block."""
 
-    def __init__(self, task: "asyncio.Task[object] | None" = None) -> None:
-        """`task`: the current task, if the caller has it at hand."""
+    is_unwinding = False
+    """True from the moment that a task is cancelled until `end`."""
+    _message: str | None = None
+    _poll: asyncio.TimerHandle | None = None
+
+    def __init__(self, task: "asyncio.Task[object] | None" = None, *, may_yield: bool = True) -> None:
+        """`task` is the current task, if the caller has it at hand. `may_yield=False` skips the search for an enclosing generator."""
         task = task or asyncio.current_task()
         assert task is not None, "a block runs in a task"
         self._task = task
         self._cancelling = task.cancelling()
-        self._generator = _enclosing_generator(sys._getframe(1), getattr(task.get_coro(), "cr_frame", None))
-        self._message: str | None = None
-        self._poll: asyncio.TimerHandle | None = None
+        self._generator = _enclosing_generator(sys._getframe(1), getattr(task.get_coro(), "cr_frame", None)) if may_yield else None
         self._is_armed = True
-        self.is_unwinding = False
-        """True from the moment that a task is cancelled until `end`."""
 
     def interrupt(self, message: str | None = None) -> None:
         """Cancels the block, at most once. Call it from a callback of the event loop, never from the block itself.
@@ -138,7 +140,8 @@ class BlockCancellation:
     def end(self, error: BaseException | None) -> bool:
         """Returns whether `interrupt` ended the block, as opposed to its own error or somebody else's cancellation, which propagate."""
         self._is_armed = False
-        self._stop_deferring()
+        if self._poll is not None:
+            self._stop_deferring()
         if not self.is_unwinding:
             return False
         self.is_unwinding = False
@@ -174,6 +177,25 @@ class BlockCancellation:
             _deferred[self._generator].remove(self)
             if not _deferred[self._generator]:
                 del _deferred[self._generator]
+
+
+@contextlib.asynccontextmanager
+async def time_limit(timing: Timing, timeout: float | None, late: Callable[[], Exception]) -> AsyncIterator[None]:
+    """Cancels a block without a `yield` after `timeout` seconds, as `asyncio.timeout` does, and raises the error that `late` returns."""
+    if timeout is None:
+        yield
+        return
+    cancellation = BlockCancellation(may_yield=False)
+    timer = timing.call_later(to_ms(timeout), cancellation.interrupt)
+    try:
+        yield
+    except BaseException as error:
+        if cancellation.end(error):
+            raise late() from None
+        raise
+    finally:
+        timer.cancel()
+    cancellation.end(None)
 
 
 async def resumed() -> None:

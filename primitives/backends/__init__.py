@@ -1,1 +1,1 @@
-"""Where primitives live that several processes share."""
+"""The backends of shared primitives: the keys of a Quorate cluster, this process (memory.py), Redis and ZooKeeper."""

@@ -1,35 +1,64 @@
-"""A time limit for calls that must not wait, such as `timeout=0` and a release: it expires when the server has stopped answering.
+"""A time limit that expires when a server has stopped answering.
 
 A fixed time limit would also fail the last calls of a large burst, although the server is working through them.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from math import ceil
+
+from quorate.primitives.blocks import BlockCancellation
+from quorate.timing import Cancellable, Timing, to_ms
 
 SILENCE_S = 2.0
-"""A server that answers nothing for this long counts as unreachable."""
+"""A Redis or ZooKeeper server that answers nothing for this long counts as unreachable."""
 CHECK_COUNT = 4
 """The silence must span this many checks, so that one long pause of the event loop is not taken for it."""
 
 
-@asynccontextmanager
-async def unless_silent(answer_count: Callable[[], int]) -> AsyncIterator[None]:
-    """Cancels the block and raises TimeoutError once `answer_count()` has not changed for SILENCE_S."""
-    loop = asyncio.get_running_loop()
-    timer: asyncio.TimerHandle
+class Watchdog(BlockCancellation):
+    """Cancels a block once `answer_count()` has not changed for `silence_ms`."""
 
-    def check(seen_count: int, silent_count: int) -> None:
-        nonlocal timer
-        silent_count = silent_count + 1 if answer_count() == seen_count else 0
-        if silent_count < CHECK_COUNT:
-            timer = loop.call_later(SILENCE_S / CHECK_COUNT, check, answer_count(), silent_count)
+    def __init__(self, timing: Timing, silence_ms: int, answer_count: Callable[[], int]) -> None:
+        super().__init__(may_yield=False)
+        self._timing = timing
+        self._step_ms = ceil(silence_ms / CHECK_COUNT)
+        self._answer_count = answer_count
+        self._seen_count = answer_count()
+        self._silent_count = 0
+        self._timer: Cancellable | None = timing.call_later(self._step_ms, self._check)
+
+    @property
+    def is_silent(self) -> bool:
+        return self._silent_count >= CHECK_COUNT
+
+    def end(self, error: BaseException | None) -> bool:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None  # The timer refers to this object, and a cycle would wait for the garbage collector.
+        return super().end(error)
+
+    def _on_answered(self) -> bool:
+        """Is called by a check that finds new answers. Returns whether to cancel the block nevertheless."""
+        return False
+
+    def _check(self) -> None:
+        seen_count, self._seen_count = self._seen_count, self._answer_count()
+        self._silent_count = self._silent_count + 1 if seen_count == self._seen_count else 0
+        if self.is_silent if self._silent_count else self._on_answered():
+            self.interrupt()
         else:
-            limit.reschedule(0)
+            self._timer = self._timing.call_later(self._step_ms, self._check)
 
-    async with asyncio.timeout(None) as limit:
-        timer = loop.call_later(SILENCE_S / CHECK_COUNT, check, answer_count(), 0)
-        try:
-            yield
-        finally:
-            timer.cancel()
+
+@asynccontextmanager
+async def unless_silent(timing: Timing, answer_count: Callable[[], int]) -> AsyncIterator[None]:
+    """Raises TimeoutError after SILENCE_S without an answer. It is for calls that must not wait, such as `timeout=0` and a release."""
+    watchdog = Watchdog(timing, to_ms(SILENCE_S), answer_count)
+    try:
+        yield
+    except BaseException as error:
+        if watchdog.end(error):
+            raise TimeoutError from error
+        raise
+    watchdog.end(None)

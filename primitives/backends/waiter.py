@@ -14,8 +14,8 @@ from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Contender, Hold, Wanted
+from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import Busy, LockLost
-from quorate.primitives.interruption import Interruption
 from quorate.timing import Timing, to_ms
 
 LONG_WAIT_MS = 30_000
@@ -56,7 +56,7 @@ class Waiter(ABC):
         self._first: Contender | None = None
         self._ahead_count = 0
         self._is_cut_off = False
-        self._interruption = Interruption(task)
+        self._interruption = BlockCancellation(task, may_yield=False)
 
     def enter(self) -> Awaitable[Hold]:
         """Waits for the turn, and raises Busy after the timeout. A wait that fails or is cancelled leaves nothing behind."""

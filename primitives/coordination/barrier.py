@@ -25,14 +25,13 @@ from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, Tx
 from quorate.errors import Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.backends.interface import Place, prefix_of
 from quorate.primitives.backends.keys.sessions import Session
-from quorate.primitives.backends.keys.waiting import change, found_in, key_place, time_limit
+from quorate.primitives.backends.keys.waiting import change, found_in, key_place
 from quorate.primitives.backends.waiter import this_process
-from quorate.primitives.blocks import Blocks
+from quorate.primitives.blocks import BlockCancellation, Blocks, time_limit
 from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.coordination.line import in_line
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.errors import BarrierBroken, Busy
-from quorate.primitives.interruption import Interruption
 
 SMALL_PARTIES_MAX = 16
 """Up to this many parties all watch the round, which wakes them one write sooner than a chain does."""
@@ -109,7 +108,7 @@ class Party:
         self._count = 0
         """The round's count when this party last saw it."""
         self._names: dict[bytes, str] = {}
-        self._interruption = Interruption()
+        self._interruption = BlockCancellation(may_yield=False)
 
     async def begin(self) -> int:
         """Wait until all parties have arrived, and return this party's number."""
@@ -118,7 +117,7 @@ class Party:
     async def end(self) -> None:
         """Wait until all parties are done."""
         assert self._session is not None, self
-        self._interruption = Interruption()
+        self._interruption = BlockCancellation(may_yield=False)
         must_remove = await self._in_time(self._end())
         self._session.dependents.pop(self, None)
         if must_remove:

@@ -13,7 +13,8 @@ from quorate.cluster.kv_api.commands import Operation, single
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.backends.interface import Place, prefix_of
-from quorate.primitives.backends.keys.waiting import change, key_place, time_limit
+from quorate.primitives.backends.keys.waiting import change, key_place
+from quorate.primitives.blocks import time_limit
 from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.errors import Busy
 

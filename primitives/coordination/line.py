@@ -13,8 +13,8 @@ from quorate.primitives.backends.interface import Wanted, prefix_of
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.keys.recipe import KeyHold
 from quorate.primitives.backends.keys.wait_queue import describe
+from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import LockLost
-from quorate.primitives.interruption import Interruption
 
 STALL_MS = 100
 """When a waiter first checks that its line is moving. The interval then at least doubles."""
@@ -47,7 +47,7 @@ async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Calla
 
 async def in_moving_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Callable[[KeyHold | None], Awaitable[T]]) -> T:
     """Like `in_line`, for `work` that never waits. If the first waiter does not leave, as after a crash, run `work(None)` out of turn."""
-    interruption = Interruption()
+    interruption = BlockCancellation(may_yield=False)
 
     async def interrupt_on_stall() -> None:
         interval_ms, first_token = STALL_MS, -1

@@ -7,6 +7,7 @@ failure of the instance and goes to the caller.
 
 import asyncio
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from copy import copy
 from functools import partial
@@ -19,42 +20,50 @@ from aiohttp.tracing import Trace
 
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.discovery.service import Service
 from quorate.primitives.resilience.timeouts import Expired
+from quorate.timing import Timing
 
 INTERRUPTIONS = (TimeoutError, asyncio.CancelledError, aiohttp.ClientConnectionError, aiohttp.ClientPayloadError)
 """The exceptions that end a request early. Any other comes from the code that uses the response."""
 
 
 class ServiceConnector(aiohttp.TCPConnector):
-    """See Service.aiohttp."""
+    """The connector that `Service.aiohttp` returns. Its arguments are the service's name, `call_held`, clock and timeouts."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(
+        self,
+        name: str,
+        call_held: Callable[..., Awaitable[Connection]],
+        timing: Timing,
+        timeout: float | None,
+        attempt_timeout: float | None,
+    ) -> None:
         super().__init__()
-        self._service = service
+        self._name, self._call_held = name, call_held
+        self._timing, self._timeout, self._attempt_timeout = timing, timeout, attempt_timeout
 
     async def connect(self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout) -> Connection:
-        if req.url.host != self._service.name or req.proxy:
+        if req.url.host != self._name or req.proxy:
             return await super().connect(req, traces, timeout)
-        connect, service = super().connect, self._service
-        began_ms = service._timing.now_ms()
+        connect = super().connect
+        began_ms = self._timing.now_ms()
 
         async def connect_to(instance: Instance, held: ExitStack) -> Connection:
             host, port = split_address(instance.address)
             there = copy(req)  # only where to connect to is taken from it: the caller sends the original
             there.url = req.url.with_host(host).with_port(port)
             there.server_hostname = req.server_hostname or req.url.host
-            limits = ((began_ms, service._timeout), (service._timing.now_ms(), service._attempt_timeout))
+            limits = ((began_ms, self._timeout), (self._timing.now_ms(), self._attempt_timeout))
             connection = await connect(there, traces, timeout)
             for since_ms, seconds in limits:
                 if seconds is not None:
-                    message = Expired(f"{service.name} at {instance} took longer than {seconds:g} s")
-                    left_ms = max(0, since_ms + round(seconds * 1000) - service._timing.now_ms())
-                    held.callback(service._timing.call_later(left_ms, partial(expire, req, connection, message)).cancel)
+                    message = Expired(f"{self._name} at {instance} took longer than {seconds:g} s")
+                    left_ms = max(0, since_ms + round(seconds * 1000) - self._timing.now_ms())
+                    held.callback(self._timing.call_later(left_ms, partial(expire, req, connection, message)).cancel)
             connection.add_callback(partial(end_call, held.pop_all(), sys.exception()))
             return connection
 
-        return await self._service.call_held(connect_to, idempotent=True)
+        return await self._call_held(connect_to, idempotent=True)
 
 
 def expire(request: ClientRequest, connection: Connection, message: Expired) -> None:

@@ -17,8 +17,10 @@ from quorate.cluster.kv_api.results import KeyValue, WatchEvent
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable
 from quorate.primitives.backends.interface import Place
 from quorate.primitives.backends.keys.store import Store
-from quorate.primitives.backends.keys.waiting import is_running, key_place, time_limit
+from quorate.primitives.backends.keys.waiting import key_place
+from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.balancing.instances import Instance
+from quorate.primitives.blocks import time_limit
 from quorate.primitives.discovery.records import SERVICES, Record, by_service, check_address, check_service, decode
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.protocols.gossip import Peer

@@ -4,14 +4,13 @@ The `Host` header, and the name that a certificate has to be for, stay those of 
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack
 
 import httpx
 
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.discovery.service import Service
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "PUT", "DELETE", "TRACE")
 """RFC 9110, 9.2.2."""
@@ -81,14 +80,15 @@ class PoolPerLoop(httpx.AsyncBaseTransport):
 
 
 class ServiceTransport(httpx.AsyncBaseTransport):
-    """See Service.httpx."""
+    """The transport that `Service.httpx` returns. Its first two arguments are the service's `name` and `call_held`."""
 
-    def __init__(self, service: Service, transport: httpx.AsyncBaseTransport | None) -> None:
-        self._service = service
+    def __init__(self, name: str, call_held: Callable[..., Awaitable[httpx.Response]], transport: httpx.AsyncBaseTransport | None) -> None:
+        self._name = name
+        self._call_held = call_held
         self._transport = transport or PoolPerLoop()
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        if request.url.host != self._service.name:
+        if request.url.host != self._name:
             return await self._transport.handle_async_request(request)
         unable: list[httpx.Response] = []
 
@@ -111,7 +111,7 @@ class ServiceTransport(httpx.AsyncBaseTransport):
         # A body that is made while it is sent cannot be sent twice.
         idempotent = request.method in IDEMPOTENT and isinstance(request.stream, httpx.ByteStream)
         try:
-            return await self._service.call_held(send, idempotent=idempotent)
+            return await self._call_held(send, idempotent=idempotent)
         except Unable as error:
             return error.response
         except BaseException:  # while it waited for its next attempt

@@ -12,6 +12,7 @@ The rules:
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from inspect import isawaitable
 from types import TracebackType
 
 from quorate.cluster.client import Client
@@ -25,7 +26,6 @@ from quorate.primitives.backends.keys.sessions import Joined, Session
 from quorate.primitives.backends.keys.waiting import key_place
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.discovery.checks import check_of
 from quorate.primitives.discovery.records import SERVICES, Record, check_address, check_service
 from quorate.primitives.hashing.nodes import check_weight
 
@@ -35,6 +35,8 @@ UNHEALTHY_MS = 1_000
 """One that does not work, or has just begun, is asked every second, so that it gets calls soon after it does."""
 REMOVAL_S_MAX = 1.0
 """Of real time in which the key is removed. If the cluster cannot be reached, it goes with the lease."""
+ANSWER_S_MAX = 3.0
+"""A health check that takes longer than this has failed."""
 
 
 class Registration:
@@ -169,3 +171,30 @@ class Registration:
         with suppress(TimeoutError):
             async with asyncio.timeout(REMOVAL_S_MAX):
                 await asyncio.shield(removing)
+
+
+def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]:
+    """Returns the health check for a URL, or for a function that reports a failure by raising an exception or returning False."""
+    if isinstance(check, str):
+        if not check.startswith(("http://", "https://")):
+            raise BadRequest(f"a check is a URL that begins with http:// or https://, or an `async def`, not {check!r}")
+        url = check
+
+        async def ask() -> object:
+            import aiohttp
+
+            async with aiohttp.ClientSession() as session, session.get(url, allow_redirects=False) as response:
+                return 200 <= response.status < 300
+
+        check = ask
+
+    async def succeeds() -> bool:
+        try:
+            async with asyncio.timeout(ANSWER_S_MAX):
+                answer = check()
+                return (await answer if isawaitable(answer) else answer) is not False
+        except Exception as error:
+            program_logger().debug("health check failed", reason=repr(error))
+            return False
+
+    return succeeds

@@ -144,13 +144,13 @@ class Service:
         `transport`: what reaches them, if it is to have other settings than httpx's own."""
         from quorate.primitives.discovery.httpx_transport import ServiceTransport
 
-        return ServiceTransport(self, transport)
+        return ServiceTransport(self.name, self.call_held, transport)
 
     def aiohttp(self) -> "aiohttp.TCPConnector":
         """For `aiohttp.ClientSession(connector=...)`: URLs whose host is the name of the service go to one of its instances."""
         from quorate.primitives.discovery.aiohttp_connector import ServiceConnector
 
-        return ServiceConnector(self)
+        return ServiceConnector(self.name, self.call_held, self._timing, self._timeout, self._attempt_timeout)
 
     async def _follow(self) -> None:
         """Brings the balancer up to date with the directory."""

@@ -1,1 +1,1 @@
-"""Limits: how often something may happen, and how much of it at once. `quorate` exports their names; see docs/limits.md."""
+"""Rate limits in one process (limiter.py) and shared through a cluster (shared.py). See docs/limits.md."""

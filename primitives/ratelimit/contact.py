@@ -7,16 +7,15 @@ answered nor refused any request of the limiter. Time that a request spends behi
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
-from math import ceil
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from quorate.cluster.client.client import Client, internals_of
-from quorate.cluster.client.scheduling import Cancellable, Timing, to_ms
+from quorate.cluster.client.scheduling import Timing, to_ms
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
 from quorate.primitives.backends.per_loop import PerLoop
-from quorate.primitives.interruption import Interruption
+from quorate.primitives.backends.silence import Watchdog
 
 T = TypeVar("T")
 
@@ -28,8 +27,6 @@ PENDING_MAX = 100_000
 """Decisions in flight or waiting to be. Each is a task of a few kilobytes."""
 BACKLOG_MS = 30_000
 """The longest wait behind other decisions, unless the timeout is longer. Few callers still want an answer after that."""
-CHECKS = 4
-"""A timeout is counted in this many steps, so that a blocked event loop uses up one step and not the whole timeout."""
 
 
 class Locks:
@@ -49,7 +46,7 @@ class Contact:
         self.answer_count = 0
         self._timing = timing
         self._timeout = timeout
-        self._step_ms = ceil(to_ms(timeout) / CHECKS)
+        self._timeout_ms = to_ms(timeout)
         self._backlog_ms = max(BACKLOG_MS, to_ms(timeout))
         self._internals = [internals_of(client) for client in clients]
         self._in_flight = PerLoop(lambda: asyncio.Semaphore(IN_FLIGHT_MAX))
@@ -80,7 +77,7 @@ class Contact:
                     raise copy(self._verdict)
                 if self._timing.now_ms() >= due_ms:
                     raise self._overdue()
-                watchdog = Watchdog(self, due_ms)
+                watchdog = AttemptWatchdog(self, due_ms)
                 try:
                     result = await work()
                 except BaseException as error:
@@ -94,10 +91,10 @@ class Contact:
         finally:
             self._pending_count -= 1
 
-    def _failure(self, watchdog: "Watchdog", error: BaseException) -> QuorateError | None:
+    def _failure(self, watchdog: "AttemptWatchdog", error: BaseException) -> QuorateError | None:
         """The error to raise for an attempt that has waited in vain, or None if `error` is to propagate."""
         if watchdog.end(error):
-            if watchdog.silent_count < CHECKS:
+            if not watchdog.is_silent:
                 return self._overdue()
             error = Unavailable(f"no answer within {self._timeout:g} s")
         if not isinstance(error, Unavailable | Uncertain):
@@ -113,34 +110,16 @@ class Contact:
         return [internals.last_overload() for internals in self._internals]
 
 
-class Watchdog(Interruption):
-    """Interrupts one attempt after a whole timeout of silence, or at `due_ms` if the cluster answers only other attempts."""
+class AttemptWatchdog(Watchdog):
+    """Cancels one attempt after a whole timeout of silence, or at `due_ms` if the cluster answers only other attempts."""
 
     def __init__(self, contact: Contact, due_ms: int) -> None:
-        super().__init__()
+        super().__init__(contact._timing, contact._timeout_ms, lambda: contact.answer_count)
         self._contact = contact
         self._due_ms = due_ms
-        self._answer_count = contact.answer_count
         self.overloads = contact._overloads()
         """The clients' last refusals when the silence began."""
-        self.silent_count = 0
-        self._timer: Cancellable | None = contact._timing.call_later(contact._step_ms, self._check)
 
-    def end(self, error: BaseException | None) -> bool:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        return super().end(error)
-
-    def _check(self) -> None:
-        contact = self._contact
-        if self._answer_count == contact.answer_count:
-            self.silent_count += 1
-            is_over = self.silent_count >= CHECKS
-        else:
-            self._answer_count, self.overloads, self.silent_count = contact.answer_count, contact._overloads(), 0
-            is_over = contact._timing.now_ms() >= self._due_ms
-        if is_over:
-            self.interrupt()
-        else:
-            self._timer = contact._timing.call_later(contact._step_ms, self._check)
+    def _on_answered(self) -> bool:
+        self.overloads = self._contact._overloads()
+        return self._timing.now_ms() >= self._due_ms

@@ -18,7 +18,8 @@ from quorate.forks import call_in_forked_child
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Place, prefix_of
 from quorate.primitives.backends.keys.store import ClientStore
-from quorate.primitives.backends.keys.waiting import key_place, time_limit
+from quorate.primitives.backends.keys.waiting import key_place
+from quorate.primitives.blocks import time_limit
 from quorate.primitives.decorators import Protection, name_of
 from quorate.primitives.events import Events
 from quorate.primitives.hashing.rendezvous import Rendezvous

@@ -1,2 +1,1 @@
-"""Calls to others that fail: breakers, bulkheads, retries with a budget, and Guard, which nests them in the right order. See
-docs/breakers.md."""
+"""Circuit breakers, bulkheads, adaptive concurrency limits, retries and time limits. Guard nests them. See docs/breakers.md."""

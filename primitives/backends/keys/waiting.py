@@ -1,4 +1,4 @@
-"""Waits of everything that is not a lock: for a change in the key-value service, and for so long."""
+"""What the primitives other than locks share: finding the key-value service of `on=`, and waiting for a change in it."""
 
 from collections.abc import Callable
 
@@ -8,8 +8,6 @@ from quorate.errors import BadRequest, Compacted
 from quorate.primitives.backends.interface import Place
 from quorate.primitives.backends.keys.backend import KeyPlace, place_of
 from quorate.primitives.backends.keys.store import Store
-from quorate.primitives.backends.per_loop import is_running as is_running
-from quorate.primitives.interruption import time_limit as time_limit
 
 
 def key_place(on: Client | Place) -> KeyPlace:

@@ -305,7 +305,7 @@ class RedisWaiter(Waiter):
 
     async def _try(self) -> Answer:
         try:
-            async with unless_silent(self.place._answer_count):
+            async with unless_silent(self._timing, self.place._answer_count):
                 answer = await self._stand("try")
         except TimeoutError:
             raise Unavailable(f"{self.wanted}: {self.place!r} does not answer within {SILENCE_S:g} s") from None
@@ -406,7 +406,7 @@ class RedisHold(Hold):
             return  # The entry is gone, or expires in a moment.
         place = self._waiter.place
         try:
-            async with unless_silent(place._answer_count):
+            async with unless_silent(place.timing, place._answer_count):
                 if await self._entry.leave():
                     self.lose(REMOVED)
         except GeneratorExit:

@@ -144,7 +144,7 @@ class ZooKeeperWaiter(Waiter):
         if self.wanted.timeout != 0:
             return await self._acquire()
         try:
-            async with unless_silent(lambda: 0 if self._session is None else self._session.answer_count):
+            async with unless_silent(self._timing, lambda: 0 if self._session is None else self._session.answer_count):
                 return await self._acquire()
         except TimeoutError as error:
             if type(error) is not TimeoutError:
@@ -339,7 +339,7 @@ class ZooKeeperHold(Hold):
         removing = session.background.start(self._waiter.remove(session))
         if session.is_connected:
             with suppress(TimeoutError):
-                async with unless_silent(lambda: session.answer_count):
+                async with unless_silent(session.timing, lambda: session.answer_count):
                     await asyncio.wait([removing])
         if self._waiter.was_missing:
             self.lose(TAKEN_AWAY)

@@ -4,21 +4,18 @@ import asyncio
 from contextlib import suppress
 from traceback import format_exception_only
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from quorate.backoff import Backoff
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import QuorateError
 from quorate.logs import program_logger
-from quorate.primitives.blocks import BlockCancellation
+from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.blocks import BlockCancellation, time_limit
 from quorate.primitives.coordination.queue.claim import Claim
-from quorate.primitives.coordination.queue.dead_letters import DEAD_MAX, DeadLetter
-from quorate.primitives.coordination.queue.layout import due_ms_after, now_ms
+from quorate.primitives.coordination.queue.dead_letters import DEAD_MAX, DeadLetter, DeadLetters
+from quorate.primitives.coordination.queue.layout import Layout, due_ms_after, now_ms
 from quorate.primitives.errors import Busy, JobLost
-from quorate.primitives.interruption import time_limit
-
-if TYPE_CHECKING:
-    from quorate.primitives.coordination.queue.queue import Queue
 
 ERROR_LENGTH_MAX = 500
 """The characters of an error that are stored."""
@@ -30,6 +27,19 @@ DEAD_RECHECK_S = 60.0
 CRASHED = "the worker crashed, lost its lease, or did not record an error"
 
 
+class JobSource(Protocol):
+    """The settings and the storage of the Queue that a job comes from."""
+
+    name: str
+    ttl: float
+    max_attempts: int | None
+    backoff: float
+    backoff_max: float
+    _store: Store
+    _layout: Layout
+    _dead_letters: DeadLetters
+
+
 class Job:
     """A job that this process has taken. Process it inside `async with job:`.
 
@@ -38,7 +48,7 @@ class Job:
 
     Entering or leaving the block raises JobLost if this process's lease has run out, because another worker may have taken the job."""
 
-    def __init__(self, queue: "Queue", claim: Claim, items: tuple[KeyValue, ...]) -> None:
+    def __init__(self, queue: JobSource, claim: Claim, items: tuple[KeyValue, ...]) -> None:
         job, claimed, tries = items
         self.value = job.value
         """The bytes that were put."""

@@ -20,11 +20,11 @@ from quorate.errors import QuorateError, Unavailable, Uncertain
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.keys.recipe import KeyHold
 from quorate.primitives.backends.keys.waiting import change, found_in
+from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.coordination.line import in_line
 from quorate.primitives.coordination.queue.layout import IDS_KEPT, Layout, Overview
 from quorate.primitives.coordination.queue.repair import REPAIRED_MAX, sweep
 from quorate.primitives.errors import Busy
-from quorate.primitives.interruption import Interruption
 
 BATCH_JOBS_MAX = 32
 """The jobs of one log entry. Each takes up to ten of a transaction's 512 operations."""
@@ -66,7 +66,7 @@ class Producer:
         self._latest: Overview | None = None
         self._alone_count = 0
         self._task: asyncio.Task[None] | None = None
-        self._room_wait: Interruption | None = None
+        self._room_wait: BlockCancellation | None = None
         """Set while the task waits for room."""
 
     @classmethod
@@ -145,7 +145,7 @@ class Producer:
                 self._answer(put, Unavailable(f"queue {self._layout.name}: the job was not sent, because an earlier put got no reply"))
 
     async def _wait_for_room(self) -> None:
-        interruption = self._room_wait = Interruption()
+        interruption = self._room_wait = BlockCancellation(may_yield=False)
         try:
             await in_line(self._place, "queue-put", self._layout.name, self._ttl, self._write_at_head)
         except BaseException as error:
