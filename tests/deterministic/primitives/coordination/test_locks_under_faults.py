@@ -3,9 +3,9 @@
 from collections.abc import Callable
 
 import pytest
-from quorate.cluster.kv.commands import RangeResult
 
 from quorate import Lock
+from quorate.cluster.kv_api.results import RangeResult
 from quorate.primitives.backends.keys import backend
 from quorate.primitives.backends.keys.handover import shortcuts
 from quorate.testkit.node_simulator.cluster import quiet_cluster
