@@ -122,7 +122,7 @@ class Service:
     @classmethod
     def workloads(cls) -> Mapping[str, type]:
         """What clients may do in `quorate chaos run --workload` and `quorate compare --workload`, by name: subclasses of
-        quorate.testkit.chaos.workloads.workload.Workload."""
+        quorate.testkit.chaos.Workload."""
         return {}
 
     def __init__(self, node: HostingNode, settings: BaseModel) -> None:

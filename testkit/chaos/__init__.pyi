@@ -3,3 +3,4 @@
 from .faults.injection import Injection as Injection
 from .faults.injector import FaultInjector as FaultInjector
 from .faults.vocabulary import parse as parse
+from .workloads.workload import Workload as Workload

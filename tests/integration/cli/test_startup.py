@@ -29,7 +29,9 @@ def test_the_package_imports_what_stands_behind_a_name_when_it_is_used() -> None
     assert ("False True True\n", "") == (done.stdout, done.stderr)
 
 
-@pytest.mark.parametrize("package", ["quorate", "quorate.transactions", "quorate.cluster.local", "quorate.testkit.chaos"])
+@pytest.mark.parametrize(
+    "package", ["quorate", "quorate.transactions", "quorate.cluster.local", "quorate.testkit.chaos", "quorate.testkit.checkers"]
+)
 def test_every_public_name_leads_to_what_type_checkers_see(package: str) -> None:
     module = import_module(package)
     declared = {}
