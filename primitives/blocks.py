@@ -19,8 +19,8 @@ from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any, Generic, TypeVar
 
 from quorate.backoff import Backoff
+from quorate.clock import Timing, to_ms
 from quorate.errors import BadRequest
-from quorate.timing import Timing, to_ms
 
 T = TypeVar("T")
 

@@ -1,5 +1,6 @@
 # The public names of `quorate`. Type checkers read this list, and so does __init__.py at run time.
 
+from .clock import Cancellable as Cancellable, ManualClock as ManualClock, ManualTimer as ManualTimer, Timing as Timing
 from .cluster.client import (
     Client as Client,
     Connecting as Connecting,
@@ -70,7 +71,6 @@ from .primitives.balancing.balancer import (
     Readmitted as Readmitted,
 )
 from .primitives.balancing.instances import Instance as Instance
-from .primitives.clock import ManualClock as ManualClock, ManualTimer as ManualTimer
 from .primitives.coordination.barrier import Barrier as Barrier
 from .primitives.coordination.counting import Counter as Counter, Latch as Latch
 from .primitives.coordination.election import (
@@ -148,4 +148,3 @@ from .protocols.gossip import (
     NameTaken as NameTaken,
     Peer as Peer,
 )
-from .timing import Cancellable as Cancellable, Timing as Timing

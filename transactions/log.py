@@ -9,12 +9,12 @@ from typing import Any
 
 from msgpack import unpackb
 
+from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.client.subscription import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.shared.sessions import Status
-from quorate.timing import TIMEOUT_S_MAX
 from quorate.transactions.commands import Answer, Command, Query, Taken
 from quorate.transactions.errors import Closed, Outcome
 from quorate.transactions.gathering import Gathering

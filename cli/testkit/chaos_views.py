@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from quorate.cli import output
 from quorate.cli.output import Column, Json
+from quorate.clock import NS_PER_MS, NS_PER_S
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.units import format_duration, format_number, format_size
 
@@ -16,7 +17,6 @@ if TYPE_CHECKING:
 
 DISK_WORDS = {"stall": "stalled", "skip_sync": "lying", "fail_write": "full", "fail_sync": "failing", "free_bytes": "nearly full"}
 CLIENT = "client"
-NS_PER_MS, NS_PER_S = 1_000_000, 1_000_000_000
 PPM_PER_PERCENT = 10_000
 OPEN = "open"
 SHARES = {"drop_ppm": "drop", "duplicate_ppm": "double", "reorder_ppm": "reorder", "corrupt_ppm": "corrupt", "tear_ppm": "tear"}

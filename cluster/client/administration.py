@@ -6,10 +6,10 @@ answer is Uncertain: look at the members before asking again.
 
 from dataclasses import replace
 
+from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.network import Endpoint, parse
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.client.status import (
     GroupStatus,
     MemberStatus,

@@ -12,6 +12,7 @@ from functools import partial
 from random import Random
 from types import TracebackType
 
+from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.cluster.client.administration import Administration
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.internals import Internals
@@ -20,7 +21,7 @@ from quorate.cluster.client.lease import Lease, LeaseRequest, renew
 from quorate.cluster.client.locked_keys import repeat_while_locked
 from quorate.cluster.client.network import Network, parse
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.scheduling import BackgroundTasks, LoopTiming, Timing, to_ms
+from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.cluster.client.sessions import SessionKeeper, nonce
 from quorate.cluster.client.status import MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo
 from quorate.cluster.client.subscription import Subscription

@@ -4,9 +4,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
 
+from quorate.clock import Timing
 from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import Overloaded
-from quorate.timing import Timing
 
 
 @dataclass(slots=True)

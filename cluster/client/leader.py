@@ -7,9 +7,10 @@ nobody leads, so that a failover costs each node a status request now and then, 
 import asyncio
 from collections.abc import AsyncIterator
 
+from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint, Network
-from quorate.cluster.client.scheduling import Waiters, backoff_ms, sleep
+from quorate.cluster.client.scheduling import Waiters, backoff_ms
 from quorate.cluster.client.status import NodeStatus, decode_status
 from quorate.errors import Forbidden, NotLeader, QuorateError, Unavailable
 

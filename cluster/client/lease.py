@@ -9,10 +9,10 @@ from collections.abc import Generator
 from contextlib import suppress
 from types import TracebackType
 
+from quorate.clock import Cancellable, sleep
 from quorate.cluster.client.connection import ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.locked_keys import repeat_while_locked
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.scheduling import Cancellable, sleep
 from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.decoding import decode_lease_grant, decode_lease_revoke

@@ -1,8 +1,8 @@
 """Writes that meet a key which a distributed transaction holds, as a rule for milliseconds: they are repeated until the deadline."""
 
 from quorate.backoff import Backoff
+from quorate.clock import sleep
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api.codes import LOCKED
 

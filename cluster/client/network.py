@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from itertools import count
 from random import Random
 
+from quorate.clock import Cancellable, Timing
 from quorate.cluster.client.connection import Connection, ConnectionLost
-from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing, backoff_ms
+from quorate.cluster.client.scheduling import BackgroundTasks, backoff_ms
 from quorate.cluster.security.tls.connecting import CLOSED_AT_ONCE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.security.tls.names import is_encrypted

@@ -4,10 +4,11 @@ The rule: an attempt is repeated only for a reason that another attempt can cure
 and never beyond the deadline.
 """
 
+from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.network import Network
-from quorate.cluster.client.scheduling import backoff_ms, sleep
+from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import ChangeRefused, Forbidden, NotLeader, Overloaded, QuorateError, Superseded, Unavailable, Uncertain
 

@@ -11,11 +11,6 @@ from typing import Generic, TypeVar
 
 from quorate.backoff import Backoff
 from quorate.errors import Overloaded, QuorateError
-from quorate.timing import Cancellable as Cancellable
-from quorate.timing import LoopTiming as LoopTiming
-from quorate.timing import Timing as Timing
-from quorate.timing import sleep as sleep
-from quorate.timing import to_ms as to_ms
 
 FAILOVER_STEP_MS = 10
 """The first delays grow in small steps, because an election takes tens of milliseconds and each delay adds to the gap that callers see."""

@@ -13,8 +13,9 @@ import secrets
 from collections.abc import Callable
 from contextlib import suppress
 
+from quorate.clock import sleep
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.scheduling import Waiters, sleep
+from quorate.cluster.client.scheduling import Waiters
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.protocols.shared.sessions import NONCE_BYTES, RESULTS_MAX, Status, close, in_session, open_session, opened, plain, touch
 

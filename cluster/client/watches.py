@@ -14,10 +14,11 @@ from collections.abc import Iterable
 from types import TracebackType
 from weakref import WeakValueDictionary
 
+from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed
 from quorate.cluster.client.network import Endpoint
 from quorate.cluster.client.requests import ATTEMPT_MS_MAX, RETRYABLE, Requests
-from quorate.cluster.client.scheduling import backoff_ms, sleep
+from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.client.status import decode_status
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.decoding import decode_batch

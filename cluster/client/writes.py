@@ -4,9 +4,9 @@ The rule: every attempt of a write carries the same session and sequence, so it 
 outcome is definite only if no attempt before the last had an uncertain end.
 """
 
+from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection, DeadlinePassed
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.client.sessions import NoSession, Session, SessionKeeper
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large

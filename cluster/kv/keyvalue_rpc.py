@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import BaseModel
 
+from quorate.clock import Clock
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.keyvalue import KeyValueMachine, is_coordination
 from quorate.cluster.kv.leases import Renewal
@@ -26,7 +27,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, Method, ServerConnection
 from quorate.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
-from quorate.protocols.core import Clock, HearsPrimary
+from quorate.protocols.core import HearsPrimary
 
 if TYPE_CHECKING:  # see quorate.cluster.node.services
     from quorate.cluster.replica.replica import Replica

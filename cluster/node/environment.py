@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random, SystemRandom
 from time import perf_counter
 
-from quorate.clock import BootClock, unix_ms
+from quorate.clock import BootClock, Clock, unix_ms
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit, memory_limits
 from quorate.cluster.node.engines import make_core
@@ -19,7 +19,7 @@ from quorate.cluster.storage.files import Files, RealFiles
 from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.snapshots import start_thread
 from quorate.cluster.wire.tcp import Resolve, resolve
-from quorate.protocols.core import Clock, Configuration, Core, Recovered
+from quorate.protocols.core import Configuration, Core, Recovered
 
 MakeCore = Callable[[NodeConfig, Configuration, Random, int, Recovered], Core]
 

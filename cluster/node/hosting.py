@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from random import Random
 
+from quorate.clock import Clock
 from quorate.cluster.config.settings import GROUPS_MAX, NodeConfig
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.own_groups import OwnGroups
@@ -26,7 +27,7 @@ from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import ProtocolError
 from quorate.logs import logger
-from quorate.protocols.core import COUNTER_MAX, Clock, Configuration, InvalidMessage, Message, NodeId, Recovered
+from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
 
 HAND_OVER_S = 2.0
 """How long a stopping leader waits for its successors."""

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from pydantic import BaseModel, ConfigDict
 
-from quorate.clock import unix_ms
+from quorate.clock import Clock, unix_ms
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.replicated_log import OWN_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.needs import OPERATOR, Need, Verb
 from quorate.cluster.wire.rpc import Caller, Method, ServerConnection
 from quorate.errors import BadRequest
-from quorate.protocols.core import Clock, StateMachine
+from quorate.protocols.core import StateMachine
 
 if TYPE_CHECKING:  # `quorate` imports this module for the commands of services, and these would take it longer than all the rest
     from aiohttp.web import RouteDef

@@ -9,6 +9,7 @@ from itertools import count
 from time import perf_counter
 from typing import Protocol
 
+from quorate.clock import Clock
 from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -20,7 +21,6 @@ from quorate.logs import logger
 from quorate.protocols.core import (
     NUMBER_MAX,
     Change,
-    Clock,
     Configuration,
     Core,
     Effects,

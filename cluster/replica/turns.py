@@ -11,9 +11,9 @@ from itertools import count
 from time import perf_counter
 from typing import Protocol
 
+from quorate.clock import Clock
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.applying import SLICE_S
-from quorate.protocols.core import Clock
 
 # A clock that jumps by more than this (a pause of hours) counts for no more: it is longer than any timeout.
 ELAPSED_TICKS_MAX = 1 << 20

@@ -10,8 +10,9 @@ from random import Random
 from types import TracebackType
 from typing import Self
 
+from quorate.clock import LoopTiming, Timing
 from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
-from quorate.cluster.client.scheduling import BackgroundTasks, LoopTiming, Timing
+from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watches import WatchHub
 from quorate.cluster.kv_api import commands, decoding

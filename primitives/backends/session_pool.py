@@ -12,7 +12,8 @@ from copy import copy
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
-from quorate.cluster.client.scheduling import BackgroundTasks, Timing, sleep
+from quorate.clock import Timing, sleep
+from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import QuorateError, Unavailable
 from quorate.primitives.backends.per_loop import is_running
 

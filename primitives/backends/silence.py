@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import ceil
 
+from quorate.clock import Cancellable, Timing, to_ms
 from quorate.primitives.blocks import BlockCancellation
-from quorate.timing import Cancellable, Timing, to_ms
 
 SILENCE_S = 2.0
 """A Redis or ZooKeeper server that answers nothing for this long counts as unreachable."""

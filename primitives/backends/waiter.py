@@ -10,13 +10,12 @@ from functools import cache
 from json.encoder import encode_basestring_ascii as quoted_text
 from typing import Protocol
 
-from quorate.clock import unix_ms
+from quorate.clock import Timing, to_ms, unix_ms
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Contender, Hold, Wanted
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import Busy, LockLost
-from quorate.timing import Timing, to_ms
 
 LONG_WAIT_MS = 30_000
 """A wait that takes so long is logged, once."""

@@ -21,18 +21,17 @@ from random import Random
 from types import TracebackType
 from typing import Protocol, TypeVar, TypeVarTuple
 
+from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child
 from quorate.primitives.balancing.instances import Instance, Member
 from quorate.primitives.balancing.policies import PolicyName, policy_of
 from quorate.primitives.balancing.pools import Pool
-from quorate.primitives.clock import reader
 from quorate.primitives.events import Events
 from quorate.primitives.hashing.nodes import check_weight
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.resilience.timeouts import has_failed
 from quorate.primitives.threads import STATE_LOCK, drained
-from quorate.protocols.core import Clock
 
 R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
@@ -165,7 +164,7 @@ class Balancer:
         if subset is not None and subset < 1:
             raise BadRequest(f"a subset has at least one instance, not {subset!r}")
         self.name = name
-        self._now = reader(clock)
+        self._now = ns_reader(clock)
         self._rng = rng or Random()
         self._policy_name = policy
         self._policy = policy_of(policy, self._rng, self._now)

@@ -16,8 +16,8 @@ from contextlib import suppress
 from types import TracebackType
 from typing import TypeVar
 
+from quorate.clock import to_ms
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import to_ms
 from quorate.cluster.client.transaction import create_revision, version
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation, absent, prefix, single

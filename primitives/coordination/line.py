@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from quorate.cluster.client.scheduling import sleep
+from quorate.clock import sleep
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import Wanted, prefix_of
 from quorate.primitives.backends.keys.backend import KeyPlace

@@ -14,6 +14,7 @@ from contextlib import AsyncContextDecorator, AsyncExitStack
 from types import TracebackType
 from typing import Literal
 
+from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import Hold, Place, Wanted
@@ -22,7 +23,6 @@ from quorate.primitives.blocks import BlockCancellation, Blocks
 from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.decorators import BlockProtection, protecting_block
 from quorate.primitives.errors import LockLost
-from quorate.timing import to_ms
 
 TTL_S = 10.0
 OnLoss = Literal["cancel", "event"]

@@ -18,10 +18,10 @@ from aiohttp.client_reqrep import ClientRequest
 from aiohttp.connector import Connection
 from aiohttp.tracing import Trace
 
+from quorate.clock import Timing
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.resilience.timeouts import Expired
-from quorate.timing import Timing
 
 INTERRUPTIONS = (TimeoutError, asyncio.CancelledError, aiohttp.ClientConnectionError, aiohttp.ClientPayloadError)
 """The exceptions that end a request early. Any other comes from the code that uses the response."""

@@ -10,8 +10,9 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from operator import attrgetter
 
+from quorate.clock import sleep
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import backoff_ms, sleep
+from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue, WatchEvent
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable

@@ -15,8 +15,9 @@ from contextlib import suppress
 from inspect import isawaitable
 from types import TracebackType
 
+from quorate.clock import sleep, to_ms
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import backoff_ms, sleep, to_ms
+from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.kv_api import commands
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain

@@ -20,6 +20,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVar
 
+from quorate.clock import LoopTiming, Timing
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import Place
@@ -36,7 +37,6 @@ from quorate.primitives.resilience.bulkhead import Bulkhead
 from quorate.primitives.resilience.guard import Guard
 from quorate.primitives.resilience.retrying import Retry, RetryBudget
 from quorate.primitives.resilience.timeouts import TimeLimit
-from quorate.timing import LoopTiming, Timing
 
 if TYPE_CHECKING:
     import aiohttp

@@ -19,6 +19,7 @@ from os import PathLike
 from random import Random
 from types import TracebackType
 
+from quorate.clock import Cancellable, LoopTiming, Timing
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest
 from quorate.logs import program_logger
@@ -29,7 +30,6 @@ from quorate.primitives.gossip.keyring import Keyring
 from quorate.primitives.gossip.sockets import Network, Sockets
 from quorate.protocols.gossip import TICK_MS, Changed, Died, Event, GossipNode, GossipOptions, Joined, Left, NameTaken, Peer
 from quorate.protocols.gossip.messages import NAME_BYTES_MAX, TAGS_BYTES_MAX
-from quorate.timing import Cancellable, LoopTiming, Timing
 
 LEAVE_S_MAX = 2.0
 """Of real time, in which the others are told. Whoever does not hear it takes this node for dead some seconds later."""

@@ -10,8 +10,8 @@ from copy import copy
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from quorate.clock import Timing, to_ms
 from quorate.cluster.client.client import Client, internals_of
-from quorate.cluster.client.scheduling import Timing, to_ms
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
 from quorate.primitives.backends.per_loop import PerLoop

@@ -16,7 +16,7 @@ from threading import RLock
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, ParamSpec, Protocol, TypeVar
 
-from quorate.clock import boot_ns
+from quorate.clock import LoopTiming, Timing, boot_ns, sleep
 from quorate.errors import BadRequest, Overloaded
 from quorate.forks import call_in_forked_child
 from quorate.primitives.decorators import Protection
@@ -33,7 +33,6 @@ from quorate.primitives.ratelimit.algorithms import (
     WarmUp,
 )
 from quorate.primitives.ratelimit.rate import Rate, parse_rate
-from quorate.timing import LoopTiming, Timing, sleep
 
 AlgorithmName = Literal["gcra", "leaky-bucket", "token-bucket", "fixed-window", "sliding-counter", "sliding-log", "warm-up"]
 ALGORITHMS: dict[str, type[Algorithm[Any]]] = {

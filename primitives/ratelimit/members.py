@@ -7,7 +7,7 @@ because with watches every join would cost one notification for each process.
 import asyncio
 from copy import copy
 
-from quorate.cluster.client.scheduling import Timing, sleep
+from quorate.clock import Timing, sleep
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import WatchEvent
 from quorate.errors import Forbidden, LeaseNotFound, QuorateError

@@ -7,6 +7,7 @@ that has no room for another key refuses it, and never forgets usage to make roo
 from collections import OrderedDict
 from typing import TYPE_CHECKING, NamedTuple
 
+from quorate.clock import LoopTiming
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.needs import Need, Verb
@@ -16,7 +17,6 @@ from quorate.logs import logger
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.ratelimit.limiter import Decision, Limiter, short_key
 from quorate.primitives.ratelimit.rate import Rate
-from quorate.timing import LoopTiming
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client

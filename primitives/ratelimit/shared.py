@@ -11,8 +11,8 @@ from math import ceil
 from types import TracebackType
 from typing import Literal, ParamSpec, TypeVar, get_args
 
+from quorate.clock import sleep
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import sleep
 from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge
 from quorate.forks import call_in_forked_child
 from quorate.logs import program_logger

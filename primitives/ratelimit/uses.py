@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import count
 
-from quorate.cluster.client.scheduling import sleep
+from quorate.clock import sleep
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import RangeResult
 from quorate.errors import LeaseNotFound, Overloaded, QuorateError

@@ -21,16 +21,15 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Literal, ParamSpec, Protocol, TypeVar, get_args
 
+from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
 from quorate.primitives.blocks import Blocks
-from quorate.primitives.clock import reader
 from quorate.primitives.decorators import BlockProtection, Function, check_name
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.events import Events
 from quorate.primitives.resilience.timeouts import has_failed, is_timeout, was_never_sent
 from quorate.primitives.resilience.windows import CallWindow, TimeWindow, Window
 from quorate.primitives.threads import STATE_LOCK, drained
-from quorate.protocols.core import Clock
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -115,7 +114,7 @@ class Breaker(BlockProtection):
         self._trials = trials
         self._half_open_for = half_open_for
         self._failures, self._ignored = failures, ignored
-        self._now = reader(clock)
+        self._now = ns_reader(clock)
         self._state: State = "closed"
         self._reason = ""
         """Why it is open."""

@@ -10,7 +10,7 @@ from math import log10
 from types import TracebackType
 from typing import Literal
 
-from quorate.clock import boot_ns
+from quorate.clock import Timing, boot_ns
 from quorate.errors import BadRequest, Refused
 from quorate.forks import call_in_forked_child
 from quorate.primitives.blocks import is_entered_by_generator
@@ -19,7 +19,6 @@ from quorate.primitives.errors import BulkheadFull
 from quorate.primitives.resilience.bulkhead import collect_abandoned_streams
 from quorate.primitives.resilience.timeouts import is_timeout
 from quorate.primitives.threads import STATE_LOCK
-from quorate.timing import Timing
 
 AFTER_DROP = 0.9
 """Of the limit is left after a request that was dropped."""

@@ -10,6 +10,7 @@ from random import Random
 from types import TracebackType
 from typing import ParamSpec, TypeVar, cast
 
+from quorate.clock import LoopTiming, Timing
 from quorate.errors import BadRequest
 from quorate.primitives.blocks import Blocks
 from quorate.primitives.decorators import BlockProtection, Function, Kind, Protection, kind_of, name_of
@@ -19,7 +20,6 @@ from quorate.primitives.resilience.breaker import Breaker
 from quorate.primitives.resilience.bulkhead import Bulkhead
 from quorate.primitives.resilience.retrying import PAUSE_S_MAX, Retry, RetryOn
 from quorate.primitives.resilience.timeouts import TimeLimit
-from quorate.timing import LoopTiming, Timing
 
 P = ParamSpec("P")
 R = TypeVar("R")

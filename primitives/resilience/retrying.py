@@ -14,11 +14,10 @@ from random import Random
 from typing import ParamSpec, TypeVar, cast, overload
 
 from quorate.backoff import Backoff
+from quorate.clock import LoopTiming, ManualClock, Timing, sleep
 from quorate.errors import BadRequest, Refused
-from quorate.primitives.clock import ManualClock
 from quorate.primitives.decorators import Kind, Protection, kind_of
 from quorate.primitives.threads import STATE_LOCK
-from quorate.timing import LoopTiming, Timing, sleep
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -7,13 +7,12 @@ when it takes more again.
 from random import Random
 from types import TracebackType
 
+from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
-from quorate.primitives.clock import reader
 from quorate.primitives.decorators import BlockProtection, check_name
 from quorate.primitives.errors import Throttled
 from quorate.primitives.resilience.timeouts import has_failed
 from quorate.primitives.resilience.windows import TimeWindow
-from quorate.protocols.core import Clock
 
 
 class Throttle(BlockProtection):
@@ -38,7 +37,7 @@ class Throttle(BlockProtection):
         self.name = name
         self._surplus = surplus
         self._refusals = refusals
-        self._window = TimeWindow(round(period * 1e9), reader(clock))
+        self._window = TimeWindow(round(period * 1e9), ns_reader(clock))
         self._rng = rng or Random()
 
     def __repr__(self) -> str:

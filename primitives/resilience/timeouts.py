@@ -10,11 +10,11 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from types import TracebackType
 
+from quorate.clock import Timing, to_ms
 from quorate.errors import BadRequest
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.decorators import BlockProtection, Function, name_of
 from quorate.primitives.errors import OWN_REFUSALS
-from quorate.timing import Timing, to_ms
 
 _innermost: ContextVar["TimedBlock | None"] = ContextVar("quorate_innermost_timeout", default=None)
 """Lets child tasks find the timeout: TaskGroup and wait_for cancel them without passing the message on."""

@@ -11,6 +11,7 @@ from typing import get_args
 
 import aiohttp
 
+from quorate.clock import NS_PER_MS
 from quorate.cluster.client.status import GroupStatus
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.directory import ClusterRecord, Settings, merged
@@ -38,7 +39,6 @@ LOAD_S = 60.0
 BEFORE_MS, AFTER_MS = 400.0, 200.0
 """Around a violation: its cause is at most a few heartbeats old, or too old for a diagram."""
 FLIGHTS_MAX = 3_000
-NS_PER_MS = 1_000_000
 FATES: tuple[Fate, ...] = get_args(Fate)
 DIGEST_MS_MAX = 10_000
 DIGEST_ATTEMPTS = 20

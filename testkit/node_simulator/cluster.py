@@ -10,8 +10,8 @@ from typing import TypeVar
 
 import structlog
 
+from quorate.clock import Cancellable
 from quorate.cluster.client.client import Client
-from quorate.cluster.client.scheduling import Cancellable
 from quorate.cluster.node.engines import make_core
 from quorate.cluster.node.environment import MakeCore
 from quorate.cluster.node.services import groups_of_services

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from itertools import count
 from random import Random
 
+from quorate.clock import sleep
 from quorate.cluster.client import transaction as txn
 from quorate.cluster.client.client import Client
-from quorate.cluster.client.scheduling import sleep
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.decoding import decode_lease_grant
 from quorate.cluster.replicated_log import Consistency

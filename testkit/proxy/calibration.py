@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass
 
 import msgpack
 
+from quorate.clock import PreciseTiming
 from quorate.errors import Unavailable
 from quorate.quantiles import quantile
 from quorate.testkit.proxy.events import Events
@@ -21,7 +22,6 @@ from quorate.testkit.proxy.fault import Mode
 from quorate.testkit.proxy.framing import PeerFramer
 from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.listener import Port
-from quorate.testkit.proxy.timing import Timing
 
 CALIBRATION_S_MAX = 120.0
 BLOCK = 50
@@ -43,7 +43,7 @@ class Calibration:
     added_one_way_p99_us: float
 
 
-async def calibrate(timing: Timing, rounds: int, frame_bytes: int) -> Calibration:
+async def calibrate(timing: PreciseTiming, rounds: int, frame_bytes: int) -> Calibration:
     """Measure now, on a link that only this uses. Unavailable if the measuring process fails."""
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-m", __name__, str(rounds), str(frame_bytes), stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE

@@ -9,7 +9,7 @@ from itertools import islice
 
 from msgpack import Packer, unpackb
 
-from quorate.testkit.proxy.timing import Timing
+from quorate.clock import PreciseTiming
 
 EVENTS_KEPT = 20_000
 """Some minutes of a busy faulty link; four megabytes, for they are kept packed."""
@@ -21,7 +21,7 @@ _pack = Packer(autoreset=True).pack
 
 
 class Events:
-    def __init__(self, timing: Timing) -> None:
+    def __init__(self, timing: PreciseTiming) -> None:
         self._timing = timing
         self._ring: deque[bytes] = deque(maxlen=EVENTS_KEPT)
         """Packed: (time, kind, facts)."""

@@ -7,6 +7,7 @@ import asyncio
 import socket
 from collections.abc import Callable
 
+from quorate.clock import PreciseTiming
 from quorate.cluster.security.tls.listening import Port as Served
 from quorate.cluster.security.tls.node import Listening
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
@@ -14,7 +15,6 @@ from quorate.errors import QuorateError
 from quorate.testkit.proxy.framing import Framer
 from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.relay import Relay, Route
-from quorate.testkit.proxy.timing import Timing
 
 CONNECTIONS_MAX = 1_024
 """Of one port; the oldest is reset for one more. Behind a cut each reconnection attempt leaves one until the cut is healed."""
@@ -36,7 +36,7 @@ class Port(Route):
         upstream: str,
         forward: Link,
         backward: Link,
-        timing: Timing,
+        timing: PreciseTiming,
         framer: Callable[[], Framer],
         reply_framer: Callable[[], Framer],
         *,

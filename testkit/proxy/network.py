@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import permutations
 
+from quorate.clock import PreciseTiming
 from quorate.cluster.security.tls.node import NodeTls
 from quorate.errors import BadRequest
 from quorate.testkit.engine_simulator.faults.shapes import Pair
@@ -18,7 +19,6 @@ from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.listener import Port
 from quorate.testkit.proxy.relay import LinkTls
 from quorate.testkit.proxy.tap import Tap
-from quorate.testkit.proxy.timing import Timing
 
 CLIENT = "client"
 """The name of all clients together in the names of links."""
@@ -38,7 +38,7 @@ class ProxyNetwork:
     def __init__(
         self,
         nodes: Mapping[str, Upstream],
-        timing: Timing,
+        timing: PreciseTiming,
         *,
         seed: int = 0,
         host: str = "127.0.0.1",

@@ -10,13 +10,13 @@ from collections import deque
 from heapq import heapify, heappop, heappush
 from typing import Protocol
 
+from quorate.clock import Cancellable, PreciseTiming
 from quorate.testkit.engine_simulator.world.directed_link import LOST, DirectedLink
 from quorate.testkit.engine_simulator.world.policy import link_key
 from quorate.testkit.proxy.fault import Fault, damaged, slices, tears_at
 from quorate.testkit.proxy.framing import Frame
 from quorate.testkit.proxy.in_flight import FrameInFlight
 from quorate.testkit.proxy.link import Link
-from quorate.testkit.proxy.timing import Cancellable, Timing
 
 HELD_BYTES_MAX = 32 << 20
 """Under way on one direction of one connection, at which reading stops: 320 MB/s at 100 ms. One frame more may be in it."""
@@ -57,7 +57,7 @@ class Source(Protocol):
 
 
 class Pipe:
-    def __init__(self, link: Link, timing: Timing, source: Source, sink: Sink) -> None:
+    def __init__(self, link: Link, timing: PreciseTiming, source: Source, sink: Sink) -> None:
         self.link = link
         self._timing = timing
         self._source, self._sink = source, sink

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, cast
 
+from quorate.clock import PreciseTiming
 from quorate.cluster.security.tls.names import Certificate, certificate_of
 from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.wire.rpc import RESPONSE, WRITE_HIGH_WATER, pack
@@ -21,7 +22,6 @@ from quorate.errors import BadRequest, to_wire
 from quorate.testkit.proxy.framing import ENCRYPTED, Frame, Framer, NotFrames
 from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.pipe import Pipe
-from quorate.testkit.proxy.timing import Timing
 
 DIAL_S_MAX = 2.0
 """A destination that does not answer in this time is down; the source's connection is closed, and it retries by itself."""
@@ -197,7 +197,7 @@ class _Loopback(asyncio.Transport):
 
 
 class Relay:
-    def __init__(self, route: Route, timing: Timing, on_ended: Callable[["Relay"], None]) -> None:
+    def __init__(self, route: Route, timing: PreciseTiming, on_ended: Callable[["Relay"], None]) -> None:
         self._route = route
         self._on_ended = on_ended
         self.near, self.far = End(self, route.framer()), End(self, route.reply_framer())

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import count
 from random import Random
 
+from quorate.clock import NS_PER_MS
 from quorate.cluster.client.probe import status
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
@@ -20,7 +21,6 @@ from quorate.testkit.proxy.network import CLIENT
 
 ROLES = ("leader", "follower")
 WORDS = (*ROLES, "one-follower", "random", "minority", "majority", "*", CLIENT)
-NS_PER_MS = 1_000_000
 
 FindLeader = Callable[[], Awaitable[str | None]]
 

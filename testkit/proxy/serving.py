@@ -8,6 +8,7 @@ from typing import Literal
 
 from pydantic import Field, model_validator
 
+from quorate.clock import LoopTiming
 from quorate.cluster.config.address_checks import destination_problems, listener_problems
 from quorate.cluster.config.setting_values import load_values, read_toml
 from quorate.cluster.config.settings import Address, ConfigError, Name, Section
@@ -20,7 +21,6 @@ from quorate.testkit.proxy.fault import Mode
 from quorate.testkit.proxy.listener import PortTaken
 from quorate.testkit.proxy.network import CLIENT, ProxyNetwork, Upstream
 from quorate.testkit.proxy.selectors import WORDS
-from quorate.testkit.proxy.timing import LoopTiming
 
 CONTROL_DEFAULT = "127.0.0.1:8474"
 """The port that clients of Toxiproxy use by default."""

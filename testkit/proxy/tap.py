@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
-from quorate.testkit.proxy.timing import Timing
+from quorate.clock import PreciseTiming
 
 KEEP_MAX = 1_000_000
 """36 MB: five numbers of eight bytes or less, and four bytes, for each."""
@@ -77,7 +77,7 @@ class TappedFrame:
 class Tap:
     """Records frames of some links from its creation on."""
 
-    def __init__(self, timing: Timing, keep: int) -> None:
+    def __init__(self, timing: PreciseTiming, keep: int) -> None:
         self._timing = timing
         self._keep = keep
         self._counts: Counter[str] = Counter()

@@ -13,6 +13,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from quorate.clock import NS_PER_S, Cancellable
 from quorate.errors import BadRequest, Overloaded
 from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
 from quorate.testkit.proxy.api.payloads import TransactionPayload
@@ -20,7 +21,6 @@ from quorate.testkit.proxy.fault import Fault, no_fault
 from quorate.testkit.proxy.network import ProxyNetwork
 from quorate.testkit.proxy.planning import planned
 from quorate.testkit.proxy.selectors import FindLeader, Selection, ShapeSchedule
-from quorate.testkit.proxy.timing import NS_PER_S, Cancellable
 
 TRANSACTIONS_MAX = 256
 END = 0

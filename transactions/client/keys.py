@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from random import Random
 
+from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client, Lease
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.commands import Text, to_bytes
@@ -17,7 +18,6 @@ from quorate.cluster.kv_api.limits import PREPARED_KEYS_MAX
 from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, TooLarge
-from quorate.timing import TIMEOUT_S_MAX
 from quorate.transactions.client.participation import Participation
 from quorate.transactions.records import began_ms
 from quorate.transactions.resources import BranchId, Finished, ResourceManager, Work, name_of_group

@@ -12,12 +12,13 @@ A group that has caught up passes further barriers only while its log moves or s
 import asyncio
 from collections.abc import Iterator
 
+from quorate.clock import Clock
 from quorate.cluster.config.settings import TimingConfig
 from quorate.cluster.replica.applying import Read
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.errors import QuorateError
-from quorate.protocols.core import Clock, HearsPrimary
+from quorate.protocols.core import HearsPrimary
 
 TOLERANCE_MS_MIN = 1_000
 """The tolerance is the longest of this, the election timeout and TOLERANCE_HEARTBEATS heartbeats."""

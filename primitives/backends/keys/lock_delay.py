@@ -5,13 +5,13 @@ A holder writes a mark beside its key and deletes both together. The mark is on 
 
 from collections.abc import Awaitable
 
+from quorate.clock import sleep, to_ms
 from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.results import RangeResult, TxnResult
 from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
-from quorate.timing import sleep, to_ms
 
 MARK = b"mark"
 """Follows the prefix of the queue in place of a contender's ID."""

@@ -6,7 +6,7 @@ from contextlib import suppress
 from copy import copy
 from typing import NamedTuple, Protocol
 
-from quorate.cluster.client.scheduling import sleep
+from quorate.clock import sleep
 from quorate.cluster.kv_api.commands import Comparison, Operation
 from quorate.cluster.kv_api.limits import LEASE_KEYS_MAX
 from quorate.cluster.kv_api.results import LimitReached, TxnResult

@@ -6,8 +6,9 @@ from random import Random
 from types import TracebackType
 from typing import Protocol, Self
 
+from quorate.clock import Timing
 from quorate.cluster.client.client import Client, internals_of
-from quorate.cluster.client.scheduling import BackgroundTasks, Timing
+from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.cluster.kv_api.commands import Comparison, Operation, Text
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import Consistency

@@ -13,8 +13,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from weakref import WeakSet
 
-from quorate.clock import unix_ms
-from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, LoopTiming, sleep, to_ms
+from quorate.clock import Cancellable, LoopTiming, sleep, to_ms, unix_ms
+from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import OBSERVE_S, Contender, Hold, Place, Wanted

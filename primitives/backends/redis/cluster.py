@@ -10,7 +10,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from quorate.cluster.client.scheduling import BackgroundTasks, Timing, sleep
+from quorate.clock import Timing, sleep
+from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Request, text
 
 if TYPE_CHECKING:

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from random import SystemRandom
 from typing import TYPE_CHECKING
 
-from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing, sleep
+from quorate.clock import Cancellable, Timing, sleep
+from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.primitives.backends.interface import Wanted
 from quorate.primitives.backends.redis.pipeline import is_cancelled, read_reply, take_over, text
 from quorate.primitives.backends.redis.scripts import PREFIX

@@ -14,7 +14,8 @@ from hashlib import sha1
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing
+from quorate.clock import Cancellable, Timing
+from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import Forbidden, QuorateError, Refused, Unavailable
 
 if TYPE_CHECKING:

@@ -13,8 +13,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
-from quorate.clock import unix_ms
-from quorate.cluster.client.scheduling import LoopTiming, sleep, to_ms
+from quorate.clock import LoopTiming, sleep, to_ms, unix_ms
 from quorate.errors import Forbidden, Refused, Unavailable
 from quorate.primitives.backends.interface import OBSERVE_S, Contender, Hold, Place, Wanted
 from quorate.primitives.backends.per_loop import PerLoop

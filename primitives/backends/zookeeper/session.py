@@ -13,7 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from uuid import uuid4
 
-from quorate.cluster.client.scheduling import BackgroundTasks, Cancellable, Timing, sleep, to_ms
+from quorate.clock import Cancellable, Timing, sleep, to_ms
+from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import Unavailable
 from quorate.primitives.backends.session_pool import SessionPool
 from quorate.primitives.backends.zookeeper.client import CLOSE_S_MAX, CONNECT_S_MAX, Operation, ThreadedClient

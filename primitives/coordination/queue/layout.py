@@ -28,8 +28,7 @@ section 4). Older clients write "SEGMENT/RANDOM" in hexadecimal, and order the j
 from random import Random
 from typing import NamedTuple
 
-from quorate.clock import unix_ms
-from quorate.cluster.client.scheduling import LoopTiming, Timing
+from quorate.clock import LoopTiming, Timing, unix_ms
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import islice
 from weakref import WeakValueDictionary
 
-from quorate.cluster.client.scheduling import to_ms
+from quorate.clock import to_ms
 from quorate.cluster.client.transaction import version
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, absent, single

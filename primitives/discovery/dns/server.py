@@ -26,8 +26,8 @@ from dns.rdatatype import AAAA, ANY, SRV, A
 from dns.rdtypes.IN.SRV import SRV as Srv  # noqa: N811  # the class of what the type SRV has
 from dns.rrset import RRset, from_rdata_list
 
+from quorate.clock import LoopTiming, Timing, sleep
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import LoopTiming, Timing, sleep
 from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import program_logger

@@ -12,8 +12,9 @@ from math import inf
 
 from markupsafe import Markup
 
+from quorate.clock import NS_PER_MS
 from quorate.testkit.chaos.record import CLIENT, Flight, Ms, RunRecord
-from quorate.testkit.chaos.report.scale import NS_PER_MS, WIDTH
+from quorate.testkit.chaos.report.scale import WIDTH
 from quorate.testkit.checkers.histories.history import Operation
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.svg import element

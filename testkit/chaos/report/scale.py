@@ -18,7 +18,6 @@ NAME_COLUMNS = 16
 """Of the text in the margin."""
 TITLE = 28.0
 MARKS_MAX = 13
-NS_PER_MS = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)

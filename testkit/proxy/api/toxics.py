@@ -10,13 +10,13 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
+from quorate.clock import NS_PER_MS, NS_PER_S, Cancellable
 from quorate.testkit.engine_simulator.world.policy import PPM, Rule
-from quorate.testkit.proxy.api.payloads import NS_PER_MS, NS_PER_US, TTL_S_MAX
+from quorate.testkit.proxy.api.payloads import NS_PER_US, TTL_S_MAX
 from quorate.testkit.proxy.fault import Fault, Slicer
 from quorate.testkit.proxy.link import Layer
 from quorate.testkit.proxy.listener import Port
 from quorate.testkit.proxy.network import ProxyNetwork
-from quorate.testkit.proxy.timing import NS_PER_S, Cancellable
 
 BYTES_PER_KB = 1_000
 Stream = Literal["upstream", "downstream"]

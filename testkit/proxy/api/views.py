@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from dataclasses import asdict
 
+from quorate.clock import NS_PER_S
 from quorate.cluster.http.samples import Sample
 from quorate.testkit.proxy.fault import Fault
 from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.network import CLIENT, ProxyNetwork
-from quorate.testkit.proxy.timing import NS_PER_S
 from quorate.testkit.proxy.transactions import Transaction
 
 US_PER_NS = 1_000

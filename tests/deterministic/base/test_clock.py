@@ -1,6 +1,7 @@
 """The only place that reads time, and how a bad clock looks."""
 
-from quorate.clock import BootClock, ManualClock, SkewedClock
+from quorate.clock import BootClock, SkewedClock
+from tests.support.clocks import VirtualClock
 
 
 def test_the_real_clock_never_goes_back() -> None:
@@ -12,18 +13,18 @@ def test_the_real_clock_never_goes_back() -> None:
 
 
 def test_a_clock_without_faults_is_the_one_below_it() -> None:
-    manual = ManualClock(5_000)
+    manual = VirtualClock(5_000)
     clock = SkewedClock(manual)
-    manual.advance(250)
+    manual.pass_ms(250)
 
     assert 5_250 == clock.now_ms()
 
 
 def test_a_clock_jumps_both_ways_from_the_true_time() -> None:
-    manual = ManualClock(5_000)
+    manual = VirtualClock(5_000)
     clock = SkewedClock(manual)
     clock.skew(offset_ms=1_000)
-    manual.advance(10)
+    manual.pass_ms(10)
 
     assert 6_010 == clock.now_ms()
 
@@ -33,16 +34,16 @@ def test_a_clock_jumps_both_ways_from_the_true_time() -> None:
 
 
 def test_a_clock_drifts_from_now_on() -> None:
-    manual = ManualClock()
+    manual = VirtualClock()
     clock = SkewedClock(manual)
-    manual.advance(1_000)
+    manual.pass_ms(1_000)
     clock.skew(offset_ms=7, drift_ppm=100_000)
-    manual.advance(1_000)
+    manual.pass_ms(1_000)
 
     assert 2_107 == clock.now_ms()
 
     clock.skew(drift_ppm=-500_000)
-    manual.advance(1_000)
+    manual.pass_ms(1_000)
 
     assert 2_500 == clock.now_ms()
 
@@ -52,9 +53,9 @@ def test_a_clock_drifts_from_now_on() -> None:
 
 
 def test_a_clock_says_how_far_it_is_ahead_although_time_passes_while_it_looks() -> None:
-    class Passing(ManualClock):
+    class Passing(VirtualClock):
         def now_ms(self) -> int:
-            self.advance(1)
+            self.pass_ms(1)
             return super().now_ms()
 
     clock = SkewedClock(Passing())
@@ -63,9 +64,9 @@ def test_a_clock_says_how_far_it_is_ahead_although_time_passes_while_it_looks() 
 
 
 def test_clocks_stand_on_each_other() -> None:
-    manual = ManualClock()
+    manual = VirtualClock()
     twice = SkewedClock(SkewedClock(manual))
     twice.skew(offset_ms=5)
-    manual.advance(1)
+    manual.pass_ms(1)
 
     assert 6 == twice.now_ms()

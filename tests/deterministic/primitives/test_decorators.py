@@ -29,7 +29,7 @@ from quorate import (
     Throttle,
     retry,
 )
-from quorate.timing import LoopTiming
+from quorate.clock import LoopTiming
 
 
 class EagerClock(ManualClock):

@@ -13,7 +13,7 @@ import pytest
 from quorate import Here, Instance, Registration, Service, SharedLimiter
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 from tests.support.primitives.costs import CROWDS, GROWTH_MAX, Cost, assert_no_growth, counting_in_memory, counting_on_nodes
 from tests.support.primitives.lines import counting_lines
 

@@ -7,8 +7,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 import pytest
 
 from quorate import Semaphore
-from quorate.clock import BootClock
-from quorate.cluster.client.scheduling import LoopTiming
+from quorate.clock import BootClock, LoopTiming
 from quorate.cluster.client.transaction import absent
 from quorate.cluster.kv_api.commands import Comparison, Operation
 from quorate.cluster.kv_api.results import TxnResult

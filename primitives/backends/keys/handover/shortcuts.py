@@ -10,7 +10,7 @@
 
 from contextlib import suppress
 
-from quorate.clock import unix_ms
+from quorate.clock import to_ms, unix_ms
 from quorate.cluster.kv_api.results import RangeResult
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import DELETED, QueueState
@@ -19,7 +19,6 @@ from quorate.primitives.backends.keys.force_release import WatchedHold
 from quorate.primitives.backends.keys.recipe import KeyHold, KeyWaiter
 from quorate.primitives.backends.keys.wait_queue import blocking_keys, describe, first_of, in_order
 from quorate.primitives.backends.waiter import LONG_WAIT_MS, contender_of
-from quorate.timing import to_ms
 
 
 class NotifiedWaiter(KeyWaiter):

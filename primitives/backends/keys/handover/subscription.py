@@ -6,7 +6,7 @@ Every waiter gets an answer. None is always a safe answer, because the waiter th
 import asyncio
 from contextlib import suppress
 
-from quorate.cluster.client.scheduling import Cancellable
+from quorate.clock import Cancellable
 from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable
 from quorate.primitives.backends.interface import ANNOUNCE, DELETED, SUBSCRIBE, UNSUBSCRIBE
 from quorate.primitives.backends.keys.store import Store

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 from msgpack import packb, unpackb
 
-from quorate.clock import ManualClock
 from quorate.cluster.dashboard.charts import Histories, Outage, quantile_ms
 from quorate.cluster.node.monitoring.activity import (
     LEADER_CHANGES_MS,
@@ -19,6 +18,7 @@ from quorate.cluster.node.monitoring.activity import (
 )
 from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS, RequestMeters
 from quorate.protocols.core import Progress
+from tests.support.clocks import VirtualClock
 
 NOW = 900_000_000
 """A slot."""
@@ -82,7 +82,7 @@ def test_quantiles_are_interpolated_within_their_bucket():
 
 
 def recorded_node():
-    clock = ManualClock(NOW * SLOT_MS)
+    clock = VirtualClock(NOW * SLOT_MS)
     progress = {"n1": Progress(100, ""), "n2": Progress(60, ""), "n3": Progress(0, "", recently_active=False)}
     core = SimpleNamespace(status=SimpleNamespace(leader="n1", last=100, commit=100, progress=progress))
     replica = SimpleNamespace(group="default", node="n1", core=core, applier=SimpleNamespace(backlog=3), is_leader=True)
@@ -106,7 +106,7 @@ def test_a_point_has_the_increase_and_the_lags_and_survives_fields_of_a_later_re
     for count in (5, 8):
         node.replicas[0].core.status.last = 100 + 2 * count
         meters.writes.count = meters.writes.bucket_counts[2] = count
-        node.clock.advance(SLOT_MS)
+        node.clock.pass_ms(SLOT_MS)
         recorder.record()
     reply = unpackb(packb(recorder.activity()))
     for row in (reply, reply[1][-1], reply[1][-1][2]):
@@ -123,7 +123,7 @@ def test_a_group_is_unstable_for_an_hour_after_three_changes_of_its_leader():
         node.replicas[0].core.status.leader = leader
         recorder.record()
         seen.append(recorder.activity().unstable_groups)
-    node.clock.advance(LEADER_CHANGES_MS)
+    node.clock.pass_ms(LEADER_CHANGES_MS)
 
     assert [[]] * 5 + [["default"]] == seen
     assert [] == recorder.activity().unstable_groups

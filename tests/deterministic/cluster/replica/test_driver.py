@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from quorate.clock import ManualClock
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.protocols.core import (
@@ -19,6 +18,7 @@ from quorate.protocols.core import (
 )
 from quorate.protocols.raft.messages import HardState
 from tests.deterministic.cluster.replica.scripted_core import ScriptedCore
+from tests.support.clocks import VirtualClock
 
 
 class HeldStorage:
@@ -44,7 +44,7 @@ class World:
 
     core: ScriptedCore = field(default_factory=ScriptedCore)
     storage: HeldStorage = field(default_factory=HeldStorage)
-    clock: ManualClock = field(default_factory=ManualClock)
+    clock: VirtualClock = field(default_factory=VirtualClock)
     sent: list[Message] = field(default_factory=list)
     carried: list[Effects] = field(default_factory=list)
     apply_count: int = 0
@@ -165,7 +165,7 @@ async def test_the_clock_is_read_after_the_sockets_and_before_the_reads() -> Non
     """design.md, "Ticks": drain the sockets, then the clock, then the turn's reads."""
     world = World()
     world.driver.receive("n2", EARLY)
-    world.clock.advance(35)
+    world.clock.pass_ms(35)
     world.driver.wake()
     await asyncio.sleep(0)
 
@@ -176,7 +176,7 @@ async def test_the_clock_is_read_after_the_sockets_and_before_the_reads() -> Non
 async def test_all_time_that_passed_is_ticked_once_and_a_clock_set_back_is_no_time(steps: list[int], ticks: list[int]) -> None:
     world = World()
     for step in steps:
-        world.clock.advance(step)
+        world.clock.pass_ms(step)
         world.driver.wake()
         await asyncio.sleep(0)
 

@@ -9,7 +9,6 @@ from random import Random
 
 import pytest
 
-from quorate.clock import ManualClock
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshotting import ReplicaSnapshots
@@ -19,6 +18,7 @@ from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import QuorateError
 from quorate.protocols.core import Effects, Message, NodeId, Recovered
 from quorate.protocols.raft import RaftOptions, raft
+from tests.support.clocks import VirtualClock
 from tests.support.cluster.node.world import MEMBERS, Directory, Words
 
 STEPS = 1_500
@@ -70,7 +70,7 @@ class Together:
 
     def __init__(self, path: Path, seed: int) -> None:
         self.seed, self.rng = seed, Random(seed)
-        self.clock = ManualClock(1_000)
+        self.clock = VirtualClock(1_000)
         self.wire: list[tuple[NodeId, NodeId, Message]] = []
         self.tasks: set[asyncio.Task[None]] = set()
         self.cut: NodeId | None = None
@@ -134,7 +134,7 @@ class Together:
 
     async def step(self, number: int, *, healthy: bool = False) -> None:
         rng = self.rng
-        self.clock.advance(TICK_MS)
+        self.clock.pass_ms(TICK_MS)
         wire, self.wire = self.wire, []
         if not healthy:
             rng.shuffle(wire)

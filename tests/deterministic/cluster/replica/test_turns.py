@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import Callable
 
-from quorate.clock import ManualClock
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.turns import CHECK_INTERVAL, TurnScheduler
 from quorate.protocols.core import Effects, Message, NodeId, Recovered
 from quorate.protocols.raft.messages import Heartbeat
 from tests.deterministic.cluster.replica.scripted_core import ScriptedCore
+from tests.support.clocks import VirtualClock
 
 
 class Dozer(ScriptedCore):
@@ -61,7 +61,7 @@ class Group:
 
 class World:
     def __init__(self, timer_ticks: int = 1) -> None:
-        self.clock = ManualClock()
+        self.clock = VirtualClock()
         self.diary: list[str] = []
         self.work_s = 0.0
         self.scheduler = TurnScheduler(self.clock, lambda: self.diary.append("flush"), lambda: self.work_s, timer_ticks)
@@ -76,7 +76,7 @@ class World:
 
     async def tick(self, ms: int = TICK_MS) -> None:
         """Time passes, the timer fires, and what follows from it happens."""
-        self.clock.advance(ms)
+        self.clock.pass_ms(ms)
         self._stop_timer()
         self.scheduler._on_timer()
         self._stop_timer()

@@ -10,7 +10,7 @@ from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.coordination.barrier import SMALL_PARTIES_MAX
 from tests.deterministic.primitives.log_entries import CountingPlace
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 
 
 @pytest.fixture

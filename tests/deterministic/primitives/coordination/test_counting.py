@@ -8,7 +8,7 @@ from quorate import BadRequest, Busy, Counter, Here, Latch, ManualClock
 from quorate.cluster.kv_api.commands import put
 from quorate.primitives.coordination.counting import RECHECK_S
 from tests.deterministic.primitives.log_entries import CountingPlace
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 
 
 async def test_a_latch_opens_for_all_with_the_last_count() -> None:

@@ -9,7 +9,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import put
 from quorate.primitives.coordination.queue import IDS_KEPT, SEGMENT
 from tests.deterministic.primitives.log_entries import CountingPlace
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 from tests.support.primitives.jobs import take_all
 
 

@@ -14,7 +14,7 @@ from quorate import Here, ManualClock, Queue
 from quorate.cluster.kv_api.commands import delete, put
 from quorate.primitives.coordination.queue import CLAIM, SEGMENT
 from quorate.primitives.coordination.queue.repair import REPAIRED_MAX
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 from tests.support.primitives.jobs import fail, take_all
 
 KEYS = json.loads(Path(__file__).with_name("queue_keys_29d1e7e.json").read_text())

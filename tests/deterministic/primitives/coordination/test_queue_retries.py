@@ -15,7 +15,7 @@ from quorate.primitives.coordination.queue import JOB_BYTES_MAX
 from quorate.primitives.coordination.queue.worker import POLLING_LINE
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 from tests.support.primitives.jobs import fail, take_all
 
 

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from quorate import BadRequest, Decision, Limiter, LimitingEnded, LimitingStarted, ManualClock, Rate, RateLimited
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 from tests.support.primitives.costs import CROWDS, GROWTH_MAX
 from tests.support.primitives.lines import counting_lines
 

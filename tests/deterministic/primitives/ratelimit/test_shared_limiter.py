@@ -6,7 +6,7 @@ import pytest
 
 from quorate import BadRequest, Decision, Here, ManualClock, RateLimited, SharedLimiter
 from tests.deterministic.primitives.log_entries import CountingPlace
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 
 
 async def flood(limiters: list[SharedLimiter], clock: ManualClock, seconds: int) -> list[int]:

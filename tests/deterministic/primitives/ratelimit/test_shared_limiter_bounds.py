@@ -13,7 +13,7 @@ from quorate.primitives.ratelimit import contact, owner, shared, uses
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.loop import Process
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ async def test_a_blocked_event_loop_is_not_an_outage() -> None:
         """Runs only the timers that were already set, as an event loop does after it was blocked."""
 
         def jump(self, seconds: float) -> None:
-            self._now_ms += round(seconds * 1000)
+            self._now_ns += round(seconds * 1e9)
             timers, self._timers = self._timers, []
             for _, _, timer in timers:
                 timer.callback()

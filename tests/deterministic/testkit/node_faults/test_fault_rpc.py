@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 
-from quorate.clock import ManualClock, SkewedClock
+from quorate.clock import SkewedClock
 from quorate.cluster.storage.files import RealFiles, read_file
 from quorate.errors import BadRequest
 from quorate.testkit.node_faults.fault_rpc import FaultService
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 from tests.deterministic.cluster.kv.serving import Client
+from tests.support.clocks import VirtualClock
 from tests.support.waiting import until
 
 
@@ -19,7 +20,7 @@ class Node:
     """A node that can be made to suffer."""
 
     def __init__(self, files: FaultyFiles | None) -> None:
-        self.manual = ManualClock()
+        self.manual = VirtualClock()
         self.clock = SkewedClock(self.manual)
         self.faulty_files = files
         self.client = Client()
@@ -70,7 +71,7 @@ async def test_a_sound_disk_cannot_be_made_to_fail() -> None:
 async def test_the_clock_jumps_once_and_drifts_from_then_on_and_a_later_fault_replaces_that() -> None:
     node = Node(None)
     node.ask("fault_clock", 1_000, 100_000, 0, "")
-    node.manual.advance(1_000)
+    node.manual.pass_ms(1_000)
     assert 1_100 == node.clock.offset_ms
     node.ask("fault_clock", 1_000, 0, 0, "")
     assert 1_000 == node.clock.offset_ms

@@ -7,14 +7,15 @@ from quorate.errors import BadRequest, Unavailable
 from quorate.testkit.proxy.api.payloads import TransactionPayload, explain
 from quorate.testkit.proxy.network import ProxyNetwork, Upstream
 from quorate.testkit.proxy.transactions import Transactions, UnknownTransaction
-from tests.support.testkit.proxy.lines import MS, HandTiming
+from tests.support.clocks import VirtualClock
+from tests.support.testkit.proxy.lines import MS
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 
 
 class World:
     def __init__(self, *names: str, leader: str | None = "n2") -> None:
-        self.timing = HandTiming()
+        self.timing = VirtualClock(1_000)
         self.network = ProxyNetwork({name: Upstream("127.0.0.1:1", "127.0.0.1:2") for name in names or NAMES}, self.timing)
         self.asked = 0
 

@@ -11,7 +11,8 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, ChangeRefused, ProtocolError, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import PromoteByHand
-from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.clocks import spin
+from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import PATIENCE_S, until
 
 
@@ -200,7 +201,7 @@ async def test_a_node_of_another_cluster_is_not_used(cluster: FakeCluster) -> No
     async with FakeCluster("x1") as stray:
         stray["x1"].cluster_id = "c2"
         client = await cluster.connected(endpoints=f"{cluster.endpoints},{stray['x1'].address}", spread_reads=True)
-        await cluster.timing.advance(100)
+        await cluster.timing.run_ms(100)
         for _ in range(8):
             await cluster.finish(client.get("x"))
 
@@ -237,7 +238,7 @@ async def test_connecting_to_a_cluster_without_a_leader_waits_and_then_goes_on(c
     client = cluster.client(timeout=1)
     await cluster.finish(client.start())
     writing = asyncio.ensure_future(client.put("x", "1"))
-    await cluster.timing.advance(300)
+    await cluster.timing.run_ms(300)
     cluster.lead("n3")
 
     await cluster.finish(writing)

@@ -11,7 +11,8 @@ from quorate.cluster.wire.tcp import Address, NotResolved, resolve
 from quorate.errors import Unavailable
 from quorate.protocols.shared.sessions import plain
 from tests.integration.cluster.client.tasks import start, value_of
-from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.clocks import spin
+from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import until
 
 
@@ -23,7 +24,7 @@ async def test_a_silent_leader_is_left_within_a_second_or_so(cluster: FakeCluste
     cluster["n1"].is_silent = True
     cluster.lead("n2")
     put = start(client.put("x", "1"))
-    await cluster.timing.advance(1_300)
+    await cluster.timing.run_ms(1_300)
 
     assert put.done()
     assert b"1" == await value_of(client, "x")
@@ -35,14 +36,14 @@ async def test_a_silent_leader_is_left_at_once_when_another_says_that_it_leads(c
     await until(lambda: all(endpoint.name for endpoint in client._network.endpoints))
     cluster["n1"].is_silent = True
     put = start(client.put("x", "1"))
-    await cluster.timing.advance(400)
+    await cluster.timing.run_ms(400)
     assert not put.done()
     cluster["n2"].holds.add("status")
     cluster.lead("n2")
-    await cluster.timing.advance(100)
+    await cluster.timing.run_ms(100)
     assert not put.done(), "n3 has told of the new term, but nobody yet that it leads"
     cluster["n2"].release()
-    await cluster.timing.advance(100)
+    await cluster.timing.run_ms(100)
 
     assert put.done()
 
@@ -62,11 +63,11 @@ async def test_a_candidates_term_that_nobody_led_in_does_not_outrank_a_leader(cl
     cluster["n1"].crash()
     cluster.lead(None)
     put = start(client.put("x", "1"))
-    await cluster.timing.advance(200)
+    await cluster.timing.run_ms(200)
     assert cluster["n3"].asked("status")
     cluster["n3"].crash()
     cluster.lead("n2")
-    await cluster.timing.advance(1_000)
+    await cluster.timing.run_ms(1_000)
 
     assert put.done()
     assert b"1" == await value_of(client, "x")
@@ -78,7 +79,7 @@ async def test_a_slow_leader_that_answers_pings_is_not_left(cluster: FakeCluster
     n1 = cluster["n1"]
     n1.holds.add("propose")
     put = start(client.put("x", "1"))
-    await cluster.timing.advance(3_000)
+    await cluster.timing.run_ms(3_000)
     n1.release()
     await put
 
@@ -92,8 +93,8 @@ async def test_a_process_that_stood_still_reads_before_it_judges(cluster: FakeCl
     await client.put("x", "0")
     put = start(client.put("x", "1"))
     await asyncio.sleep(0)
-    cluster.timing.jump(60_000)
-    await cluster.timing.advance(2)
+    cluster.timing.jump_ms(60_000)
+    await cluster.timing.run_ms(2)
 
     await put
 
@@ -116,7 +117,7 @@ async def test_more_requests_than_a_connection_takes_wait_for_their_turn(cluster
 async def test_nothing_ticks_while_nothing_waits(cluster: FakeCluster) -> None:
     client = await cluster.connected(exactly_once=False)
     await client.put("x", "0")
-    await cluster.timing.advance(500)
+    await cluster.timing.run_ms(500)
 
     assert 0 == cluster.timing.timer_count
 

@@ -10,7 +10,8 @@ from quorate.cluster.kv_api.decoding import decode_get, decode_put
 from quorate.cluster.kv_api.results import FutureRevision, KeyLocked
 from quorate.cluster.replicated_log import Consistency, ReplicatedLog
 from quorate.errors import BadRequest, Compacted, NotLeader, Unavailable
-from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.clocks import spin
+from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import until
 
 
@@ -192,7 +193,7 @@ async def test_a_linearizable_read_needs_no_path_to_the_leader(cluster: FakeClus
     """The client does not reach the leader; another node does, and answers after its own barrier."""
     client = await cluster.connected(endpoints=f"{cluster['n2'].address}")
     cluster["n1"].crash()
-    await cluster.timing.advance(3_000)
+    await cluster.timing.run_ms(3_000)
 
     assert await cluster.finish(client.get("x")) is None
 
@@ -259,7 +260,7 @@ async def test_a_write_to_a_key_that_a_transaction_holds_is_repeated_until_it_is
         client.compare_and_swap("x", expected=7, value=""),
     ]
     waiting = asyncio.gather(*writes)
-    await cluster.timing.advance(1_000)
+    await cluster.timing.run_ms(1_000)
     assert not waiting.done()
     item = await client.get("x")
     assert item is not None and item.text == "old", "reads do not wait"
@@ -286,7 +287,7 @@ async def test_a_lease_whose_key_a_transaction_holds_is_revoked_afterwards(clust
     await client.put("x", "1", lease=lease)
     await client.propose(encode(prepare("t1", 1, [], [], [(b"x", b"2", lease.id)])), timeout=1)
     revoking = asyncio.ensure_future(lease.revoke())
-    await cluster.timing.advance(100)
+    await cluster.timing.run_ms(100)
     assert not revoking.done()
 
     await client.propose(encode(finish("t1", 1, commit=True)), timeout=1)

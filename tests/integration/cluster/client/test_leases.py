@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from quorate.errors import LeaseNotFound
-from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.clocks import spin
+from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import until
 
 
@@ -34,7 +35,7 @@ async def test_a_lease_can_be_awaited_and_revoked(cluster: FakeCluster) -> None:
 async def test_a_lease_is_kept_alive_three_times_in_its_ttl(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     lease = await client.lease(ttl=9)
-    await cluster.timing.advance(30_000)
+    await cluster.timing.run_ms(30_000)
 
     assert 9 <= len(cluster["n1"].asked("keep_alive")) <= 10
     assert not lease.lost.is_set()
@@ -45,7 +46,7 @@ async def test_a_lease_survives_a_failover(cluster: FakeCluster) -> None:
     lease = await client.lease(ttl=9)
     cluster["n1"].crash()
     cluster.lead("n2")
-    await cluster.timing.advance(20_000)
+    await cluster.timing.run_ms(20_000)
 
     assert not lease.lost.is_set()
     assert len(cluster["n2"].asked("keep_alive")) >= 5
@@ -56,14 +57,14 @@ async def test_a_lease_that_is_not_confirmed_in_time_is_lost_a_ttl_after_the_las
     client = await cluster.connected()
     lease = await client.lease(ttl=9)
     cluster["n1"].holds.add("keep_alive")
-    await cluster.timing.advance(4_000)
+    await cluster.timing.run_ms(4_000)
     cluster["n1"].release()
     await spin()
     for node in cluster.nodes.values():
         node.crash()
-    await cluster.timing.advance(7_900)
+    await cluster.timing.run_ms(7_900)
     assert not lease.lost.is_set()
-    await cluster.timing.advance(200)
+    await cluster.timing.run_ms(200)
 
     assert lease.lost.is_set()
 
@@ -72,7 +73,7 @@ async def test_a_lease_that_the_cluster_has_ended_is_lost_at_once(cluster: FakeC
     client = await cluster.connected()
     lease = await client.lease(ttl=9)
     await client.revoke_lease(lease.id)
-    await cluster.timing.advance(3_100)
+    await cluster.timing.run_ms(3_100)
 
     assert lease.lost.is_set()
     with pytest.raises(LeaseNotFound):
@@ -85,7 +86,7 @@ async def test_a_lost_lease_wakes_who_waits_for_it(cluster: FakeCluster) -> None
     waiting = asyncio.ensure_future(lease.lost.wait())
     for node in cluster.nodes.values():
         node.crash()
-    await cluster.timing.advance(1_100)
+    await cluster.timing.run_ms(1_100)
 
     assert await waiting
 
@@ -119,7 +120,7 @@ async def test_closing_the_client_stops_keeping_leases(cluster: FakeCluster) -> 
     await client.lease(ttl=9)
     await cluster.finish(client.close())
     await until(lambda: not cluster["n1"].connections)
-    await cluster.timing.advance(20_000)
+    await cluster.timing.run_ms(20_000)
 
     assert 0 == len(cluster["n1"].asked("keep_alive"))
     assert 0 == cluster.timing.timer_count

@@ -6,7 +6,8 @@ import pytest
 
 from quorate.cluster.client.subscription import QUIET_MS, WAITING_MAX
 from quorate.errors import BadRequest, NotLeader, Overloaded, Unavailable, Uncertain
-from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.clocks import spin
+from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import until
 
 
@@ -75,7 +76,7 @@ async def test_a_quiet_node_that_leads_no_longer_is_an_error_and_one_that_leads_
         client = await cluster.connected()
         async with client.subscribe("follow", "news", end="unfollow") as news:
             reading = asyncio.ensure_future(anext(news))
-            await cluster.timing.advance(3 * QUIET_MS)
+            await cluster.timing.run_ms(3 * QUIET_MS)
             assert not reading.done()
             cluster.lead("n2")
             cluster["n1"].is_silent = is_silent

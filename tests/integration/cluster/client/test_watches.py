@@ -12,7 +12,8 @@ from quorate.cluster.kv_api.commands import encode, put
 from quorate.cluster.kv_api.results import FutureRevision, WatchEvent
 from quorate.errors import BadRequest, Compacted, Unavailable
 from quorate.protocols.shared.sessions import plain
-from tests.support.cluster.client.fake import FakeCluster, FakeNode, spin
+from tests.support.clocks import spin
+from tests.support.cluster.client.fake import FakeCluster, FakeNode
 from tests.support.waiting import until
 
 
@@ -87,7 +88,7 @@ async def test_a_node_that_lags_repeats_nothing(cluster: FakeCluster) -> None:
             other.lags = True
         node.crash()
         waiting = asyncio.ensure_future(take(watch, 1))
-        await cluster.timing.advance(300)
+        await cluster.timing.run_ms(300)
         write(cluster, "k", "5")
         await spin()
         assert not waiting.done()
@@ -200,7 +201,7 @@ async def test_a_watch_leaves_a_node_that_has_lost_the_cluster(cluster: FakeClus
         node.lags, node.is_ready = True, False
         write(cluster, "k", "1")
         waiting = asyncio.ensure_future(take(watch, 1))
-        await cluster.timing.advance(6_000)
+        await cluster.timing.run_ms(6_000)
 
         assert waiting.done()
         assert feeding(cluster) is not node

@@ -17,7 +17,8 @@ from quorate.errors import (
 )
 from quorate.protocols.shared.sessions import IN_SESSION, OPEN, TOUCH, close
 from tests.integration.cluster.client.tasks import failure, start, value_of
-from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.clocks import spin
+from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import until
 
 
@@ -90,7 +91,7 @@ async def test_a_hundred_writes_in_flight_all_arrive_once_when_the_leader_dies(c
     await until(lambda: len(cluster.writes) == 101)
     n1.crash()
     cluster.lead(None)
-    await cluster.timing.advance(300)
+    await cluster.timing.run_ms(300)
 
     assert not any(put.done() for put in puts)
     assert 0 == len(cluster["n2"].asked("propose")), "requests wait in the client while nobody leads"
@@ -127,7 +128,7 @@ async def test_an_overloaded_node_is_asked_again_after_a_pause(cluster: FakeClus
     put = start(client.put("x", "1"))
     await spin(100)
     assert 3 == len(cluster["n1"].asked("propose")), "the session, the first write and one attempt: no repetition without a pause"
-    await cluster.timing.advance(100)
+    await cluster.timing.run_ms(100)
 
     await put
     assert 5 == len(cluster["n1"].asked("propose"))
@@ -138,7 +139,7 @@ async def test_a_node_that_stays_overloaded_is_reported_as_definite(cluster: Fak
     await client.put("x", "0")
     cluster["n1"].errors.extend(Overloaded("too much") for _ in range(1000))
     put = start(client.put("x", "1"))
-    await cluster.timing.advance(400)
+    await cluster.timing.run_ms(400)
 
     error = await failure(put)
     assert isinstance(error, Overloaded) and error.definite
@@ -154,7 +155,7 @@ async def test_without_any_leader_a_write_is_unavailable_and_says_what_was_tried
     cluster["n3"].crash()
     await until(lambda: len(client._network.open_connections()) == 1)
     put = start(client.put("x", "1"))
-    await cluster.timing.advance(5_100)
+    await cluster.timing.run_ms(5_100)
 
     error = await failure(put)
     assert isinstance(error, Unavailable) and error.definite
@@ -169,7 +170,7 @@ async def test_a_write_without_a_reply_is_uncertain_at_its_deadline(cluster: Fak
     await client.put("x", "0")
     cluster["n1"].holds.add("propose")
     put = start(client.put("x", "1", timeout=0.5))
-    await cluster.timing.advance(600)
+    await cluster.timing.run_ms(600)
 
     error = await failure(put)
     assert isinstance(error, Uncertain) and not error.definite
@@ -183,7 +184,7 @@ async def test_after_a_write_was_given_up_it_can_not_happen_once_a_later_one_has
     n1 = cluster["n1"]
     n1.holds.add("propose")
     put = start(client.put("x", "late", timeout=0.5))
-    await cluster.timing.advance(600)
+    await cluster.timing.run_ms(600)
     await failure(put)
     n1.holds.clear()
     await client.put("x", "later")
@@ -198,7 +199,7 @@ async def test_a_definite_refusal_after_an_uncertain_attempt_leaves_the_write_un
     await client.put("x", "0")
     cluster["n1"].errors.extend([Uncertain("stepped down"), *(Overloaded() for _ in range(1000))])
     put = start(client.put("x", "1"))
-    await cluster.timing.advance(700)
+    await cluster.timing.run_ms(700)
 
     assert isinstance(await failure(put), Uncertain)
 
@@ -272,7 +273,7 @@ async def test_a_write_in_doubt_when_its_session_expires_says_so(cluster: FakeCl
 async def test_an_idle_session_is_touched(cluster: FakeCluster) -> None:
     client = await cluster.connected(session_ttl=30)
     await client.put("x", "1")
-    await cluster.timing.advance(60_000)
+    await cluster.timing.run_ms(60_000)
 
     assert 5 <= sum(command[0] == TOUCH for command in cluster.applied) <= 6
 
@@ -284,7 +285,7 @@ async def test_a_cancelled_write_leaves_nothing_behind(cluster: FakeCluster) -> 
     put = start(client.put("x", "1"))
     await until(lambda: cluster["n1"].held_count == 1)
     put.cancel()
-    await cluster.timing.advance(100)
+    await cluster.timing.run_ms(100)
 
     assert put.cancelled()
     assert 0 == sum(connection.in_flight for connection in client._network.open_connections())
@@ -302,7 +303,7 @@ async def test_a_write_cancelled_while_nobody_leads_was_never_sent(cluster: Fake
     put = start(client.put("x", "1"))
     await spin(100)
     put.cancel()
-    await cluster.timing.advance(1_000)
+    await cluster.timing.run_ms(1_000)
     cluster.lead("n2")
     await client.put("x", "2")
 

@@ -8,7 +8,6 @@ from random import Random
 import msgpack
 import pytest
 
-from quorate.clock import ManualClock
 from quorate.cluster.peers.heartbeats import ROWS_MAX, HeartbeatBatch, pack_message, unpack_heartbeats
 from quorate.cluster.peers.peers import GroupTransport
 from quorate.cluster.replica.driver import Driver
@@ -20,6 +19,7 @@ from quorate.protocols.raft import RaftOptions, raft
 from quorate.protocols.raft.engine import Raft
 from quorate.protocols.raft.messages import Append, Heartbeat, HeartbeatReply, Vote
 from tests.integration.cluster.peers.peer_nodes import Node, dialled, hello
+from tests.support.clocks import VirtualClock
 from tests.support.cluster.node.world import NoDisk
 from tests.support.waiting import until
 
@@ -146,7 +146,7 @@ class Wire:
     """Between the groups of two nodes: every turn's frames are noted, and carried when the test says so."""
 
     def __init__(self, leaders: int) -> None:
-        self.clock = ManualClock()
+        self.clock = VirtualClock()
         self.outbox = Outbox()
         self.scheduler = TurnScheduler(self.clock, self.outbox.flush)
         self.frames: list[bytes] = []
@@ -155,7 +155,7 @@ class Wire:
         self.groups = {f"g{number}": Group(self, f"g{number}") for number in range(leaders)}
 
     async def tick(self) -> None:
-        self.clock.advance(10)
+        self.clock.pass_ms(10)
         self.scheduler._on_timer()
         assert self.scheduler._timer is not None
         self.scheduler._timer.cancel()

@@ -17,7 +17,7 @@ from quorate import DnsServer, Gossip, Here, Instance, ManualClock, Registration
 from quorate.cluster.kv_api.commands import put
 from quorate.errors import Unavailable
 from quorate.primitives.discovery.records import SERVICES, Record
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 from tests.support.waiting import PATIENCE_S
 
 NOERROR, NXDOMAIN = dns.rcode.NOERROR, dns.rcode.NXDOMAIN

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from quorate import BadRequest, Here, Instance, ManualClock, Registration, Service
-from tests.support.cluster.client.fake import FakeCluster, spin
+from tests.support.clocks import spin
+from tests.support.cluster.client.fake import FakeCluster
 
 
 async def addresses(service: Service) -> list[str]:
@@ -111,9 +112,9 @@ async def test_instances_stay_known_while_the_cluster_is_away_and_new_ones_are_f
             away = await billing.instances()
             for node in cluster.nodes.values():
                 await node.start()
-            await cluster.timing.advance(1_000)  # until it is tried again
+            await cluster.timing.run_ms(1_000)  # until it is tried again
             async with Registration("billing", address="10.0.0.2:80", on=client):
-                await cluster.timing.advance(1_000)
+                await cluster.timing.run_ms(1_000)
                 found = await billing.instances()
 
     assert [Instance("10.0.0.1:80")] == before == away

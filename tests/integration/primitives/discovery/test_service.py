@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from quorate import Balancer, Breaker, BreakerOpen, Here, Instance, ManualClock, RateLimited, Registration, Service, Unavailable
-from tests.support.cluster.client.fake import spin
+from tests.support.clocks import spin
 from tests.support.waiting import PATIENCE_S, until
 
 PROGRAM = Path(__file__).with_name("web_instance.py")

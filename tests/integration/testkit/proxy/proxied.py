@@ -8,6 +8,7 @@ import aiohttp
 import msgpack
 import pytest
 
+from quorate.clock import LoopTiming, PreciseTiming
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.peers.peers import GroupTransport, PeerNetwork
@@ -15,9 +16,8 @@ from quorate.protocols.core import Configuration, Message, NodeId
 from quorate.testkit.proxy.api.control import Control
 from quorate.testkit.proxy.fault import Fault, no_fault
 from quorate.testkit.proxy.network import ProxyNetwork, Upstream
-from quorate.testkit.proxy.timing import LoopTiming, Timing
+from tests.support.clocks import VirtualClock
 from tests.support.ports import reserved_address
-from tests.support.testkit.proxy.lines import HandTiming
 from tests.support.waiting import until
 
 NAMES = ("n1", "n2", "n3")
@@ -44,7 +44,7 @@ class Node:
 class World:
     """Three nodes, and a proxy in between."""
 
-    async def begin(self, timing: Timing | None = None) -> "World":
+    async def begin(self, timing: PreciseTiming | None = None) -> "World":
         self.nodes = {name: Node(name) for name in NAMES}
         for node in self.nodes.values():
             await node.network.listen(reserved_address())
@@ -130,9 +130,9 @@ class Api:
 
 
 @pytest.fixture
-def timing() -> HandTiming:
+def timing() -> VirtualClock:
     """A test that asks for this fixture controls the clock of the proxy; other tests get the real one."""
-    return HandTiming()
+    return VirtualClock(1_000)
 
 
 @pytest.fixture

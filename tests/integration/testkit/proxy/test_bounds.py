@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from quorate.clock import LoopTiming
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.proxy import listener
@@ -12,7 +13,6 @@ from quorate.testkit.proxy.api.payloads import FaultPayload
 from quorate.testkit.proxy.fault import Fault
 from quorate.testkit.proxy.network import ProxyNetwork
 from quorate.testkit.proxy.pipe import HELD_BYTES_MAX
-from quorate.testkit.proxy.timing import LoopTiming
 from tests.integration.testkit.proxy.proxied import World, dial, hello
 from tests.support.paths import ROOT
 from tests.support.waiting import until

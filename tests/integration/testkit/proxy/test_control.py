@@ -4,15 +4,15 @@ import json
 
 import pytest
 
+from quorate.clock import LoopTiming
 from quorate.cluster.config.settings import ConfigError
 from quorate.protocols.raft.messages import Heartbeat
 from quorate.testkit.proxy import calibration
 from quorate.testkit.proxy.calibration import calibrate
 from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.serving import load
-from quorate.testkit.proxy.timing import LoopTiming
 from tests.integration.testkit.proxy.proxied import Api, api, timing
-from tests.support.testkit.proxy.lines import HandTiming
+from tests.support.clocks import VirtualClock
 from tests.support.waiting import until
 
 __all__ = ["api", "timing"]
@@ -55,7 +55,7 @@ async def test_a_probe_of_a_link_that_is_not_open_fails(api: Api) -> None:
     assert ["n1>n2"] == [each["link"] for each in healed["probes"] if not each["open"]]
 
 
-async def test_a_fault_ends_by_itself_also_a_refusal(api: Api, timing: HandTiming) -> None:
+async def test_a_fault_ends_by_itself_also_a_refusal(api: Api, timing: VirtualClock) -> None:
     port = api.world.proxy.ports["n1", "n2"]
     await api.put("refuse", {"links": ["n1>n2"], "refuse": True}, ttl_s=30)
     timing.pass_ms(29_999)

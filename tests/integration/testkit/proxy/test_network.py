@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator
 import msgpack
 import pytest
 
+from quorate.clock import LoopTiming
 from quorate.errors import BadRequest
 from quorate.protocols.raft.messages import Append, Heartbeat
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.proxy.fault import Fault
 from quorate.testkit.proxy.listener import PortTaken
 from quorate.testkit.proxy.network import CLIENT, ProxyNetwork
-from quorate.testkit.proxy.timing import LoopTiming
 from tests.integration.testkit.proxy.proxied import World, dial, hello
 from tests.support.waiting import until
 

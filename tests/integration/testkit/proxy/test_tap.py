@@ -9,7 +9,8 @@ from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.proxy.fault import Fault, Mode
 from quorate.testkit.proxy.tap import FrameRecord, Tap
 from tests.integration.testkit.proxy.proxied import Api, api  # noqa: F401  a fixture
-from tests.support.testkit.proxy.lines import MS, HandTiming, Line, frame_of
+from tests.support.clocks import VirtualClock
+from tests.support.testkit.proxy.lines import MS, Line, frame_of
 from tests.support.waiting import until
 
 PPM = 1_000_000
@@ -151,7 +152,7 @@ def test_a_second_copy_that_the_ring_has_passed_is_nobody_elses() -> None:
 
 def test_a_ring_does_not_grow_while_it_fills() -> None:
     """Nor does what it keeps of a frame outlive the frame: 10,000 of them would be two megabytes."""
-    tap, frame = Tap(HandTiming(), 10_000), frame_of(Heartbeat(7, 0, 1))
+    tap, frame = Tap(VirtualClock(1_000), 10_000), frame_of(Heartbeat(7, 0, 1))
     tap.see("n1>n2", frame.kind, frame.term)
     tracemalloc.start()
     try:

@@ -11,8 +11,8 @@ from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
 
 from quorate.protocols.raft.messages import Heartbeat
 from tests.integration.testkit.proxy.proxied import Api, api, timing
+from tests.support.clocks import VirtualClock
 from tests.support.ports import reserved_address, reserved_port
-from tests.support.testkit.proxy.lines import HandTiming
 from tests.support.waiting import until
 
 __all__ = ["api", "timing"]
@@ -42,7 +42,7 @@ async def echo_of(address: str, data: bytes) -> bytes:
     return answer
 
 
-async def test_the_python_client_sees_the_links_and_sets_toxics_on_them(api: Api, timing: HandTiming) -> None:
+async def test_the_python_client_sees_the_links_and_sets_toxics_on_them(api: Api, timing: VirtualClock) -> None:
     server = toxiproxy.Toxiproxy()
     assert await aside(server.running)
     assert b"2.9.0" in await aside(server.version)
@@ -75,7 +75,7 @@ async def test_the_python_client_takes_a_link_down_and_up(api: Api) -> None:
     await until(api.world.all_up)
 
 
-async def test_the_python_client_creates_proxies_of_its_own(api: Api, timing: HandTiming) -> None:
+async def test_the_python_client_creates_proxies_of_its_own(api: Api, timing: VirtualClock) -> None:
     server = toxiproxy.Toxiproxy()
     upstream = api.world.proxy.nodes["n1"].client
     made = await aside(lambda: server.create(upstream=upstream, name="echo"))
@@ -164,7 +164,7 @@ async def test_populating_leaves_what_matches_untouched_and_replaces_the_rest(ap
     ],
 )
 async def test_each_toxic_does_what_its_documentation_says(
-    api: Api, timing: HandTiming, type: str, attributes: dict[str, int], expected: bytes
+    api: Api, timing: VirtualClock, type: str, attributes: dict[str, int], expected: bytes
 ) -> None:
     await api.ask("POST", "/proxies", {"name": "a", "upstream": api.world.proxy.nodes["n1"].client})
     listen = (await api.ask("GET", "/proxies/a"))[1]["listen"]

@@ -1,21 +1,18 @@
 """A cluster in the test's own process: real TCP, framing and state machine, one log, and every step under the test's control.
 
 All nodes share one state machine; a node that does not lead refuses as a real one would. A node can hold requests back,
-lose replies, fall silent, crash and come back. Time is a `FakeTiming` that moves only when told.
+lose replies, fall silent, crash and come back. Time is a `VirtualClock` that moves only when told.
 """
 
 import asyncio
-import heapq
 from collections import deque
 from collections.abc import Awaitable, Callable
-from itertools import count
 from random import Random
 from typing import TypeVar
 
 from msgpack import unpackb
 
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import Cancellable
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watches import Watcher, WatchHub
 from quorate.cluster.replicated_log import Consistency
@@ -23,66 +20,13 @@ from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable, to_wire
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.shared.sessions import IN_SESSION, PLAIN, Sessions
+from tests.support.clocks import VirtualClock, spin
 from tests.support.ports import reserved_port
 
 STEPS_MAX = 3_000
 """Steps of 10 ms that `finish` lets pass: half a minute of the client's time."""
 
 T = TypeVar("T")
-
-
-class FakeTiming:
-    """Time that stands still until `advance`."""
-
-    def __init__(self) -> None:
-        self._now_ms = 1_000
-        self._timers: list[tuple[int, int, list[Callable[[], object]]]] = []
-        self._count = count()
-
-    def now_ms(self) -> int:
-        return self._now_ms
-
-    def call_later(self, delay_ms: int, callback: Callable[[], object]) -> Cancellable:
-        cell = [callback]
-        heapq.heappush(self._timers, (self._now_ms + delay_ms, next(self._count), cell))
-        return _Timer(cell)
-
-    @property
-    def timer_count(self) -> int:
-        return sum(1 for _, _, cell in self._timers if cell)
-
-    async def advance(self, by_ms: int, *, turns: int = 30) -> None:
-        """Move on, timer by timer, with some turns of the event loop after each."""
-        end_ms = self._now_ms + by_ms
-        while True:
-            while self._timers and not self._timers[0][2]:
-                heapq.heappop(self._timers)
-            if not self._timers or self._timers[0][0] > end_ms:
-                break
-            due_ms, _, cell = heapq.heappop(self._timers)
-            self._now_ms = max(self._now_ms, due_ms)
-            cell.pop()()
-            await spin(turns)
-        self._now_ms = end_ms
-        await spin(turns)
-
-    def jump(self, by_ms: int) -> None:
-        """Time passes and nothing runs, as when the process is stopped; then what is due runs at the next `advance`."""
-        self._now_ms += by_ms
-
-
-class _Timer:
-    def __init__(self, cell: list[Callable[[], object]]) -> None:
-        self._cell = cell
-
-    def cancel(self) -> None:
-        self._cell.clear()
-
-
-async def spin(turns: int = 30) -> None:
-    """Turns of the event loop, which is all that loopback TCP needs; no time passes."""
-    for _ in range(turns):
-        await asyncio.sleep(0)
 
 
 class FakeNode:
@@ -322,7 +266,7 @@ class FakeCluster:
         self.watches_break_after: deque[int] = deque()
         """The next watches lose their connection after so many batches, one number each; then none does."""
         self.leader: FakeNode | None = next(iter(self.nodes.values()))
-        self.timing = FakeTiming()
+        self.timing = VirtualClock(1_000)
         self._clients: list[Client] = []
 
     async def __aenter__(self) -> "FakeCluster":
@@ -366,7 +310,7 @@ class FakeCluster:
         for _ in range(STEPS_MAX):
             if task.done():
                 break
-            await self.timing.advance(10, turns=10)
+            await self.timing.run_ms(10, turns=10)
         assert task.done(), f"the work has not finished after {STEPS_MAX} steps of the client's clock"
         return await task
 

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from pathlib import Path
 
-from quorate.clock import ManualClock
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshotting import ReplicaSnapshots
 from quorate.cluster.replica.turns import TurnScheduler
@@ -27,6 +26,7 @@ from quorate.protocols.core import (
     Status,
     Token,
 )
+from tests.support.clocks import VirtualClock
 
 MEMBERS = Configuration(tuple(Member(f"n{number}", number, f"disk-{number}", client_address=f"n{number}:80") for number in (1, 2, 3)))
 SNAPSHOT_BYTES = 1 << 20
@@ -194,7 +194,7 @@ class World:
 
     def __init__(self, path: Path, machine: StateMachine | None = None, files: Files | None = None) -> None:
         self.core = ScriptedCore()
-        self.clock = ManualClock(1_000)
+        self.clock = VirtualClock(1_000)
         self.words = Words()
         self.directory = Directory()
         self.sent: list[tuple[NodeId, Message]] = []
@@ -264,7 +264,7 @@ class World:
 
     def pass_time(self, passed_ms: int = 100) -> None:
         """Time passes, and the replica checks its deadlines."""
-        self.clock.advance(passed_ms)
+        self.clock.pass_ms(passed_ms)
         self.replica.check_deadlines()
 
     def written(self, index: int, *words: bytes, term: int = 1) -> Snapshot:

@@ -1,9 +1,7 @@
 """A pipe between two ends that only remember, and time that stands still until told."""
 
 import zlib
-from collections.abc import Callable
 from dataclasses import dataclass, field
-from heapq import heappop, heappush
 
 import msgpack
 
@@ -15,49 +13,16 @@ from quorate.testkit.proxy.fault import Fault, Mode, no_fault
 from quorate.testkit.proxy.framing import Frame, PeerFramer
 from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.pipe import Pipe
+from tests.support.clocks import VirtualClock
 
 MS = 1_000_000
-
-
-@dataclass(slots=True)
-class Timer:
-    callback: Callable[[], None] | None
-
-    def cancel(self) -> None:
-        self.callback = None
-
-
-class HandTiming:
-    """Time passes by `pass_ms` alone, and stops at every timer on the way."""
-
-    def __init__(self) -> None:
-        self._now_ns = 1_000 * MS
-        self._timers: list[tuple[int, int, Timer]] = []
-        self._count = 0
-
-    def now_ns(self) -> int:
-        return self._now_ns
-
-    def call_at(self, when_ns: int, callback: Callable[[], None]) -> Timer:
-        timer = Timer(callback)
-        self._count += 1
-        heappush(self._timers, (max(when_ns, self._now_ns), self._count, timer))
-        return timer
-
-    def pass_ms(self, ms: float) -> None:
-        until_ns = self._now_ns + int(ms * MS)
-        while self._timers and self._timers[0][0] <= until_ns:
-            self._now_ns, _, timer = heappop(self._timers)
-            if timer.callback is not None:
-                timer.callback()
-        self._now_ns = until_ns
 
 
 @dataclass(slots=True)
 class RememberingEnd:
     """A source and a sink in one."""
 
-    timing: HandTiming
+    timing: VirtualClock
     written: list[tuple[float, bytes]] = field(default_factory=list)
     """(ms since the beginning, what)."""
     takes: bool = True
@@ -91,7 +56,7 @@ class Line:
     """The link n1>n2 with one connection."""
 
     def __init__(self, fault: Fault | None = None, *, mode: Mode = Mode.MESSAGE, seed: int = 1) -> None:
-        self.timing = HandTiming()
+        self.timing = VirtualClock(1_000)
         self.events = Events(self.timing)
         self.link = Link(("n1", "n2"), mode, seed, self.events)
         self.link.set(fault or no_fault(mode), seed, "test" if fault else "")
