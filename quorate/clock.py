@@ -1,7 +1,7 @@
 """Clocks and timers: the real ones, a skewed one for faults, and a manual one for tests.
 
-This is the only module that imports `time`, and an import contract in pyproject.toml keeps it so. Whatever safety depends on, such as a
-lease, is measured on the boot clock, which is monotonic and keeps counting while the machine is suspended.
+Other modules do not import `time`; an import contract in pyproject.toml enforces that and lists the stand-alone exceptions. Leases and
+elections are timed by the boot clock, which is monotonic and keeps counting while the machine is suspended.
 """
 
 import asyncio
@@ -36,6 +36,11 @@ def unix_ms() -> int:
 
 def utc_now() -> datetime:
     return datetime.now(UTC)
+
+
+def utc_date(at_unix_s: float) -> str:
+    """Returns the date of a Unix time, such as "2031-04-09"."""
+    return time.strftime("%F", time.gmtime(at_unix_s))
 
 
 class Clock(Protocol):

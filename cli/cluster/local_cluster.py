@@ -8,7 +8,6 @@ import re
 import shlex
 import signal
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
@@ -23,6 +22,7 @@ from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Json
+from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.overview.asking import view_local, view_started
 from quorate.text import counted
 from quorate.units import LENGTH_MAX
@@ -192,14 +192,14 @@ def _warn(engine: str, say: Callable[[str], None]) -> None:
 
 
 def _start(cluster: "LocalCluster") -> None:
-    began = time.monotonic()
+    began = monotonic()
     started = cluster.bring_back()
     if not started:
         output.line(f"All {counted(len(cluster.record.remaining), 'node')} run already.")
         return
     output.line(f"Starting {', '.join(started)} in {cluster.directory.path} ...")
     _wait_ready(cluster, started)
-    output.line(f"Ready after {time.monotonic() - began:.1f} s.")
+    output.line(f"Ready after {monotonic() - began:.1f} s.")
 
 
 def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
@@ -290,7 +290,7 @@ def _show_live(cluster: "LocalCluster", hint: str) -> None:
         output.line(hint)
         while True:
             _reap(cluster)
-            time.sleep(overview.REFRESH_S)
+            sleep_blocking(overview.REFRESH_S)
     from rich.live import Live
 
     footer = f"{hint}\nCtrl-C stops the cluster."
@@ -298,7 +298,7 @@ def _show_live(cluster: "LocalCluster", hint: str) -> None:
         while True:
             _reap(cluster)
             live.update(overview.renderable(view_local(cluster.record), heading, footer), refresh=True)
-            time.sleep(overview.REFRESH_S)
+            sleep_blocking(overview.REFRESH_S)
 
 
 def _reap(cluster: "LocalCluster") -> None:
@@ -372,11 +372,11 @@ def _end_up(place: "Directory") -> None:
     if holder:
         with contextlib.suppress(ProcessLookupError):
             os.kill(holder, signal.SIGTERM)
-    deadline = time.monotonic() + DOWN_S
+    deadline = monotonic() + DOWN_S
     while place.up_is_held():
-        if time.monotonic() >= deadline:
+        if monotonic() >= deadline:
             raise LocalError(f"`quorate up` (pid {holder}) does not end; look at its terminal")
-        time.sleep(POLL_S)
+        sleep_blocking(POLL_S)
 
 
 def add_to(app: typer.Typer) -> None:

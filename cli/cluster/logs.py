@@ -1,6 +1,5 @@
 """`quorate logs`: the logs of the local cluster's nodes, merged by time."""
 
-import time
 from typing import Annotated
 
 import typer
@@ -9,6 +8,7 @@ from quorate.cli import output
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
+from quorate.clock import sleep_blocking
 
 FOLLOW_S = 0.1
 """Between two reads of the files: too short to notice."""
@@ -51,7 +51,7 @@ def logs(
             if node:
                 output.line(as_json(node, text) if invocation.json else files.readable(node, text))
             else:
-                time.sleep(FOLLOW_S)
+                sleep_blocking(FOLLOW_S)
     except KeyboardInterrupt:
         return
 

@@ -1,7 +1,6 @@
 """`quorate start` and `quorate kill`: single nodes of the local cluster, for people who want to see one crash and come back."""
 
 import signal
-import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,6 +10,7 @@ from quorate.cli import output
 from quorate.cli.exits import HintedError, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
+from quorate.clock import monotonic
 from quorate.text import counted
 
 if TYPE_CHECKING:
@@ -61,16 +61,16 @@ def _wait(cluster: "LocalCluster", node: str, timeout_s: float) -> None:
     """Until the node is ready, or reports that it waits for a command."""
     from quorate.cluster.local import NotReady
 
-    deadline = time.monotonic() + timeout_s
+    deadline = monotonic() + timeout_s
     while True:
         try:
-            cluster.wait_ready(node, timeout_s=min(SLICE_S, max(0.0, deadline - time.monotonic())))
+            cluster.wait_ready(node, timeout_s=min(SLICE_S, max(0.0, deadline - monotonic())))
             return
         except NotReady:
             detail = _detail(cluster, node)
             if COMMAND_FOR_A_PERSON in detail:
                 raise NotReady(f"{node} runs, but it cannot take part: {detail}") from None
-            if time.monotonic() >= deadline or not cluster.is_running(node):
+            if monotonic() >= deadline or not cluster.is_running(node):
                 raise
 
 

@@ -1,6 +1,5 @@
 """`quorate status`, and the table of nodes that `quorate up` shows too."""
 
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
@@ -13,6 +12,7 @@ from quorate.cli.exits import Exit, ExitWith
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
+from quorate.clock import sleep_blocking, unix_ms
 from quorate.cluster.overview.asking import view_endpoints, view_local
 from quorate.cluster.overview.diagnosis import low_disks, other_groups, sentence, store_size
 from quorate.cluster.overview.view import View
@@ -89,7 +89,7 @@ def _lines(view: View) -> Iterator[str]:
     yield from low_disks(view)
     yield from store_size(view)
     if view.last_backup_unix_ms:
-        yield f"Last backup: {format_duration(max(0, int(time.time() * 1000) - view.last_backup_unix_ms))} ago."
+        yield f"Last backup: {format_duration(max(0, unix_ms() - view.last_backup_unix_ms))} ago."
 
 
 @common_options(timeout=None)
@@ -145,14 +145,14 @@ def _watch(now: Callable[[], View]) -> None:
 
     with Live(renderable(now(), "", "Ctrl-C ends this view"), auto_refresh=False) as live:
         while True:
-            time.sleep(REFRESH_S)
+            sleep_blocking(REFRESH_S)
             live.update(renderable(now(), "", "Ctrl-C ends this view"), refresh=True)
 
 
 def _watch_json(now: Callable[[], View]) -> None:
     while True:
         output.document(as_json(now()))
-        time.sleep(REFRESH_S)
+        sleep_blocking(REFRESH_S)
 
 
 def add_to(app: typer.Typer) -> None:

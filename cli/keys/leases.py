@@ -1,6 +1,5 @@
 """`quorate lease`: keys that vanish when nobody keeps their lease alive."""
 
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
 
@@ -10,6 +9,7 @@ from quorate.cli import output
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json, json_bytes
+from quorate.clock import monotonic
 from quorate.text import counted, visible
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def keep_alive(
 
         ttl_ms = (await client.lease_info(id)).ttl_ms
         while True:
-            began = time.monotonic()
+            began = monotonic()
             left_ms = await client.keep_alive(id)
             if invocation.json:
                 output.document({"id": id, "left_ms": left_ms})
@@ -86,7 +86,7 @@ def keep_alive(
                 output.line(f"lease {id} lives for another {left_ms / 1000:g} s")
             if once:
                 return
-            await asyncio.sleep(max(0.0, ttl_ms / 1000 / KEEP_ALIVES_PER_TTL - (time.monotonic() - began)))
+            await asyncio.sleep(max(0.0, ttl_ms / 1000 / KEEP_ALIVES_PER_TTL - (monotonic() - began)))
 
     # Ctrl-C is the normal end.
     with suppress(KeyboardInterrupt):

@@ -2,7 +2,6 @@
 
 import codecs
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from getpass import getpass
 from io import BytesIO
@@ -15,6 +14,7 @@ from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
+from quorate.clock import unix_ms
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.rights import Grant, Rights
@@ -439,7 +439,7 @@ def refused(
     if invocation.json:
         output.document([{"node": node, **each._asdict()} for node, each in found])
     elif found:
-        now_ms = round(time.time() * 1000)
+        now_ms = unix_ms()
         rows = [
             [
                 node,

@@ -13,6 +13,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import JsonOption, common_options
 from quorate.cli.output import Column
 from quorate.cli.security.access import ask_all, end_if_incomplete
+from quorate.clock import utc_now
 from quorate.cluster.security.access.changes import NAME
 
 SOON = timedelta(days=30)
@@ -68,7 +69,7 @@ def create(
         raise UsageError(f"a name is 1 to 64 ASCII letters, digits, '_', '.', '@' or '-', not {wrong[0]!r}")
     made = authority.create(directory, nodes=hosts, users=users or [], life=timedelta(days=days), signed_by=signed_by)
     ends = min(ends for path in made if path.suffix == ".pem" for _, ends in authority.read(path))
-    if ends < datetime.now(UTC) + timedelta(days=days) - authority.CLOCK_SKEW:
+    if ends < utc_now() + timedelta(days=days) - authority.CLOCK_SKEW:
         output.error_line(f"The new certificates expire on {ends:%F}, together with their authority, and not after {days} days.")
     if json:
         output.document({"files": list(map(str, made))})
@@ -144,7 +145,7 @@ def _certificate_files(directory: Path) -> list[Path]:
 
 
 def _show(endings: list[_Ending], problems: list[str], *, json: bool) -> None:
-    now = datetime.now(UTC)
+    now = utc_now()
     problems += [
         f"{where}: {what} {'ends' if ends > now else 'ended'} on {ends:%F}; renew it" for where, what, ends in endings if ends < now + SOON
     ]

@@ -1,10 +1,10 @@
 """Runs seeds of the simulator, in this process or as the work of a pool of others (cluster/pool.py)."""
 
-import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
+from quorate.clock import monotonic
 from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.testkit.engine_simulator.case import Case, Subject
@@ -70,8 +70,8 @@ def run_here(job: Job, seeds: Iterable[int]) -> Iterator[Outcome]:
 
 def until(seconds: float, seeds: Iterable[int]) -> Iterator[int]:
     """The seeds that are asked for before so much time has passed."""
-    end = time.monotonic() + seconds
+    end = monotonic() + seconds
     for seed in seeds:
-        if time.monotonic() >= end:
+        if monotonic() >= end:
             return
         yield seed

@@ -1,7 +1,6 @@
 """What `quorate sim` does: many seeds on many workers, or one seed with its trace, or shrunk. The options are in simulation.py."""
 
 import os
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -14,6 +13,7 @@ from quorate.cli.output import Json, Show, progress
 from quorate.cli.testkit import seed_summary
 from quorate.cli.testkit.seed_summary import Tally
 from quorate.cli.testkit.seeds import Job, Outcome, run_here, until
+from quorate.clock import monotonic, unix_ms
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.testkit.engine_simulator.case import Case
 from quorate.testkit.engine_simulator.shrink import RUNS_MAX, Shrunk, shrink
@@ -43,7 +43,7 @@ class ReportOptions:
 
 def fresh_seed() -> int:
     """A seed that was not run before: milliseconds since 1970, so that even long runs do not overlap."""
-    return time.time_ns() // 1_000_000
+    return unix_ms()
 
 
 def cores() -> int:
@@ -64,18 +64,18 @@ def many(job: Job, first: int, seeds: int | None, workers: int | None, seconds: 
     """Run seeds from `first` on, and report the results."""
     wanted: Iterable[int] = count(first) if seeds is None else range(first, first + seeds)
     workers = min(workers or cores(), seeds or workers or cores())
-    sums, began, problem, interrupted = Tally(job), time.monotonic(), None, False
+    sums, began, problem, interrupted = Tally(job), monotonic(), None, False
     with progress(seconds or seeds or 1, silent=json) as show:
         try:
             with outcomes(job, wanted if seconds is None else until(seconds, wanted), workers) as found:
                 for outcome in found:
                     sums.add(outcome)
-                    show_rate(show, sums, time.monotonic() - began, by_time=seconds is not None)
+                    show_rate(show, sums, monotonic() - began, by_time=seconds is not None)
         except KeyboardInterrupt:
             interrupted = True
         except WorkerDied as died:
             problem = died
-    took = time.monotonic() - began
+    took = monotonic() - began
     report(sums, first, took, workers, interrupted=interrupted, json=json)
     if problem is not None:
         raise problem

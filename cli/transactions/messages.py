@@ -1,6 +1,5 @@
 """`quorate transactions messages`: topics, who is behind, what waits for its transaction, and dead letters."""
 
-import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
@@ -10,6 +9,7 @@ from quorate.cli import output
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
+from quorate.clock import unix_ms
 from quorate.text import counted
 from quorate.units import format_duration, parse_duration
 
@@ -51,7 +51,7 @@ def messages(
     if invocation.json:
         output.document(_as_json(found))
     else:
-        _show(found, int(time.time() * 1000))
+        _show(found, unix_ms())
 
 
 @messages_app.command("dead")
@@ -155,7 +155,7 @@ def replay(
     """
     if (start is None) == (since is None):
         raise UsageError("say where to begin: --from NUMBER, or --since TIME")
-    since_ms = None if since is None else int(time.time() * 1000) - _parsed_ms("--since", since)
+    since_ms = None if since is None else unix_ms() - _parsed_ms("--since", since)
     first = _with_topics(invocation, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms))
     if invocation.json:
         output.document({"topic": topic, "group": group, "next": first})

@@ -4,11 +4,11 @@ One connection, one request, one deadline. Every other outcome is Unavailable wi
 
 import socket
 import ssl
-import time
 from collections.abc import Mapping
 
 import msgpack
 
+from quorate.clock import monotonic
 from quorate.cluster.client.status import NodeStatus, decode_status
 from quorate.cluster.security.tls.connecting import CLOSED_AT_ONCE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
@@ -28,7 +28,7 @@ class Silent(Unavailable):
 
 def call(address: str, method: str, *params: object, timeout_s: float = TIMEOUT_S, credentials: Credentials | None = None) -> object:
     """The node's answer, or its error, or Unavailable. Without `credentials`, with those of the environment."""
-    deadline = time.monotonic() + timeout_s
+    deadline = monotonic() + timeout_s
     host, _, port = address.rpartition(":")
     host, credentials = host.strip("[]"), credentials or Credentials.from_environment()
     connector = connector_to(host, credentials)
@@ -58,7 +58,7 @@ def _ask(connection: socket.socket, method: str, params: tuple[object, ...], dea
     unpacker = msgpack.Unpacker(max_buffer_size=CLIENT_FRAME_MAX)
     connection.sendall(pack((0, REQUEST_ID, method, params)))
     while True:
-        connection.settimeout(max(0.001, deadline - time.monotonic()))
+        connection.settimeout(max(0.001, deadline - monotonic()))
         received = connection.recv(RECEIVE_BYTES)
         if not received:
             raise EOFError

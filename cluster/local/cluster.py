@@ -7,15 +7,14 @@ import secrets
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
 
 import tomli_w
 
+from quorate.clock import monotonic, sleep_blocking, utc_now
 from quorate.cluster.client.probe import TIMEOUT_S, Silent, has_stopped
 from quorate.cluster.client.probe import call as call
 from quorate.cluster.client.probe import identity as identity
@@ -237,7 +236,7 @@ class LocalCluster:
                 child = self._spawn(record, name, environment or {})
                 identity = identity_of(child.pid)
                 node.pid, node.started, node.spawning = child.pid, identity.started if identity else "", False
-                node.started_at = datetime.now(UTC).isoformat(timespec="seconds")
+                node.started_at = utc_now().isoformat(timespec="seconds")
                 self.endings.began(name, identity)
                 self._children[name] = child
                 self._wanted.add(name)
@@ -286,7 +285,7 @@ class LocalCluster:
             identity = self.endings.expected(name, self._node(name).identity)
             send(identity, signal.SIGTERM)
             send(identity, signal.SIGCONT)
-        deadline = time.monotonic() + timeout_s
+        deadline = monotonic() + timeout_s
         for name in chosen:
             identity = self._node(name).identity
             if identity is not None and not wait_gone(identity, self._children.get(name), deadline):
@@ -301,7 +300,7 @@ class LocalCluster:
         self._wanted.difference_update(chosen)
         for name in chosen:
             send(self.endings.expected(name, self._node(name).identity), signal.SIGKILL)
-        deadline = time.monotonic() + KILL_S
+        deadline = monotonic() + KILL_S
         for name in chosen:
             identity = self._node(name).identity
             if identity is not None and not wait_gone(identity, self._children.get(name), deadline):
@@ -322,10 +321,10 @@ class LocalCluster:
     def pause(self, name: str) -> None:
         """SIGSTOP, and wait until the process has stopped; its connections stay open."""
         self.signal(name, signal.SIGSTOP)
-        deadline = time.monotonic() + KILL_S
+        deadline = monotonic() + KILL_S
         # The kernel stops a process a moment after the signal: until then it may still answer.
-        while not (node := self._node(name)).paused and node.running and time.monotonic() < deadline:
-            time.sleep(PAUSE_POLL_S)
+        while not (node := self._node(name)).paused and node.running and monotonic() < deadline:
+            sleep_blocking(PAUSE_POLL_S)
 
     def resume(self, name: str) -> None:
         """SIGCONT."""
@@ -427,17 +426,17 @@ class LocalCluster:
             return f"{error.message}; {self._log_tail(name)}"
 
     def _wait(self, condition: Callable[[], bool], what: str, names: tuple[str, ...], timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
+        deadline = monotonic() + timeout_s
         while not condition():
             for name in names:
                 code = self.exit_code(name)
                 if code is not None and len(names) == 1:
                     raise NotReady(f"{name} ended with {_exit_reason(code)}; {self._log_tail(name)}")
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 if len(names) == 1:
                     raise NotReady(f"{names[0]} {what} after {timeout_s:g} s: {self._unready_reason(names[0])}")
                 raise NotReady(f"{what} after {timeout_s:g} s: " + "; ".join(f"{name}: {self._unready_reason(name)}" for name in names))
-            time.sleep(POLL_S)
+            sleep_blocking(POLL_S)
 
     def _log_tail(self, name: str) -> str:
         return f"the log of {name} ({self.log_path(name)}) ends:\n" + "\n".join(

@@ -8,10 +8,11 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
+
+from quorate.clock import monotonic, sleep_blocking
 
 THREADS, STARTED = 17, 19
 """Fields of /proc/PID/stat, counted from 0 behind the command's name (man 5 proc: num_threads, starttime)."""
@@ -96,14 +97,14 @@ def send(identity: Identity | None, number: signal.Signals) -> bool:
 
 
 def wait_gone(identity: Identity, child: "subprocess.Popen[bytes] | None", deadline: float) -> bool:
-    """True once the process has ended (and is reaped, if it is our child); False at the deadline of time.monotonic()."""
+    """True once the process has ended (and is reaped, if it is our child); False at the deadline of monotonic()."""
     ours = child if child is not None and child.pid == identity.pid else None
     while True:
         if (ours.poll() is not None) if ours is not None else not is_running(identity):
             return True
-        if time.monotonic() >= deadline:
+        if monotonic() >= deadline:
             return False
-        time.sleep(POLL_S)
+        sleep_blocking(POLL_S)
 
 
 def leave_to_parent(child: "subprocess.Popen[bytes]") -> None:

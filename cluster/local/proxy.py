@@ -7,12 +7,12 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from itertools import permutations
 
 import tomli_w
 
+from quorate.clock import monotonic
 from quorate.cluster.local.directory import ClusterRecord, Directory, ProxyRecord, Settings
 from quorate.cluster.local.logs import tail
 from quorate.cluster.local.process import identity_of, is_running, leave_to_parent, send, spawn, wait_gone
@@ -105,9 +105,9 @@ class LocalProxy:
     def _end(self, number: signal.Signals) -> None:
         proxy = self._directory.read().proxy
         identity = proxy.identity if proxy is not None else None
-        if identity is not None and send(identity, number) and not wait_gone(identity, self._child, time.monotonic() + STOP_S):
+        if identity is not None and send(identity, number) and not wait_gone(identity, self._child, monotonic() + STOP_S):
             send(identity, signal.SIGKILL)
-            wait_gone(identity, self._child, time.monotonic() + STOP_S)
+            wait_gone(identity, self._child, monotonic() + STOP_S)
         self._close()
 
     def _close(self) -> None:

@@ -9,9 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random, SystemRandom
-from time import perf_counter
 
-from quorate.clock import BootClock, Clock, unix_ms
+from quorate.clock import BootClock, Clock, perf_counter, unix_ms
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit, memory_limits
 from quorate.cluster.node.engines import make_core

@@ -1,9 +1,9 @@
 """The security of one node, made of its settings: TLS, access control, the methods that go with them, and what they tell operators."""
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from quorate.clock import utc_date
 from quorate.cluster.config.settings import ConfigError, NodeConfig, is_loopback
 from quorate.cluster.node.monitoring.metrics import Reading
 from quorate.cluster.node.services import Fact, HostingNode
@@ -81,7 +81,7 @@ class NodeSecurity:
             return 'none, tls.mode is "off"'
         if problem := self.tls.reload():
             return f"the earlier ones stay in use: {problem}"
-        return f"valid until {time.strftime('%F', time.gmtime(min(self._ends_unix_s().values())))}"
+        return f"valid until {utc_date(min(self._ends_unix_s().values()))}"
 
     def http_hosts(self) -> set[str]:
         """The names under which this node is known without `http.hosts`."""
@@ -161,7 +161,7 @@ class NodeSecurity:
         yield Fact("security", f"TLS {config.tls.mode}, access {config.access.mode}", is_alarming=bool(exposure(config)))
         if self.tls is not None:
             file, ends = min(self._ends_unix_s().items(), key=lambda item: item[1])
-            when = f"the {file} of {config.node} ends on {time.strftime('%F', time.gmtime(ends))}"
+            when = f"the {file} of {config.node} ends on {utc_date(ends)}"
             yield Fact("certificates", when, is_alarming=ends - self._node.unix_ms() / 1000 < ALARM_S)
             if self.tls.problem:
                 yield Fact("new certificates", f"not in use: {self.tls.problem}", is_alarming=True)

@@ -1,11 +1,11 @@
 """Builds a view by asking all nodes for their status at once. The functions block until each node has answered or timed out."""
 
-import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING
 
+from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.overview.view import NodeView, View
 from quorate.errors import BadRequest, Forbidden, QuorateError
 
@@ -75,7 +75,7 @@ def view_local(record: "ClusterRecord", credentials: "Credentials | None" = None
 
 def view_started(record: "ClusterRecord") -> View:
     """The same of a cluster that has just become ready: its leader's first entries may still be on their way to the others."""
-    deadline = time.monotonic() + SETTLED_WITHIN_S
-    while (view := view_local(record)).behind and time.monotonic() < deadline:
-        time.sleep(SETTLING_POLL_S)
+    deadline = monotonic() + SETTLED_WITHIN_S
+    while (view := view_local(record)).behind and monotonic() < deadline:
+        sleep_blocking(SETTLING_POLL_S)
     return view

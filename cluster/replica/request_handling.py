@@ -6,10 +6,9 @@ commits (done), the core refuses it (definite), or it has waited too long (uncer
 
 from collections.abc import Callable, Collection, Iterable
 from itertools import count
-from time import perf_counter
 from typing import Protocol
 
-from quorate.clock import Clock
+from quorate.clock import Clock, perf_counter
 from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine

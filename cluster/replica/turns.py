@@ -8,10 +8,9 @@ due for a while is not woken before: an idle group costs a comparison per tick.
 import asyncio
 from collections.abc import Callable
 from itertools import count
-from time import perf_counter
 from typing import Protocol
 
-from quorate.clock import Clock
+from quorate.clock import Clock, perf_counter
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.applying import SLICE_S
 

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import SimpleQueue
-from time import perf_counter_ns
 
+from quorate.clock import perf_counter_ns
 from quorate.cluster.storage.errors import LogFailed
 from quorate.cluster.storage.files import Buffer
 from quorate.cluster.storage.records import pack_control, pack_head

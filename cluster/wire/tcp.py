@@ -11,7 +11,6 @@ import asyncio
 import re
 import socket
 import threading
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -19,6 +18,7 @@ from typing import TypeVar, cast
 
 from aiohappyeyeballs import start_connection
 
+from quorate.clock import monotonic
 from quorate.forks import call_in_forked_child
 
 NEXT_ADDRESS_S = 0.25
@@ -81,13 +81,13 @@ class _LookUps:
     def begin(self, host: str) -> "Future[list[Address]]":
         """The addresses, with port 0."""
         running, began_s = self._latest.get(host, (None, 0.0))
-        if running is not None and time.monotonic() - began_s < LOOKUP_S_MAX:
+        if running is not None and monotonic() - began_s < LOOKUP_S_MAX:
             return running
         if len(self._unfinished) >= LOOKUPS_MAX:
             raise NotResolved(f"{LOOKUPS_MAX} other names are being looked up already")
         answer: Future[list[Address]] = Future()
         answer.set_running_or_notify_cancel()  # several may wait for it: none of them can cancel it for the others
-        self._latest[host] = answer, time.monotonic()
+        self._latest[host] = answer, monotonic()
         self._unfinished.add(answer)
         try:
             threading.Thread(target=self._look_up, args=(host, answer), name=f"look-up of {host}", daemon=True).start()
@@ -151,7 +151,7 @@ async def connect_socket(addresses: Sequence[Address]) -> socket.socket:
 
 def connect_blocking(host: str, port: int, timeout_s: float) -> socket.socket:
     """For code without an event loop: each address in turn has its share of the time. OSError."""
-    deadline = time.monotonic() + timeout_s
+    deadline = monotonic() + timeout_s
     try:
         addresses = _numeric(host, port) or _with_port(_look_ups.begin(host).result(timeout_s), port)
     except TimeoutError:
@@ -159,7 +159,7 @@ def connect_blocking(host: str, port: int, timeout_s: float) -> socket.socket:
     for left in range(len(addresses), 0, -1):
         try:
             at = _host_of(addresses[-left]), port
-            return socket.create_connection(at, timeout=max(0.001, deadline - time.monotonic()) / left)
+            return socket.create_connection(at, timeout=max(0.001, deadline - monotonic()) / left)
         except OSError:
             if left == 1:
                 raise

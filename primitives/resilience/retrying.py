@@ -6,7 +6,6 @@ The rules:
 - Retries are at most a fifth of the calls, so that they do not keep down a service that is overloaded.
 """
 
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -14,7 +13,7 @@ from random import Random
 from typing import ParamSpec, TypeVar, cast, overload
 
 from quorate.backoff import Backoff
-from quorate.clock import LoopTiming, ManualClock, Timing, sleep
+from quorate.clock import LoopTiming, ManualClock, Timing, sleep, sleep_blocking
 from quorate.errors import BadRequest, Refused
 from quorate.primitives.decorators import Kind, Protection, kind_of
 from quorate.primitives.threads import STATE_LOCK
@@ -137,7 +136,7 @@ class Retry(Protection):
                 if isinstance(self._timing, ManualClock):
                     self._timing.advance(pause_ms / 1000)
                 else:
-                    time.sleep(pause_ms / 1000)
+                    sleep_blocking(pause_ms / 1000)
                 attempt += 1
 
         return repeated

@@ -44,6 +44,6 @@ class Storage(Protocol):
 
 
 class Clock(Protocol):
-    """Monotonic, counts time asleep (CLOCK_BOOTTIME). Tests and faults inject offset, drift and jumps."""
+    """A monotonic clock that also counts suspended time. It equals `quorate.clock.Clock`, which pure code must not import."""
 
     def now_ms(self) -> int: ...

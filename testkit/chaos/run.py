@@ -10,11 +10,10 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TypeVar
 
-from quorate.clock import BootClock
+from quorate.clock import BootClock, utc_now
 from quorate.errors import QuorateError
 from quorate.testkit.chaos import recording
 from quorate.testkit.chaos.checks import resource_growth, snapshot_checks
@@ -99,7 +98,7 @@ class ChaosRun:
         self._report_progress = report_progress
         self._clock = BootClock()
         self._began_ns = self._clock.now_ns()
-        self._started = datetime.now(UTC)
+        self._started = utc_now()
         self._found = _Found()
         self._is_healed = False
         self._task: asyncio.Task[object] | None = None

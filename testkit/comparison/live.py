@@ -5,7 +5,6 @@ alike. An engine that fails is left out from then on, and the results say why.
 """
 
 import re
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -15,6 +14,7 @@ from tempfile import TemporaryDirectory
 
 import uvloop
 
+from quorate.clock import perf_counter, sleep_blocking
 from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError
 from quorate.quantiles import quantile
@@ -163,8 +163,8 @@ class LiveMeasurement:
 
         def kill() -> None:
             nonlocal killed
-            time.sleep(BEFORE_KILL_S)
-            killed = time.perf_counter()
+            sleep_blocking(BEFORE_KILL_S)
+            killed = perf_counter()
             cluster.kill(leader)
 
         load = self._load(cluster, WRITERS, BEFORE_KILL_S + AFTER_KILL_S, kill)

@@ -1,10 +1,10 @@
 """The load on live nodes: writes of this package's own, or the workload of a service, each in closed loops."""
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping
 from random import Random
 
+from quorate.clock import perf_counter
 from quorate.cluster.client import connect
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import QuorateError
@@ -44,10 +44,10 @@ class _Clock:
     """The time since it was made, as a workload takes it."""
 
     def __init__(self) -> None:
-        self.began = time.perf_counter()
+        self.began = perf_counter()
 
     def now_ns(self) -> int:
-        return int((time.perf_counter() - self.began) * 1e9)
+        return int((perf_counter() - self.began) * 1e9)
 
 
 async def run_workload(

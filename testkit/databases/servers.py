@@ -11,7 +11,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ from pathlib import Path
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.local.ports import free_ports
 from quorate.errors import Unavailable
 
@@ -99,19 +99,19 @@ class Server(ABC):
             stdout=subprocess.DEVNULL,
             start_new_session=True,
         )
-        deadline = time.monotonic() + START_S_MAX
+        deadline = monotonic() + START_S_MAX
         while not self._answers():
-            if keeper.poll() is not None or time.monotonic() > deadline:
+            if keeper.poll() is not None or monotonic() > deadline:
                 log = self.folder / "log"
                 raise Unavailable(f"{self.binary} does not start: {log.read_text()[-2000:] if log.exists() else 'it wrote no log'}")
-            time.sleep(POLL_S)
+            sleep_blocking(POLL_S)
 
     def kill(self) -> None:
         """End it without any goodbye: what is not on its disk is lost. Returns once it is gone."""
         pid = self._pid()
         os.kill(pid, self.killed_by)
         while Path(f"/proc/{pid}").exists():
-            time.sleep(0.01)
+            sleep_blocking(0.01)
 
     def pause(self) -> None:
         """All of its processes stand still, until `resume`."""
@@ -273,15 +273,15 @@ def running(kind: type[Server], name: str = "", *, inside: Path | None = None, i
 
 def _wait_for_keeper(folder: Path) -> None:
     """Whoever leaves last waits until the server is gone: where all processes of a run are killed at its end, its folder would stay."""
-    deadline = time.monotonic() + KEEPER_S
-    while time.monotonic() < deadline:
-        time.sleep(POLL_S)
+    deadline = monotonic() + KEEPER_S
+    while monotonic() < deadline:
+        sleep_blocking(POLL_S)
         try:
             with (folder / "users").open() as users:
                 fcntl.flock(users, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:  # it is stopping the server
-            deadline = time.monotonic() + KEEPER_S
+            deadline = monotonic() + KEEPER_S
         except FileNotFoundError:  # it is removing the folder
             if not folder.exists():
                 return
-            deadline = time.monotonic() + KEEPER_S
+            deadline = monotonic() + KEEPER_S

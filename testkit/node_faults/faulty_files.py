@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from errno import EIO, ENOENT, ENOSPC
 from random import Random
 from threading import RLock
-from time import sleep as real_sleep
 
+from quorate.clock import sleep_blocking
 from quorate.cluster.storage.files import Buffer, File, Files
 
 # What a disk writes whole or not at all.
@@ -271,7 +271,7 @@ class FaultyFiles(Files):
     """Files with a cache that a crash loses. `files` is where durable things go."""
 
     def __init__(
-        self, files: Files, faults: Faults | None = None, *, sync_below: bool = True, sleep: Callable[[float], None] = real_sleep
+        self, files: Files, faults: Faults | None = None, *, sync_below: bool = True, sleep: Callable[[float], None] = sleep_blocking
     ) -> None:
         self.faults = faults or Faults()
         self.suffered = Suffered()

@@ -5,8 +5,8 @@ One line per seed that broke, and how fast it went.
 
 import argparse
 import sys
-from time import perf_counter
 
+from quorate.clock import perf_counter
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.verdict import Answer, Budget
 from quorate.testkit.engine_simulator.world.schedule import SECOND

@@ -8,13 +8,12 @@ import json
 import socket
 import sys
 import threading
-import time
 import zlib
 from dataclasses import asdict, dataclass
 
 import msgpack
 
-from quorate.clock import PreciseTiming
+from quorate.clock import PreciseTiming, perf_counter_ns
 from quorate.errors import Unavailable
 from quorate.quantiles import quantile
 from quorate.testkit.proxy.events import Events
@@ -87,7 +86,7 @@ def _echo(connection: socket.socket) -> None:
 
 
 def _round_us(connection: socket.socket, frame: bytes) -> float:
-    began = time.perf_counter_ns()
+    began = perf_counter_ns()
     connection.sendall(frame)
     left = len(frame)
     while left:
@@ -95,7 +94,7 @@ def _round_us(connection: socket.socket, frame: bytes) -> float:
         if not received:
             raise OSError("the connection was closed")
         left -= received
-    return (time.perf_counter_ns() - began) / 1_000
+    return (perf_counter_ns() - began) / 1_000
 
 
 def _measure(rounds: int, frame_bytes: int) -> Calibration:

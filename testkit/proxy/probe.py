@@ -4,9 +4,9 @@ The probe takes the same path as nodes' frames (port, framer, policy, heap, writ
 destination answers is reported separately, because a node that is down is no fault of the proxy."""
 
 import asyncio
-import time
 from dataclasses import dataclass
 
+from quorate.clock import perf_counter_ns
 from quorate.cluster.wire.rpc import REQUEST, pack
 from quorate.cluster.wire.tcp import connect, resolve, split_address
 from quorate.testkit.proxy.listener import Port
@@ -27,7 +27,7 @@ class Probed:
 
 
 async def probe(port: Port) -> Probed:
-    began = time.perf_counter_ns()
+    began = perf_counter_ns()
     problem = ""
     try:
         async with asyncio.timeout(PROBE_S_MAX):
@@ -42,7 +42,7 @@ async def probe(port: Port) -> Probed:
         problem = f"no answer within {PROBE_S_MAX:g} s"
     except (OSError, EOFError) as error:
         problem = str(error) or type(error).__name__
-    took_us = (time.perf_counter_ns() - began) // 1_000
+    took_us = (perf_counter_ns() - began) // 1_000
     return Probed(port.name, not problem, took_us, problem, await _answers(port.upstream))
 
 

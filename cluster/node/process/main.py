@@ -5,7 +5,6 @@ import gc
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from threading import Thread
@@ -13,6 +12,7 @@ from threading import Thread
 import uvloop
 
 from quorate import logs
+from quorate.clock import sleep_blocking
 from quorate.cluster.config.loading import unknown_variables
 from quorate.cluster.config.settings import ConfigError, NodeConfig
 from quorate.cluster.node.capacity.memory_limits import conserve_address_space
@@ -42,7 +42,7 @@ def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
         signal.sigwait(STOP_SIGNALS)
         with suppress(RuntimeError):  # the loop is closed: the node ends already
             stop()
-        time.sleep(within_s)
+        sleep_blocking(within_s)
         why = f"still running {within_s:g} s after the signal to stop; the disk may not answer"
         # The log's own file may be on that disk.
         logging = Thread(target=logs.logger().error, args=("ended without a clean shutdown",), kwargs={"reason": why}, daemon=True)

@@ -7,8 +7,9 @@ and SIGKILL if it sends that itself.
 import os
 import signal
 import threading
-import time
 from types import FrameType
+
+from quorate.clock import sleep_blocking
 
 KILLED = 128 + signal.SIGKILL
 """What a shell and a container engine report of a killed process."""
@@ -40,7 +41,7 @@ def end_with_stdin() -> None:
         while os.read(0, 4096):
             pass
         os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(STOP_S)
+        sleep_blocking(STOP_S)
         kill_self()
 
     # The signal must reach the main thread, which stops the node in order: block it in the new thread, which inherits the mask.

@@ -7,10 +7,10 @@ so a slow one holds up nobody; what is written meanwhile is kept twice, until th
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from time import thread_time
 
 from xxhash import xxh3_128
 
+from quorate.clock import thread_time
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP

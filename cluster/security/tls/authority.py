@@ -10,7 +10,7 @@ import os
 import secrets
 import ssl
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from quorate.clock import utc_now
 from quorate.cluster.security.tls.contexts import AUTHORITY, TlsFiles, reason_of, shake_hands
 from quorate.cluster.security.tls.issuer import Issuer, certificates_in, extension_of
 from quorate.cluster.security.tls.names import NODE_URI, USER_URI
@@ -121,7 +122,7 @@ def _subject(name: str, issuer: Issuer | None) -> x509.Name:
 
 def _sign(name: str, issuer: Issuer | None, life: timedelta, extensions: Sequence[x509.ExtensionType]) -> _Pair:
     """Returns a new key and its certificate. Without `issuer`, the certificate is an authority that signs itself."""
-    key, now, is_authority = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC), issuer is None
+    key, now, is_authority = ec.generate_private_key(ec.SECP256R1()), utc_now(), issuer is None
     subject = _subject(name, issuer)
     signing_key, chain = (key, []) if issuer is None else (issuer.key, issuer.chain)
     # RFC 5280, 4.2.1.2: authorities compute their key identifiers in different ways, and OpenSSL compares them.

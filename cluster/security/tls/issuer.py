@@ -1,7 +1,6 @@
 """An existing authority that signs new certificates: its key, its chain, and the constraints of that chain (RFC 5280)."""
 
 from contextlib import suppress
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -10,6 +9,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 
+from quorate.clock import utc_now
 from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.security.tls.pem import CERTIFICATE, KEY, PemFile
 from quorate.errors import BadRequest
@@ -108,5 +108,5 @@ def _check(chain: list[x509.Certificate]) -> None:
     if constraints is not None and not constraints.ca:
         raise OSError(f"{chain[0].subject.rfc4514_string() or 'its certificate'} is not an authority (CA:FALSE)")
     for each in chain:
-        if each.not_valid_after_utc < datetime.now(UTC):
+        if each.not_valid_after_utc < utc_now():
             raise OSError(f"{each.subject.rfc4514_string()} expired on {each.not_valid_after_utc:%F}; renew or replace the authority")

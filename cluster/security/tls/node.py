@@ -6,13 +6,13 @@ A connection is closed when a certificate in either side's chain expires, or whe
 import asyncio
 import socket
 import ssl
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 import structlog
 
+from quorate.clock import unix_s, utc_date
 from quorate.cluster.security.tls.connecting import Connector, Untrusted
 from quorate.cluster.security.tls.contexts import AUTHORITY, Reloading, TlsFiles, reason_of, shake_hands
 from quorate.cluster.security.tls.expiry import chain_ends
@@ -70,7 +70,7 @@ class NodeTls:
         is_required: bool,
         hosts_of: Callable[[str | None], Iterable[str]] = lambda node: (),
         failed: FailedHandshakes | None = None,
-        unix_s: Callable[[], float] = time.time,
+        unix_s: Callable[[], float] = unix_s,
     ) -> None:
         self.is_required = is_required
         self._node = node
@@ -91,7 +91,7 @@ class NodeTls:
         """Of the newest files that work."""
         if (newest := self._reloading.current()) is not self._in_use:
             self._use(newest)
-            self._log.info("certificates loaded", ends=time.strftime("%F", time.gmtime(min(newest.ends_unix_s.values()))))
+            self._log.info("certificates loaded", ends=utc_date(min(newest.ends_unix_s.values())))
         return self._in_use
 
     def reload(self) -> str:

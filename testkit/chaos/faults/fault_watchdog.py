@@ -8,10 +8,10 @@ import asyncio
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from quorate.clock import monotonic
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.faults.injection import Injection, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import FlipBit, Kill, Restart, Stop, WipeDisk
@@ -69,7 +69,7 @@ async def _end_fault(directory: Path, injection: Injection) -> None:
     if isinstance(injection.fault, Kill | Stop | FlipBit | WipeDisk):
         # A process that was told to end in the command's last moment still runs for a while, and a running one would not be started.
         await finish_in_thread(cluster.stop, *injection.nodes)
-    deadline = time.monotonic() + GIVE_UP_S
+    deadline = monotonic() + GIVE_UP_S
     async with FaultInjector(cluster) as injector:
         while True:
             await injector.take_over(injection)
@@ -77,7 +77,7 @@ async def _end_fault(directory: Path, injection: Injection) -> None:
                 await injector.end(injection)
                 return
             except QuorateError:
-                if time.monotonic() >= deadline:
+                if monotonic() >= deadline:
                     raise
             await asyncio.sleep(RETRY_S)
 

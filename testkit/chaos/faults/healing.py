@@ -5,11 +5,11 @@ passes a probe and every node runs, is ready, and votes in every group with the 
 """
 
 import asyncio
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from quorate.clock import monotonic
 from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -69,7 +69,7 @@ class Healing:
         self._result = Healed()
 
     async def run(self) -> Healed:
-        result, began = self._result, time.monotonic()
+        result, began = self._result, monotonic()
         result.resumed += await self._processes.heal()
         # This starts the proxy too, if it does not run.
         result.started += await finish_in_thread(self._cluster.start)
@@ -77,25 +77,25 @@ class Healing:
         for name in self._cluster.names:
             await self._heal_devices(name)
         deadline = began + HEAL_S
-        while (problems := await self._problems()) and time.monotonic() < deadline:
+        while (problems := await self._problems()) and monotonic() < deadline:
             for name, problem in problems.items():
                 await self._repair(name, problem)
             await asyncio.sleep(POLL_S)
         result.problems += [f"{name}: {problem}" for name, problem in problems.items()]
         await self._probe_links()
         result.healed = not result.problems
-        result.took_ms = round((time.monotonic() - began) * 1000)
+        result.took_ms = round((monotonic() - began) * 1000)
         return result
 
     async def _heal_links(self) -> None:
         if self._proxy is None:
             return
-        deadline = time.monotonic() + HEAL_S
+        deadline = monotonic() + HEAL_S
         while True:
             try:
                 ended = (await self._proxy.heal(verify=False)).get("transactions")
             except QuorateError:
-                if time.monotonic() >= deadline:
+                if monotonic() >= deadline:
                     raise
                 await asyncio.sleep(POLL_S)  # the proxy may have just been started
                 continue

@@ -6,12 +6,12 @@ default one last, because that decides which nodes belong to the cluster.
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from itertools import count
 from random import Random
 
+from quorate.clock import monotonic
 from quorate.cluster.client import Client, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.logs import readable, tail
@@ -102,10 +102,10 @@ class MemberInjector(Injector):
 
     async def _refuses_to_run(self, name: str) -> bool:
         """Whether a node that was just started exits, and does not become ready."""
-        deadline = time.monotonic() + REFUSE_S
+        deadline = monotonic() + REFUSE_S
         while self._cluster.is_running(name):
             status = (await finish_in_thread(self._cluster.statuses))[name]
-            if (status is not None and status.ready) or time.monotonic() >= deadline:
+            if (status is not None and status.ready) or monotonic() >= deadline:
                 return False
             await asyncio.sleep(RETRY_S)
         return True
@@ -159,7 +159,7 @@ class MemberInjector(Injector):
 
     async def _in_every_group(self, change: Callable[[Client], Awaitable[None]]) -> None:
         """Retry until it is done: a learner may have to catch up first, and an election may come in between."""
-        deadline = time.monotonic() + CHANGE_S
+        deadline = monotonic() + CHANGE_S
         async with self._client() as client:
             while True:
                 try:
@@ -168,7 +168,7 @@ class MemberInjector(Injector):
                     return
                 except QuorateError as error:
                     # Each change begins with a look at the members, so that an uncertain one may be repeated.
-                    if isinstance(error, BadRequest) or time.monotonic() >= deadline:
+                    if isinstance(error, BadRequest) or monotonic() >= deadline:
                         raise
                 await asyncio.sleep(RETRY_S)
 

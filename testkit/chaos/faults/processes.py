@@ -6,11 +6,11 @@ what one node kept would hide that it was acknowledged too early.
 """
 
 import asyncio
-import time
 from collections.abc import Coroutine, Iterable
 from contextlib import suppress
 from typing import TypeVar
 
+from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.local import LocalCluster, LocalError
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.devices import NodeFaults
@@ -80,9 +80,9 @@ class ProcessInjector(Injector):
         ]
 
     def _wait_exit(self, names: Iterable[str]) -> None:
-        deadline = time.monotonic() + EXIT_S
-        while any(map(self._cluster.is_running, names)) and time.monotonic() < deadline:
-            time.sleep(POLL_S)
+        deadline = monotonic() + EXIT_S
+        while any(map(self._cluster.is_running, names)) and monotonic() < deadline:
+            sleep_blocking(POLL_S)
 
     async def _pause(self, injection: Injection) -> None:
         nodes = self._cluster.record.nodes

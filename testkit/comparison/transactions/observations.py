@@ -4,12 +4,12 @@ import asyncio
 import json
 import sys
 from collections.abc import Awaitable, Callable
-from time import perf_counter
 
 from sqlalchemy import TextClause, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
+from quorate.clock import perf_counter
 from quorate.testkit.databases.servers import Server
 
 ACCOUNTS = 1_000

@@ -5,7 +5,6 @@ import re
 import time
 from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -76,7 +75,7 @@ def test_a_fresh_run_takes_its_first_seed_from_the_clock_and_reports_it(quorate:
 
 
 def test_a_run_may_be_bounded_by_time(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cli.testkit.seeds.time", SimpleNamespace(monotonic=count().__next__))  # A second passes at each look.
+    monkeypatch.setattr("quorate.cli.testkit.seeds.monotonic", count().__next__)  # A second passes at each look.
 
     ran = quorate("sim", "--for", "3.5", "--workers", "1", "--steps", "50", "--json")
 
