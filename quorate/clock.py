@@ -2,9 +2,10 @@
 
 Other modules do not import `time`; an import contract in pyproject.toml enforces that and lists the stand-alone exceptions. Leases and
 elections are timed by the boot clock, which is monotonic and keeps counting while the machine is suspended.
+
+asyncio is imported only where it is used, because commands such as `quorate --version` load this module and need no event loop.
 """
 
-import asyncio
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -85,15 +86,18 @@ class LoopTiming:
     """The real Timing and PreciseTiming: the boot clock, unless another clock is given, with the timers of the running event loop."""
 
     def __init__(self, clock: Clock | None = None) -> None:
+        from asyncio import get_running_loop
+
+        self._running_loop = get_running_loop
         self.now_ms: Callable[[], int] = (clock or BootClock()).now_ms
         self.now_ns = ns_reader(clock)
 
     def call_later(self, delay_ms: int, callback: Callable[[], object]) -> Cancellable:
-        return asyncio.get_running_loop().call_later(delay_ms / 1000, callback)
+        return self._running_loop().call_later(delay_ms / 1000, callback)
 
     def call_at(self, when_ns: int, callback: Callable[[], object]) -> Cancellable:
         """The loop has a clock of its own, so a callback that must not run early has to check the time."""
-        return asyncio.get_running_loop().call_later(max(0, when_ns - self.now_ns()) / NS_PER_S, callback)
+        return self._running_loop().call_later(max(0, when_ns - self.now_ns()) / NS_PER_S, callback)
 
 
 class SkewedClock:
@@ -188,6 +192,8 @@ def sleep_blocking(seconds: float) -> None:
 
 async def sleep(timing: Timing, delay_ms: int) -> None:
     """Pauses the calling task, and leaves no timer behind if the task is cancelled."""
+    import asyncio
+
     woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     timer = timing.call_later(delay_ms, lambda: None if woken.done() else woken.set_result(None))
     try:
