@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest
 
@@ -153,5 +154,6 @@ def prefix_of(kind: str, name: str) -> bytes:
     """Returns the prefix of the keys that hold this primitive in a cluster. Raises BadRequest if the name is empty or contains NUL."""
     if not name or "\0" in name:
         raise BadRequest(f"the name of a {kind} is text without NUL, not {name!r:.80}")
-    check_size(name, f"the name of a {kind}")
+    if len(name) > KEY_BYTES_MAX:  # The check is skipped for ordinary names, because every acquisition comes here.
+        check_size(name, f"the name of a {kind}")
     return f"{PREFIX}{kind}/{name}\0".encode()

@@ -5,7 +5,6 @@ A fixed time limit would also fail the last calls of a large burst, although the
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from math import ceil
 
 from quorate.clock import Cancellable, Timing, to_ms
 from quorate.primitives.blocks import BlockCancellation
@@ -17,16 +16,16 @@ CHECK_COUNT = 4
 
 
 class Watchdog(BlockCancellation):
-    """Cancels a block once `answer_count()` has not changed for `silence_ms`."""
+    """Cancels a block once `answer_count()` has not changed for CHECK_COUNT steps of `step_ms`."""
 
-    def __init__(self, timing: Timing, silence_ms: int, answer_count: Callable[[], int]) -> None:
+    def __init__(self, timing: Timing, step_ms: int, answer_count: Callable[[], int]) -> None:
         super().__init__(may_yield=False)
         self._timing = timing
-        self._step_ms = ceil(silence_ms / CHECK_COUNT)
+        self._step_ms = step_ms
         self._answer_count = answer_count
         self._seen_count = answer_count()
         self._silent_count = 0
-        self._timer: Cancellable | None = timing.call_later(self._step_ms, self._check)
+        self._timer: Cancellable | None = timing.call_later(step_ms, self._check)
 
     @property
     def is_silent(self) -> bool:
@@ -54,7 +53,7 @@ class Watchdog(BlockCancellation):
 @asynccontextmanager
 async def unless_silent(timing: Timing, answer_count: Callable[[], int]) -> AsyncIterator[None]:
     """Raises TimeoutError after SILENCE_S without an answer. It is for calls that must not wait, such as `timeout=0` and a release."""
-    watchdog = Watchdog(timing, to_ms(SILENCE_S), answer_count)
+    watchdog = Watchdog(timing, to_ms(SILENCE_S / CHECK_COUNT), answer_count)
     try:
         yield
     except BaseException as error:

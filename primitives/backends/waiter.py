@@ -70,9 +70,8 @@ class Waiter(ABC):
         return hold
 
     async def _enter(self) -> Hold:
-        timers = [self._timing.call_later(LONG_WAIT_MS, self._log_wait)]
-        if self.wanted.timeout:
-            timers.append(self._timing.call_later(to_ms(self.wanted.timeout), self._interruption.interrupt))
+        warning = self._timing.call_later(LONG_WAIT_MS, self._log_wait)
+        deadline = self._timing.call_later(to_ms(self.wanted.timeout), self._interruption.interrupt) if self.wanted.timeout else None
         try:
             hold = await self._line_up()
         except GeneratorExit:
@@ -83,8 +82,9 @@ class Waiter(ABC):
                 raise self.why_not() from None
             raise
         finally:
-            for timer in timers:
-                timer.cancel()
+            warning.cancel()
+            if deadline is not None:
+                deadline.cancel()
         self._interruption.end(None)
         return hold
 

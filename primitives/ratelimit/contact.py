@@ -7,6 +7,7 @@ answered nor refused any request of the limiter. Time that a request spends behi
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
+from math import ceil
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
@@ -15,7 +16,7 @@ from quorate.cluster.client.client import Client, internals_of
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
 from quorate.primitives.backends.per_loop import PerLoop
-from quorate.primitives.backends.silence import Watchdog
+from quorate.primitives.backends.silence import CHECK_COUNT, Watchdog
 
 T = TypeVar("T")
 
@@ -46,7 +47,7 @@ class Contact:
         self.answer_count = 0
         self._timing = timing
         self._timeout = timeout
-        self._timeout_ms = to_ms(timeout)
+        self._step_ms = ceil(to_ms(timeout) / CHECK_COUNT)
         self._backlog_ms = max(BACKLOG_MS, to_ms(timeout))
         self._internals = [internals_of(client) for client in clients]
         self._in_flight = PerLoop(lambda: asyncio.Semaphore(IN_FLIGHT_MAX))
@@ -114,7 +115,7 @@ class AttemptWatchdog(Watchdog):
     """Cancels one attempt after a whole timeout of silence, or at `due_ms` if the cluster answers only other attempts."""
 
     def __init__(self, contact: Contact, due_ms: int) -> None:
-        super().__init__(contact._timing, contact._timeout_ms, lambda: contact.answer_count)
+        super().__init__(contact._timing, contact._step_ms, lambda: contact.answer_count)
         self._contact = contact
         self._due_ms = due_ms
         self.overloads = contact._overloads()

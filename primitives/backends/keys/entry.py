@@ -61,6 +61,7 @@ class QueueEntry:
                 return found
 
     def attach(self, owner: Dependent) -> None:
+        """Replaces the waiter with the holder as the owner."""
         self.detach()
         self.owner = owner
         self.session.dependents[owner] = None

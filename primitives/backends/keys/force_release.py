@@ -30,7 +30,7 @@ class WatchedHold(KeyHold):
     async def _delete(self) -> bool:
         timing = self.entry.store.timing
         began_ms = timing.now_ms()
-        was_gone = await self.entry.delete()
+        was_gone = await super()._delete()
         # During a slow release the key can also go with its lease, or be deleted by the next holder: see HandedOverHold.
         if was_gone and self.left_ms and timing.now_ms() - began_ms < SETTLED_MS:
             self.lose(TAKEN_AWAY)

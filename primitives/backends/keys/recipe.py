@@ -2,6 +2,7 @@
 
 The revision that created a key is its position in the queue and its fencing token. The oldest key holds the lock, or the oldest `permits`
 keys do. One deletion therefore both releases the lock and admits the next waiter, and a dead process loses its keys with its lease.
+Subclasses add the hand-over shortcuts (handover/shortcuts.py), lock delay (lock_delay.py) and force-release (force_release.py).
 """
 
 from abc import abstractmethod
@@ -42,7 +43,8 @@ class KeyWaiter(Waiter):
         raise self.entry.removed()
 
     @abstractmethod
-    def _hold(self, token: int) -> "KeyHold": ...
+    def _hold(self, token: int) -> "KeyHold":
+        """Chooses the kind of hold."""
 
     def _leave(self) -> None:
         """Safeguard: a contender that stops waiting deletes its key."""

@@ -8,6 +8,7 @@
   other waiters.
 """
 
+from collections.abc import Coroutine
 from contextlib import suppress
 
 from quorate.clock import to_ms, unix_ms
@@ -24,10 +25,11 @@ from quorate.primitives.backends.waiter import LONG_WAIT_MS, contender_of
 class NotifiedWaiter(KeyWaiter):
     """A waiter that takes the shortcuts."""
 
+    _has_waited = False
+
     def __init__(self, entry: QueueEntry, process: str, settled_ms: int) -> None:
         super().__init__(entry, process)
         self._settled_ms = settled_ms
-        self._has_waited = False
 
     async def _acquire(self) -> int:
         wanted, entry = self.wanted, self.entry
@@ -99,9 +101,9 @@ class NotifiedWaiter(KeyWaiter):
 class HandedOverHold(WatchedHold):
     """The hold of a plain lock that was contended. It announces its release, and the previous holder may have done the same."""
 
-    async def _delete(self) -> bool:
+    def _delete(self) -> Coroutine[object, object, bool]:
         self.entry.session.turns.announce(self.entry.key)
-        return await super()._delete()
+        return super()._delete()
 
     async def _wait_for_deletion(self, revision: int) -> None:
         # A key whose release was announced but never committed would be shown as the holder until its lease expires.
