@@ -27,8 +27,6 @@ IGNORED_ID = 0
 """The request id where the reply does not matter: pings, for which any byte is an answer. Those of requests start at 1."""
 
 T = TypeVar("T")
-OnNotification = Callable[["Connection", str, list[object]], None]
-OnClosed = Callable[["Connection", str], None]
 
 
 class ConnectionLost(Uncertain):
