@@ -9,7 +9,7 @@ from quorate.cli import output
 from quorate.cli.output import Column, Json
 from quorate.cli.testkit.seeds import Job, Outcome
 from quorate.testkit.engine_simulator.coverage import PHASES, ROLES
-from quorate.testkit.engine_simulator.swarm import FAULTS
+from quorate.testkit.fault_names import ENGINE_FAULTS, recorded
 from quorate.text import counted
 
 FAILURES_SHOWN = 20
@@ -63,7 +63,7 @@ def coverage_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
     """A row per fault and a column per role; in each cell the phases that were reached, a dot for each that was not."""
     letters = marks()
     rows = []
-    for fault in FAULTS:
+    for fault in ENGINE_FAULTS:
         total = sum(count for (name, _, _), count in coverage.items() if name == fault)
         cells = ("".join(letters[phase] if (fault, role, phase) in coverage else "." for phase in PHASES) for role in ROLES)
         rows.append([fault, f"{total:,}", *cells])
@@ -77,17 +77,17 @@ def coverage_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
 
 def never_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
     """What was not reached. Some combinations are impossible: only a leader gets a transfer request."""
-    every = [(fault, role, phase) for fault in FAULTS for role in ROLES for phase in PHASES]
+    every = [(fault, role, phase) for fault in ENGINE_FAULTS for role in ROLES for phase in PHASES]
     missing = sum(place not in coverage for place in every)
     lines = [f"Never reached: {missing:,} of {len(every):,} combinations."]
     struck = {fault for fault, _, _ in coverage}
-    if quiet := [fault for fault in FAULTS if fault not in struck]:
+    if quiet := [fault for fault in ENGINE_FAULTS if fault not in struck]:
         lines += wrapped(f"Never struck: {', '.join(quiet)}.")
     return lines
 
 
 def count_lines(counts: dict[str, int]) -> list[str]:
-    return wrapped("Also seen: " + ", ".join(f"{name} {counts[name]:,}" for name in sorted(counts) if name not in FAULTS) + ".")
+    return wrapped("Also seen: " + ", ".join(f"{name} {counts[name]:,}" for name in sorted(counts) if name not in ENGINE_FAULTS) + ".")
 
 
 def wrapped(text: str) -> list[str]:
@@ -108,8 +108,8 @@ def document(tally: Tally) -> dict[str, Json]:
     keys = ("seed", "events", "invariant", "detail", "replay")
     failures: list[Json] = [dict(zip(keys, failure)) for failure in tally.failed()]
     covered: list[Json] = [
-        {"fault": fault, "role": role, "phase": phase, "count": tally.coverage.get((fault, role, phase), 0)}
-        for fault in FAULTS
+        {"fault": recorded(fault), "role": role, "phase": phase, "count": tally.coverage.get((fault, role, phase), 0)}
+        for fault in ENGINE_FAULTS
         for role in ROLES
         for phase in PHASES
     ]
@@ -119,5 +119,5 @@ def document(tally: Tally) -> dict[str, Json]:
         "events": tally.events,
         "failures": failures,
         "coverage": covered,
-        "counts": {name: tally.counts[name] for name in sorted(tally.counts)},
+        "counts": {recorded(name): tally.counts[name] for name in sorted(tally.counts, key=recorded)},
     }

@@ -19,6 +19,7 @@ from quorate.testkit.engine_simulator.case import Case
 from quorate.testkit.engine_simulator.shrink import RUNS_MAX, Shrunk, shrink
 from quorate.testkit.engine_simulator.trace import describe_settings
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
+from quorate.testkit.fault_names import recorded
 from quorate.testkit.worker_pool import WorkerDied, WorkerPool
 from quorate.text import counted
 
@@ -148,7 +149,7 @@ def one(job: Job, report_options: ReportOptions) -> None:
 def facts(job: Job, case: Case, result: Result) -> dict[str, Json]:
     violation = result.violation
     strikes: list[Json] = [
-        {"number": strike.number, "at_ms": strike.at_ns / MILLISECOND, "fault": strike.fault, "hit": strike.hit}
+        {"number": strike.number, "at_ms": strike.at_ns / MILLISECOND, "fault": recorded(strike.fault), "hit": strike.hit}
         for strike in result.strikes
     ]
     return {

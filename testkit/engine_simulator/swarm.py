@@ -9,57 +9,21 @@ from random import Random
 from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM
 from quorate.testkit.engine_simulator.world.policy import Jitter, Rule
 from quorate.testkit.engine_simulator.world.schedule import MICROSECOND, MILLISECOND
+from quorate.testkit.fault_names import ENGINE_FAULTS
 
 # One tick of every core. Engines count timeouts in ticks, so only ratios matter.
 TICK_NS = 10 * MILLISECOND
 
-FAULTS = (
-    "crash",
-    "crash_within",
-    "crash_at",
-    "crash_loop",
-    "crash_all",
-    "pause",
-    "isolate",
-    "isolate_leader",
-    "halves",
-    "one_way",
-    "bridge",
-    "ring",
-    "minority",
-    "flapping",
-    "swizzle",
-    "flaky_link",
-    "slow_link",
-    "thin_link",
-    "corrupt_link",
-    "drop_first",
-    "reset",
-    "heal",
-    "slow_disk",
-    "stall_disk",
-    "fail_disk",
-    "full_disk",
-    "flip_bit",
-    "wipe_disk",
-    "drift",
-    "jump",
-    "transfer",
-    "add_learner",
-    "promote",
-    "remove",
-)
-"""All faults and requests; live faults have the same names."""
-
-
 PROFILES: dict[str, frozenset[str]] = {
     "anything": frozenset(),
     "elections": frozenset(
-        {"crash", "crash_at", "crash_loop", "crash_all", "transfer", "reset", "isolate_leader", "drop_first", "one_way", "heal"}
+        {"kill", "kill at step", "kill repeatedly", "kill all", "transfer", "reset", "isolate leader", "drop first", "one-way", "heal"}
     ),
-    "leases": frozenset({"pause", "isolate_leader", "slow_link", "bridge", "reset", "transfer", "drift", "crash_at", "crash_all", "heal"}),
-    "disks": frozenset({"slow_disk", "stall_disk", "fail_disk", "crash_at", "crash_within", "isolate_leader", "halves", "heal"}),
-    "members": frozenset({"add_learner", "promote", "remove", "transfer", "wipe_disk", "isolate_leader", "crash", "heal"}),
+    "leases": frozenset(
+        {"pause", "isolate leader", "delay", "bridge", "reset", "transfer", "clock drift", "kill at step", "kill all", "heal"}
+    ),
+    "disks": frozenset({"slow-disk", "stall-disk", "fail-disk", "kill at step", "kill soon", "isolate leader", "partition", "heal"}),
+    "members": frozenset({"learner", "promote", "remove", "transfer", "wipe-disk", "isolate leader", "kill", "heal"}),
 }
 """The most frequent faults of a world: related faults together find rare bugs."""
 
@@ -109,8 +73,8 @@ class Settings:
     """Mean time between faults; 0 for none."""
     profile: str = "anything"
     """One of PROFILES."""
-    weights: tuple[int, ...] = (0,) * len(FAULTS)
-    """How likely each of FAULTS is."""
+    weights: tuple[int, ...] = (0,) * len(ENGINE_FAULTS)
+    """How likely each of ENGINE_FAULTS is."""
     repair_ns: int = 500 * MILLISECOND
     """Mean time until a crashed node restarts."""
     heal_ns: int = 1_000 * MILLISECOND
@@ -121,7 +85,7 @@ class Settings:
     @property
     def clocks_jump(self) -> bool:
         """Whether clocks may break the bound that leases rely on."""
-        return self.weights[FAULTS.index("jump")] > 0
+        return self.weights[ENGINE_FAULTS.index("clock")] > 0
 
 
 def swarm(seed: int, nodes: int | None = None) -> Settings:
@@ -177,10 +141,10 @@ def swarm(seed: int, nodes: int | None = None) -> Settings:
 def _weights(favoured: frozenset[str], rng: Random) -> tuple[int, ...]:
     """Without favourites any fault may be absent, rare or frequent; with them they are frequent, and most others are absent."""
     if not favoured:
-        return tuple(0 if rng.random() < 0.4 else rng.randint(1, 8) for _ in FAULTS)
-    rare = tuple(rng.randint(1, 2) if rng.random() < 0.3 else 0 for _ in FAULTS)
+        return tuple(0 if rng.random() < 0.4 else rng.randint(1, 8) for _ in ENGINE_FAULTS)
+    rare = tuple(rng.randint(1, 2) if rng.random() < 0.3 else 0 for _ in ENGINE_FAULTS)
     # A clock that jumps forbids leases altogether: only the profile `anything` has it.
-    return tuple(rng.randint(4, 16) if name in favoured else 0 if name == "jump" else few for name, few in zip(FAULTS, rare))
+    return tuple(rng.randint(4, 16) if name in favoured else 0 if name == "clock" else few for name, few in zip(ENGINE_FAULTS, rare))
 
 
 def drift_ppm(rng: Random) -> int:

@@ -9,9 +9,10 @@ from zlib import crc32
 from quorate.protocols.core import Effects, Entry, Kind, Message, NodeId, original
 from quorate.protocols.shared.log import unpack
 from quorate.testkit.engine_simulator.invariants.envelopes import describe as describe_command
-from quorate.testkit.engine_simulator.swarm import FAULTS, Settings
+from quorate.testkit.engine_simulator.swarm import Settings
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, Schedule
+from quorate.testkit.fault_names import ENGINE_FAULTS
 from quorate.text import counted
 
 
@@ -57,7 +58,7 @@ def describe_blob(blob: bytes) -> str:
 
 def describe_settings(settings: Settings) -> str:
     """The world that a seed stands for, in a few lines."""
-    faults = [f"{name} {weight}" for name, weight in zip(FAULTS, settings.weights) if weight]
+    faults = [f"{name} {weight}" for name, weight in zip(ENGINE_FAULTS, settings.weights) if weight]
     snapshots = f"a snapshot every {settings.compact_every} entries" if settings.compact_every else "no snapshots"
     return "\n".join(
         (

@@ -2,6 +2,7 @@
 
 Each fault has its own random numbers, so that adding or omitting one does not change the others."""
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
@@ -12,9 +13,9 @@ from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
 from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
+from quorate.testkit.fault_names import NODE_FAULTS, recorded, resolve
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
-from quorate.testkit.node_simulator.settings import FAULTS
 
 PAUSE_NS_MAX = 1_500 * MILLISECOND
 FLAP_NS_MAX = 200 * MILLISECOND
@@ -35,7 +36,7 @@ class Nemesis:
         self.strike_count = 0
         self.counts: dict[str, int] = {}
         """How often each fault was injected."""
-        self._faults: dict[str, Callable[[], bool | None]] = {name: getattr(self, f"_{name}") for name in FAULTS}
+        self._faults: dict[str, Callable[[], bool | None]] = {name: getattr(self, "_" + re.sub("[ -]", "_", name)) for name in NODE_FAULTS}
 
     def start(self) -> None:
         if self._settings.fault_ns and any(self._settings.weights.values()):
@@ -57,9 +58,9 @@ class Nemesis:
             return
         self.strike_count += 1
         self._rng = Random(f"{self._cluster.seed}/strike {self.strike_count}")
-        weights = self._settings.weights
-        name = self._rng.choices(FAULTS, [weights.get(fault, 0) for fault in FAULTS])[0]
-        self._cluster.trace.say("--", name)
+        weights = {resolve(word): weight for word, weight in self._settings.weights.items()}
+        name = self._rng.choices(NODE_FAULTS, [weights.get(fault, 0) for fault in NODE_FAULTS])[0]
+        self._cluster.trace.say("--", name, hashed_as=recorded(name))
         if self._faults[name]() is not False:
             self.counts[name] = self.counts.get(name, 0) + 1
         self._next()
@@ -94,21 +95,21 @@ class Nemesis:
         self._later(self._settings.repair_ns, self._restart, host)  # no effect if the crash has not happened yet
         self._cluster.schedule.after(2 * self._settings.repair_ns, self._restart, host)
 
-    def _crash(self) -> bool | None:
+    def _kill(self) -> bool | None:
         host = self._running_host()
         if host is None:
             return False
         self._crash_one(host)
         return None
 
-    def _crash_within(self) -> bool | None:
+    def _kill_soon(self) -> bool | None:
         host = self._running_host()
         if host is None:
             return False
         self._crash_one_within(host)
         return None
 
-    def _crash_all(self) -> None:
+    def _kill_all(self) -> None:
         """All machines lose power: at once, or each at one of its disk's next steps."""
         within = self._rng.random() < 0.5
         for host in self._cluster.hosts.values():
@@ -129,7 +130,7 @@ class Nemesis:
         if host.life == life:
             host.resume()
 
-    def _drift(self) -> bool | None:
+    def _clock_drift(self) -> bool | None:
         host = self._running_host()
         if host is None:
             return False
@@ -156,7 +157,7 @@ class Nemesis:
         leader = self._cluster.leader()
         return leader is not None and self._cut(shapes.isolate(list(self._cluster.hosts), leader))
 
-    def _halves(self) -> bool:
+    def _partition(self) -> bool:
         names = self._shuffled()
         at = self._rng.randint(1, len(names))
         return self._cut(shapes.halves(names[:at], names[at:]))
@@ -198,17 +199,17 @@ class Nemesis:
         names = self._shuffled()
         return [(names[0], names[1])] if len(names) > 1 else []
 
-    def _flaky_link(self) -> bool:
+    def _mix(self) -> bool:
         pairs = self._pair()
         self._cluster.set(pairs, FLAKY)
         return bool(pairs)
 
-    def _slow_link(self) -> bool:
+    def _delay(self) -> bool:
         pairs = self._pair()
         self._cluster.set(pairs, Rule(self._rng.choice((20, 200)) * MILLISECOND, 100 * MILLISECOND))
         return bool(pairs)
 
-    def _thin_link(self) -> bool:
+    def _bandwidth(self) -> bool:
         """So little bandwidth that a busy link falls behind."""
         pairs = self._pair()
         self._cluster.set(pairs, replace(self._settings.rule, bytes_per_s=self._rng.choice((20_000, 200_000))))

@@ -1,6 +1,6 @@
 """The configuration that a seed chooses: the number of nodes, the network, the disks, and which faults happen how often.
 
-All of it comes from the seed, rates of zero included. The faults' names are those of the simulator of the cores."""
+All of it comes from the seed, rates of zero included."""
 
 from dataclasses import dataclass, field
 from random import Random
@@ -9,33 +9,7 @@ from quorate.cluster.config.settings import UNSAFE, EngineName, TimingConfig
 from quorate.protocols.engines import ENGINES
 from quorate.testkit.engine_simulator.world.policy import Jitter, Rule
 from quorate.testkit.engine_simulator.world.schedule import MICROSECOND, MILLISECOND, SECOND
-
-FAULTS = (
-    "crash",
-    "crash_within",
-    "crash_all",
-    "pause",
-    "isolate",
-    "isolate_leader",
-    "halves",
-    "one_way",
-    "bridge",
-    "ring",
-    "minority",
-    "flapping",
-    "swizzle",
-    "flaky_link",
-    "slow_link",
-    "thin_link",
-    "reset",
-    "heal",
-    "slow_disk",
-    "fail_disk",
-    "drift",
-    "transfer",
-    "snapshot",
-)
-"""`snapshot` is no fault: a node is told to take one, so that the log is truncated and nodes that lag need the snapshot."""
+from quorate.testkit.fault_names import NODE_FAULTS
 
 CONSENSUS = tuple(engine for engine in ENGINES if engine not in UNSAFE)
 """The engines that guarantee everything that a run checks."""
@@ -77,6 +51,7 @@ class RunSettings:
     fault_ns: int = 0
     """Mean time between faults; 0 for none."""
     weights: dict[str, int] = field(default_factory=dict)
+    """How likely each of NODE_FAULTS is, by its name or an alias."""
     repair_ns: int = 500 * MILLISECOND
     """Mean time until a crashed node restarts; a cut link is restored after four times that."""
     groups: int = 0
@@ -118,7 +93,7 @@ def swarm(seed: int, engine: EngineName = "raft") -> RunSettings:
         lease_reads=pick((0.0, 0.5)),
         ranges=pick((0.0, 0.0, 0.1)),
         fault_ns=pick((100, 200, 500, 2_000)) * MILLISECOND,
-        weights={name: 0 if rng.random() < 0.4 else rng.randint(1, 8) for name in FAULTS},
+        weights={name: 0 if rng.random() < 0.4 else rng.randint(1, 8) for name in NODE_FAULTS},
         repair_ns=pick((100, 500, 1_500)) * MILLISECOND,
         groups=pick((0, 0, 2)),
     )

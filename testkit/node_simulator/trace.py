@@ -28,11 +28,11 @@ class Trace:
     def hash(self) -> str:
         return self._hash.hexdigest()
 
-    def say(self, who: str, what: str) -> None:
-        line = f"{self._schedule.now / MILLISECOND:>10.3f} {who} {what}"
-        self._hash.update(line.encode())
+    def say(self, who: str, what: str, *, hashed_as: str = "") -> None:
+        start = f"{self._schedule.now / MILLISECOND:>10.3f} {who} "
+        self._hash.update((start + (hashed_as or what)).encode())
         if self.on:
-            self.lines.append(line)
+            self.lines.append(start + what)
 
     def arrives(self, source: NodeId, destination: NodeId, segment: Segment) -> None:
         """A frame reaches a machine."""

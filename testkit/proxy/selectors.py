@@ -16,7 +16,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.testkit.engine_simulator.faults import shapes
 from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
-from quorate.testkit.proxy.api.payloads import Bridge, FaultPayload, Flapping, Halves, Isolate, Minority, OneWay, Ring, Shape, Swizzle
+from quorate.testkit.proxy.api.payloads import Bridge, FaultPayload, Flapping, Isolate, Minority, OneWay, Partition, Ring, Shape, Swizzle
 from quorate.testkit.proxy.network import CLIENT
 
 ROLES = ("leader", "follower")
@@ -136,7 +136,7 @@ class Selection:
         match shape:
             case Isolate(node=node):
                 return shapes.isolate(self._names, self._one(node)), None
-            case Halves(left=left, right=right):
+            case Partition(left=left, right=right):
                 one, other = self._all(left), self._all(right)
                 if both := [name for name in one if name in other]:
                     raise BadRequest(f"halves: {both[0]} stands on both sides")

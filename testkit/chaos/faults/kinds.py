@@ -88,6 +88,7 @@ class Partition(LinkFault):
     def payload(self) -> Settings:
         if len(self.groups) == 2:
             left, right = self.groups
+            # Proxies of earlier releases know this shape only by its alias.
             return {"shape": {"kind": "halves", "left": [*left], "right": [*right]}}
         pairs = [(one, other) for one in self.groups for other in self.groups if one is not other]
         return {"links": [f"{','.join(one)}>{','.join(other)}" for one, other in pairs], "cut": True}

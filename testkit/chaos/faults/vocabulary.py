@@ -6,8 +6,8 @@
 
 Nodes: names separated by commas, or words that select nodes: `leader`, `follower` (all that do not lead), `one-follower`, `random`,
 `minority`, `majority`, `*` or `all`. They are resolved when the fault begins, by the seed and by who leads then. Links: `n1>n2`, or
-`n1:n2`, which needs no quotes in a shell; `*` is all. The simulator's names of faults are accepted too (with - for _); docs/chaos.md lists
-the exceptions. A mistake is a NotAFault that names the field and what is accepted.
+`n1:n2`, which needs no quotes in a shell; `*` is all. The verbs and their aliases are listed in testkit/fault_names.py.
+A mistake is a NotAFault that names the field and what is accepted.
 """
 
 import shlex
@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from quorate.inputs.values import folded
+from quorate.testkit import fault_names
 from quorate.testkit.chaos.faults import kinds as faults
 from quorate.testkit.chaos.faults import units
 from quorate.testkit.chaos.faults.arguments import Arguments
@@ -180,19 +181,9 @@ VERBS: dict[str, Verb] = {
     "transfer": Verb("[NODE]", lambda given: faults.Transfer(given.nodes(())), "transfer n2"),
     "promote-by-hand": Verb("NODE", lambda given: faults.PromoteByHand((given.node(),)), "promote-by-hand n2"),
 }
-SYNONYMS = {
-    "halves": "partition",
-    "latency": "delay",
-    "slow-link": "delay",
-    "thin-link": "bandwidth",
-    "corrupt-link": "corrupt",
-    "blackhole": "black-hole",
-    "crash": "kill",
-    "failing-disk": "fail-disk",
-    "bit-flip": "flip-bit",
-}
-"""Other names of faults, among them those of the simulator."""
-
+assert tuple(VERBS) == fault_names.VERBS
+SYNONYMS = {alias: name for alias, name in fault_names.ALIASES.items() if name in VERBS}
+"""The aliases that stand for a verb alone."""
 
 TEXT_LENGTH_MAX = 10_000
 """Far more than any fault needs. shlex takes quadratic time in the length of a word."""

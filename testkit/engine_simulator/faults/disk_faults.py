@@ -19,12 +19,12 @@ class DiskFaults:
         self._repairs = repairs
         self._membership = membership
         self.faults: dict[str, Fault] = {
-            "slow_disk": self._slow,
-            "stall_disk": self._stall,
-            "fail_disk": self._fail,
-            "full_disk": self._full,
-            "flip_bit": self._flip_bit,
-            "wipe_disk": self._wipe,
+            "slow-disk": self._slow,
+            "stall-disk": self._stall,
+            "fail-disk": self._fail,
+            "full-disk": self._full,
+            "flip-bit": self._flip_bit,
+            "wipe-disk": self._wipe,
         }
 
     def _slow(self, injection: Injection) -> bool:

@@ -20,19 +20,19 @@ class LinkFaults:
         self._repairs = repairs
         self.faults: dict[str, Fault] = {
             "isolate": self._isolate,
-            "isolate_leader": self._isolate_leader,
-            "halves": self._halves,
-            "one_way": self._one_way,
+            "isolate leader": self._isolate_leader,
+            "partition": self._partition,
+            "one-way": self._one_way,
             "bridge": self._bridge,
             "ring": self._ring,
             "minority": self._minority,
             "flapping": self._flapping,
             "swizzle": self._swizzle,
-            "flaky_link": self._flaky_link,
-            "slow_link": self._slow_link,
-            "thin_link": self._thin_link,
-            "corrupt_link": self._corrupt_link,
-            "drop_first": self._drop_first,
+            "mix": self._mix,
+            "delay": self._delay,
+            "bandwidth": self._bandwidth,
+            "corrupt": self._corrupt,
+            "drop first": self._drop_first,
             "reset": self._reset,
             "heal": self._heal,
         }
@@ -62,7 +62,7 @@ class LinkFaults:
         injection.add_hits(leader)
         return self._cut(injection, shapes.isolate(list(self._world.nodes), leader.name))
 
-    def _halves(self, injection: Injection) -> bool:
+    def _partition(self, injection: Injection) -> bool:
         names = injection.shuffled()
         injection.add_hits_by_name(names)
         at = injection.rng.randint(1, len(names))
@@ -123,17 +123,17 @@ class LinkFaults:
         self._world.network.set([(names[0], names[1])], rule)
         return True
 
-    def _flaky_link(self, injection: Injection) -> bool:
+    def _mix(self, injection: Injection) -> bool:
         return self._change(injection, Rule(MILLISECOND, 20 * MILLISECOND, 300_000, 200_000, 300_000, 50 * MILLISECOND))
 
-    def _slow_link(self, injection: Injection) -> bool:
+    def _delay(self, injection: Injection) -> bool:
         return self._change(injection, Rule(injection.rng.choice((100, 1_000)) * MILLISECOND, 300 * MILLISECOND))
 
-    def _thin_link(self, injection: Injection) -> bool:
+    def _bandwidth(self, injection: Injection) -> bool:
         """So little bandwidth that a busy link falls behind."""
         return self._change(injection, replace(self._world.settings.rule, bytes_per_s=injection.rng.choice((5_000, 50_000))))
 
-    def _corrupt_link(self, injection: Injection) -> bool:
+    def _corrupt(self, injection: Injection) -> bool:
         rule = replace(
             self._world.settings.rule, corrupt_ppm=injection.rng.choice((10_000, 200_000)), corrupt_header=injection.rng.random() < 0.5
         )

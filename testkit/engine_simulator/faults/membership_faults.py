@@ -24,7 +24,7 @@ class MembershipFaults:
         """How often each request ended how, by "kind outcome"."""
         self.faults: dict[str, Fault] = {
             "transfer": self._transfer,
-            "add_learner": self._add_learner,
+            "learner": self._add_learner,
             "promote": self._promote,
             "remove": self._remove,
         }

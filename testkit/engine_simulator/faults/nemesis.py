@@ -15,10 +15,10 @@ from quorate.testkit.engine_simulator.faults.membership_faults import Membership
 from quorate.testkit.engine_simulator.faults.operator import Operator
 from quorate.testkit.engine_simulator.faults.process_faults import ProcessFaults
 from quorate.testkit.engine_simulator.faults.repairs import Repairs
-from quorate.testkit.engine_simulator.swarm import FAULTS
 from quorate.testkit.engine_simulator.world.world import World
+from quorate.testkit.fault_names import ENGINE_FAULTS
 
-BY_HAND = "promote_by_hand"
+BY_HAND = "promote-by-hand"
 BY_HAND_FROM = 500_000
 """Numbers of the operator's strikes begin here: above those of the other strikes in any practical run."""
 
@@ -52,7 +52,7 @@ class Nemesis:
             **DiskFaults(world, self._repairs, self._changes).faults,
             **self._changes.faults,
         }
-        assert set(faults) == set(FAULTS), set(faults) ^ set(FAULTS)
+        assert set(faults) == set(ENGINE_FAULTS), set(faults) ^ set(ENGINE_FAULTS)
         self._faults = faults
         self._operator = Operator(world, self._changes) if world.engine.manual_failover else None
         self._looks = 0
@@ -106,7 +106,7 @@ class Nemesis:
 
     def _inject(self, number: int) -> None:
         injection = Injection(self._world, number)
-        fault = injection.rng.choices(FAULTS, self._world.settings.weights)[0]
+        fault = injection.rng.choices(ENGINE_FAULTS, self._world.settings.weights)[0]
         self._carry_out(injection, fault, self._faults[fault])
 
     def _carry_out(self, injection: Injection, fault: str, act: Fault) -> None:

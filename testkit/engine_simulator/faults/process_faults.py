@@ -24,17 +24,17 @@ class ProcessFaults:
         self._world = world
         self._repairs = repairs
         self.faults: dict[str, Fault] = {
-            "crash": self._crash,
-            "crash_within": self._crash_within,
-            "crash_at": self._crash_at,
-            "crash_loop": self._crash_loop,
-            "crash_all": self._crash_all,
+            "kill": self._kill,
+            "kill soon": self._kill_soon,
+            "kill at step": self._kill_at_step,
+            "kill repeatedly": self._kill_repeatedly,
+            "kill all": self._kill_all,
             "pause": self._pause,
-            "drift": self._drift,
-            "jump": self._jump,
+            "clock drift": self._drift,
+            "clock": self._jump,
         }
 
-    def _crash(self, injection: Injection) -> bool:
+    def _kill(self, injection: Injection) -> bool:
         node = injection.choose_node()
         if node is None:
             return False
@@ -43,7 +43,7 @@ class ProcessFaults:
         self._repairs.restart_later(injection, node)
         return True
 
-    def _crash_within(self, injection: Injection) -> bool:
+    def _kill_soon(self, injection: Injection) -> bool:
         """Between two steps of carrying out one Effects."""
         node = injection.choose_node()
         if node is None:
@@ -52,7 +52,7 @@ class ProcessFaults:
         node.crash_point = CrashPoint(injection.rng.randint(1, CRASH_STEPS_MAX), after=lambda: self._repairs.restart_later(injection, node))
         return True
 
-    def _crash_at(self, injection: Injection) -> bool:
+    def _kill_at_step(self, injection: Injection) -> bool:
         """At a step of one kind, mostly with a restart before others notice; one node, or every node at its own step."""
         node = injection.choose_node()
         if node is None:
@@ -67,7 +67,7 @@ class ProcessFaults:
             victim.crash_point = CrashPoint(count, act, types, self._soon(injection, victim))
         return True
 
-    def _crash_loop(self, injection: Injection) -> bool:
+    def _kill_repeatedly(self, injection: Injection) -> bool:
         """Crashes again soon after each start, a few times in a row."""
         node = injection.choose_node()
         if node is None:
@@ -86,7 +86,7 @@ class ProcessFaults:
         again()
         return True
 
-    def _crash_all(self, injection: Injection) -> bool:
+    def _kill_all(self, injection: Injection) -> bool:
         """The power fails, for all, or for all but the leader and perhaps for the switch between them; it comes back for all at the same
         instant, at once or later, or for each machine at its own time."""
         leader = self._world.leader()

@@ -10,6 +10,7 @@ from quorate.testkit.engine_simulator.scenario import disks, links, looking, pro
 from quorate.testkit.engine_simulator.scenario.language import VERBS, Unmet, Words, verb
 from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.fault_names import resolve
 
 RULE = "----"
 
@@ -71,7 +72,8 @@ class Scenario:
 
 def carry_out(scene: Scene, command: list[str]) -> None:
     """One command, and what it lets the disks do."""
-    name, *rest = command
+    name, *variant = resolve(command[0]).split()
+    rest = [*command[1:2], *variant, *command[2:]]  # The variant follows the node: `drift n1 5` means `clock n1 drift 5`.
     found = VERBS.get(name)
     if found is None:
         raise Mistake(f"unknown command; there are {' '.join(sorted(VERBS))}")

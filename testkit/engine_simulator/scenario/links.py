@@ -109,13 +109,13 @@ def sides(words: Words) -> tuple[list[NodeId], list[NodeId]]:
     return left, right
 
 
-@verb("halves NODE... / NODE...")
-def halves(scene: Scene, words: Words) -> None:
+@verb("partition NODE... / NODE...")
+def partition(scene: Scene, words: Words) -> None:
     """Cut two groups off from each other, both ways."""
     scene.stage.network.cut(shapes.halves(*sides(words)))
 
 
-@verb("one_way NODE... / NODE...")
+@verb("one-way NODE... / NODE...")
 def one_way(scene: Scene, words: Words) -> None:
     """What the first group sends no longer arrives at the second; the way back stays open."""
     scene.stage.network.cut(shapes.one_way(*sides(words)))

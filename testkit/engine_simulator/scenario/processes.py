@@ -55,17 +55,14 @@ def tick(scene: Scene, words: Words) -> None:
         pass_tick(scene, node)
 
 
-@verb("jump NODE COUNT")
-def jump(scene: Scene, words: Words) -> None:
-    """NODE's clock goes COUNT ticks ahead at once, or back: its next turn finds that out, as after its process stood still."""
-    clock = words.node().clock
-    clock.jump(words.number("COUNT", least=-TICKS_MAX) * clock.tick_ns)
-
-
-@verb("drift NODE PPM")
-def drift(scene: Scene, words: Words) -> None:
-    """From now on NODE's clock runs PPM parts in a million faster (slower if negative) than true time, which `wait` and `run` let pass."""
-    node = words.node()
+@verb("clock NODE COUNT | NODE drift PPM")
+def clock(scene: Scene, words: Words) -> None:
+    """NODE's clock jumps COUNT ticks ahead, or back if COUNT is negative; its next turn notices that. With `drift`, the clock runs PPM
+    parts in a million faster (slower if negative) than true time, which `wait` and `run` let pass."""
+    node, word = words.node(), words.word("COUNT")
+    if word != "drift":
+        node.clock.jump(number(word, "COUNT", least=-TICKS_MAX) * node.clock.tick_ns)
+        return
     rate = words.number("PPM", least=-DRIFT_PPM_MAX)
     if rate > DRIFT_PPM_MAX:
         raise Mistake(f"PPM is at most {DRIFT_PPM_MAX}, not {rate}")
@@ -156,20 +153,21 @@ def elect(scene: Scene, words: Words) -> None:
 # --- life and death ---
 
 
-@verb("crash NODE")
-def crash(scene: Scene, words: Words) -> None:
-    """NODE's process dies; all that it had written turns out to be on its disk."""
+@verb("kill NODE [--lose-unsynced|--torn-tail]")
+def kill(scene: Scene, words: Words) -> None:
+    """NODE's process dies, and its disk keeps all that was written. With `--lose-unsynced` the disk keeps only what was synced, and with
+    `--torn-tail` also half of the first batch that was not."""
     node = words.running()
-    node.disk.flush()
+    option = words.one_of("the option", ("--lose-unsynced", "--torn-tail")) if words.more else ""
+    if option == "--torn-tail" and not node.disk.pending:
+        raise Mistake(f"{node.name} is writing nothing; `hold` keeps a batch from being synced")
+    if option:
+        node.disk.discard()
+    else:
+        node.disk.flush()
     scene.stage.crash(node)
-
-
-@verb("lose NODE")
-def lose(scene: Scene, words: Words) -> None:
-    """NODE's process dies, and its disk keeps nothing that was not synced."""
-    node = words.running()
-    node.disk.discard()
-    scene.stage.crash(node)
+    if option == "--torn-tail":
+        node.disk.torn = 1
 
 
 @verb("restart NODE")

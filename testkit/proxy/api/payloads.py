@@ -46,10 +46,10 @@ class Isolate(Payload):
     node: str
 
 
-class Halves(Payload):
+class Partition(Payload):
     """Two groups off from each other."""
 
-    kind: Literal["halves"]
+    kind: Literal["partition", "halves"]
     left: Names
     right: Names
 
@@ -100,7 +100,7 @@ class Swizzle(Payload):
     step_ms: float = Field(ge=1, le=DELAY_MS_MAX)
 
 
-Shape = Annotated[Isolate | Halves | Minority | OneWay | Bridge | Ring | Flapping | Swizzle, Field(discriminator="kind")]
+Shape = Annotated[Isolate | Partition | Minority | OneWay | Bridge | Ring | Flapping | Swizzle, Field(discriminator="kind")]
 
 
 class FaultPayload(Payload):

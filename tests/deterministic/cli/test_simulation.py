@@ -15,7 +15,7 @@ from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.campaign import EVENTS
 from quorate.testkit.engine_simulator.case import Case
 from quorate.testkit.engine_simulator.coverage import PHASES, ROLES
-from quorate.testkit.engine_simulator.swarm import FAULTS
+from quorate.testkit.fault_names import ENGINE_FAULTS, recorded
 from quorate.testkit.worker_pool import WorkerDied, WorkerPool
 from tests.support.cli.command import Command
 
@@ -50,19 +50,19 @@ def test_the_coverage_names_every_combination_and_how_often_it_was_reached(quora
     document = json.loads(quorate("sim", "--seeds", "4", "--workers", "1", "--json").out)
 
     places = {(one["fault"], one["role"], one["phase"]): one["count"] for one in document["coverage"]}
-    assert {(fault, role, phase) for fault in FAULTS for role in ROLES for phase in PHASES} == set(places)
+    assert {(recorded(fault), role, phase) for fault in ENGINE_FAULTS for role in ROLES for phase in PHASES} == set(places)
     assert 0 < sum(places.values())
     assert document["counts"]["write done"] > 0
 
 
 def test_a_cell_shows_the_phases_that_were_reached() -> None:
     letters = seed_summary.marks()
-    [_, head, *rows] = seed_summary.coverage_lines({("crash", "leader", PHASES[0]): 2, ("crash", "leader", PHASES[-1]): 3})
+    [_, head, *rows] = seed_summary.coverage_lines({("kill", "leader", PHASES[0]): 2, ("kill", "leader", PHASES[-1]): 3})
 
     assert len(PHASES) == len(set(letters.values()))
     assert head.split() == ["fault", "hits", *ROLES]
     dots = "." * len(PHASES)
-    assert rows[0].split() == ["crash", "5", f"{letters[PHASES[0]]}{dots[2:]}{letters[PHASES[-1]]}", *[dots] * (len(ROLES) - 1)]
+    assert rows[0].split() == ["kill", "5", f"{letters[PHASES[0]]}{dots[2:]}{letters[PHASES[-1]]}", *[dots] * (len(ROLES) - 1)]
 
 
 def test_a_fresh_run_takes_its_first_seed_from_the_clock_and_reports_it(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ deliver n3>n1 n4>n2
 deliver n1>n4 n2>n3
 deliver n4>n1 n3>n2
 deliver n1>n3 n2>n4
-crash n3
+kill n3
 restart n3
 tick n3 6
 deliver n2>n3
@@ -30,7 +30,7 @@ tick n3 20
 elect n2
 propose n2 x
 settle
-jump n1 50
+clock n1 50
 lease n1
 ----
 """
@@ -60,7 +60,7 @@ tick n2 150
 settle
 tick n1 10
 settle
-crash n3
+kill n3
 restart n3
 tick n2 200
 settle
@@ -103,7 +103,7 @@ elect n1
 propose n1 x
 deliver n1>n2 n1>n3
 deliver n2>n1
-crash n1
+kill n1
 drop
 tick n3 10
 campaign n2

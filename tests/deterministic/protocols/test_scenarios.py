@@ -94,7 +94,7 @@ MISTAKES = {
     "tick n1 -3": "COUNT is at least 0, not -3",
     "tick n1 2 3": "'3' is too much, in: tick n1 2 3",
     "wait 1000000": "COUNT is at most 10000",
-    "drift n1 1000000": "PPM is at most 900000",
+    "clock n1 drift 1000000": "PPM is at most 900000",
     "restart n1": "n1 is running",
     "resume n1": "n1 is not paused",
     "cluster 0": "how many nodes is at least 1, not 0",
@@ -106,18 +106,18 @@ MISTAKES = {
     "deliver n1>n9": "there is no node 'n9'",
     "deliver >": "a link is n1>n2, n1>, >n1 or n1, not '>'",
     "cut": "the link is missing",
-    "halves n1 n2": "/ between two groups of nodes is missing",
-    "halves n1 / n1": "two groups of nodes that have none in common stand around /",
+    "partition n1 n2": "/ between two groups of nodes is missing",
+    "partition n1 / n1": "two groups of nodes that have none in common stand around /",
     "change n1 sack n2": "the change is add or promote or promote_by_hand or remove, not 'sack'",
     "change n1 add m4": "a node's name is n and its number, not 'm4'",
     "change n1 add n4 soon": "the rest is promote, not 'soon'",
     "expect luck": "what to expect is leader or term",
     "expect leader n9": "there is no node 'n9'",
     "settle n1": "'n1' is too much",
-    "jump n1 -10001": "COUNT is at least -10000",
-    "tear n1": "n1 is writing nothing; `hold` keeps a batch from being synced",
-    "flip_bit n1": "n1's log has not two batches yet",
-    "wipe_disk n1": "n1 is running; crash it first",
+    "clock n1 -10001": "COUNT is at least -10000",
+    "kill n1 --torn-tail": "n1 is writing nothing; `hold` keeps a batch from being synced",
+    "flip-bit n1": "n1's log has not two batches yet",
+    "wipe-disk n1": "n1 is running; kill it first",
 }
 
 
@@ -131,9 +131,9 @@ def test_a_mistake_names_the_file_the_line_and_what_is_known(command: str) -> No
 
 
 def test_a_node_that_is_down_does_nothing() -> None:
-    for command in ("crash n1", "tick n1", "campaign n1", "snapshot n1", "pause n1"):
+    for command in ("kill n1", "tick n1", "campaign n1", "snapshot n1", "pause n1"):
         with pytest.raises(ScenarioError, match="n1 is down"):
-            Scenario(RAFT).run(f"cluster 3\ncrash n1\n{command}\n----\n")
+            Scenario(RAFT).run(f"cluster 3\nkill n1\n{command}\n----\n")
 
 
 def test_commands_without_an_output_are_named() -> None:
@@ -148,7 +148,7 @@ def test_a_scenario_begins_with_a_cluster() -> None:
 
 # --- expectations ---
 
-LED = "cluster 3 election_ticks=10 heartbeat_ticks=2 lease_ticks=3\nelect n1\npropose n1 a\nquietly settle\ncrash n3\n"
+LED = "cluster 3 election_ticks=10 heartbeat_ticks=2 lease_ticks=3\nelect n1\npropose n1 a\nquietly settle\nkill n3\n"
 
 HOLDS = ("leader n1", "term 1", "committed 2 n1 n2", "committed 2", "voters n1 n2 n3", "down n3", "agreement")
 FAILS = {

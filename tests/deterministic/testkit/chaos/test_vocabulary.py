@@ -1,7 +1,5 @@
 """The words of live faults: what each says, that it reads back the same, and what a mistake is told."""
 
-import re
-
 import pytest
 
 from quorate.testkit.chaos.faults.kinds import (
@@ -37,7 +35,7 @@ from quorate.testkit.chaos.faults.kinds import (
     blocks_links,
 )
 from quorate.testkit.chaos.faults.vocabulary import SYNONYMS, VERBS, check_nodes, nodes_in, parse
-from quorate.testkit.engine_simulator.swarm import FAULTS
+from quorate.testkit.fault_names import ENGINE_FAULTS, NODE_FAULTS
 from quorate.testkit.proxy.api.payloads import TransactionPayload
 from tests.support.paths import ROOT
 
@@ -196,12 +194,16 @@ def test_all_words_for_nodes_are_known() -> None:
     assert ("client", "n1", "n2") == nodes_in(parse("delay 5ms --link client:n1,n2"))
 
 
-def test_the_simulators_names_are_understood_wherever_it_has_the_fault() -> None:
-    """Or docs/chaos.md says what stands for it."""
-    document = (ROOT / "docs" / "chaos.md").read_text("utf-8")
-    otherwise = set(re.findall(r"`(\w+)`", document.partition("| in the simulator |")[2].partition("\n\n")[0]))
+def test_the_simulators_name_their_faults_by_the_verbs_of_chaos() -> None:
+    verbs = {name.split()[0] for name in (*ENGINE_FAULTS, *NODE_FAULTS)}
 
-    assert otherwise == {name for name in FAULTS if SYNONYMS.get(verb := name.replace("_", "-"), verb) not in VERBS}
+    assert {"mix", "heal", "promote", "snapshot"} == verbs - set(VERBS)
+
+
+def test_the_manual_lists_every_alias_of_a_verb() -> None:
+    document = (ROOT / "docs" / "chaos.md").read_text("utf-8")
+
+    assert [] == [alias for alias in SYNONYMS if f"`{alias}`" not in document]
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ class World:
         result = Result(case.seed, settings)
         last = min(case.steps, self.at) // 100
         result.strikes = [
-            Strike(number, number * 100, "crash", f"n{number}")
+            Strike(number, number * 100, "kill", f"n{number}")
             for number in range(min(STRIKES, last))
             if case.only is None or number in case.only
         ]

@@ -11,14 +11,14 @@ from quorate.testkit.engine_simulator.campaign import CONVERGENCE, PROGRESS
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE, CommittedLog
 from quorate.testkit.engine_simulator.invariants.consensus import LEADER_COMPLETE, LOG_MATCHING, QUORUM_DURABLE, SNAPSHOT_STATE
-from quorate.testkit.engine_simulator.swarm import FAULTS
 from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM, NodeClock
 from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND, Schedule
 from quorate.testkit.engine_simulator.world.world import member
+from quorate.testkit.fault_names import ENGINE_FAULTS
 from tests.deterministic.testkit.engine_simulator.toy_core import TOY, ToyCore
 
-MEMBERSHIP = ("add_learner", "promote", "remove", "wipe_disk", "flip_bit")
+MEMBERSHIP = ("learner", "promote", "remove", "wipe-disk", "flip-bit")
 """Asked for, or needed to get over it: a member without its disk is replaced."""
 
 
@@ -26,7 +26,7 @@ def toy_settings(seed: int) -> Settings:
     """What the toy engine can live with: no membership changes, no snapshots."""
     settings = swarm(seed)
     settings.compact_every = 0
-    settings.weights = tuple(0 if name in MEMBERSHIP else weight for name, weight in zip(FAULTS, settings.weights))
+    settings.weights = tuple(0 if name in MEMBERSHIP else weight for name, weight in zip(ENGINE_FAULTS, settings.weights))
     return settings
 
 
@@ -90,7 +90,7 @@ def test_the_sample_reaches_every_fault_and_every_outcome() -> None:
         f"{kind} {outcome}" for kind in ("write", "read", "lease", "change", "transfer") for outcome in ("done", "refused", "unknown")
     ]
 
-    assert [] == [name for name in (*FAULTS, *outcomes) if not seen.get(name)]
+    assert [] == [name for name in (*ENGINE_FAULTS, *outcomes) if not seen.get(name)]
 
 
 def test_the_toy_engine_keeps_the_invariants_that_it_has() -> None:

@@ -12,13 +12,14 @@ from quorate.testkit.engine_simulator import Campaign, Settings, World
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.invariants.committed_log import COMMITTED_PREFIXES
 from quorate.testkit.engine_simulator.invariants.consensus import ELECTED, LEADER_COMPLETE, ONE_LEADER, QUORUM_DURABLE
-from quorate.testkit.engine_simulator.swarm import FAULTS, swarm
+from quorate.testkit.engine_simulator.swarm import swarm
 from quorate.testkit.engine_simulator.workload import Operation, Outcome
 from quorate.testkit.engine_simulator.world.clock import NodeClock
 from quorate.testkit.engine_simulator.world.crash_point import STEPS, CrashPoint
 from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND, Schedule
+from quorate.testkit.fault_names import ENGINE_FAULTS
 from tests.contracts.storage import batch, entry, indexes, nobody
 
 
@@ -33,7 +34,7 @@ def quiet(nodes: int = 3, **more: int) -> Campaign:
 def only(fault: str, seed: int, **more: int) -> Campaign:
     """A seed's world in which nothing but this fault happens."""
     settings = swarm(seed)
-    settings.weights = tuple(int(name == fault) for name in FAULTS)
+    settings.weights = tuple(int(name == fault) for name in ENGINE_FAULTS)
     settings.fault_ns = 200 * MILLISECOND
     for name, value in more.items():
         setattr(settings, name, value)
@@ -117,7 +118,7 @@ def test_seeds_reach_every_kind_of_death_and_every_branch_of_recovery() -> None:
 
 
 def test_a_loop_of_deaths_ends() -> None:
-    campaign = only("crash_loop", 5)
+    campaign = only("kill repeatedly", 5)
     result = campaign.run(3_000)
 
     assert result.violation is None
@@ -129,7 +130,7 @@ def test_all_may_restart_at_the_same_instant() -> None:
     """Some of the strikes let every node begin its next life in one instant."""
     together = 0
     for seed in range(12):
-        campaign = only("crash_all", seed, nodes=3)
+        campaign = only("kill all", seed, nodes=3)
         starts: list[tuple[int, str]] = []
         start = campaign.world.start
 
@@ -302,7 +303,7 @@ def test_a_node_that_would_accept_any_disk_is_found() -> None:
     found = set()
     for seed in range(120):
         settings = swarm(seed, 3)
-        settings.weights = tuple(int(name in ("wipe_disk", "isolate", "halves", "crash")) for name in FAULTS)
+        settings.weights = tuple(int(name in ("wipe-disk", "isolate", "partition", "kill")) for name in ENGINE_FAULTS)
         settings.fault_ns = 200 * MILLISECOND
         result = Campaign(RAFT, seed, settings=settings, node_class=AcceptsAnyDisk).run(4_000, liveness=False)
         if result.violation is not None:
@@ -315,7 +316,7 @@ def test_a_node_that_would_accept_any_disk_is_found() -> None:
 
 def test_a_second_disk_is_not_lost_while_the_rest_would_be_no_quorum() -> None:
     for seed in range(20):
-        campaign = only("wipe_disk", seed, nodes=3)
+        campaign = only("wipe-disk", seed, nodes=3)
         world = campaign.world
         wipe = world.wipe
 
@@ -357,7 +358,7 @@ def test_a_jump_back_is_no_time_at_all_for_the_core() -> None:
 
 
 def test_no_world_has_both_clocks_that_jump_and_reads_by_lease() -> None:
-    at = FAULTS.index("jump")
+    at = ENGINE_FAULTS.index("clock")
     worlds = [swarm(seed) for seed in range(200)]
 
     assert [] == [world for world in worlds if world.weights[at] and world.lease_ppm]

@@ -9,9 +9,9 @@ from quorate.testkit.engine_simulator.coverage import PHASES, ROLES
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.faults.injection import Injection
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
-from quorate.testkit.engine_simulator.swarm import FAULTS
 from quorate.testkit.engine_simulator.workload import Operation
 from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.fault_names import ENGINE_FAULTS
 
 
 def run(seed: int, omitted: frozenset[int] = frozenset(), steps: int = 4_000) -> Result:
@@ -64,9 +64,9 @@ def test_strikes_choose_different_victims() -> None:
 def test_a_strike_says_what_it_hit() -> None:
     strikes = {strike.fault: strike for seed in range(30) for strike in run(seed, steps=1_500).strikes}
 
-    assert "(" in strikes["crash"].hit
-    assert ">" in strikes["halves"].hit
-    assert "ppm" in strikes["drift"].hit
+    assert "(" in strikes["kill"].hit
+    assert ">" in strikes["partition"].hit
+    assert "ppm" in strikes["clock drift"].hit
 
 
 def test_coverage_names_fault_role_and_phase() -> None:
@@ -74,7 +74,7 @@ def test_coverage_names_fault_role_and_phase() -> None:
     for seed in range(20):
         seen |= run(seed).coverage.keys()
 
-    assert [] == [place for place in seen if place[0] not in FAULTS or place[1] not in ROLES or place[2] not in PHASES]
+    assert [] == [place for place in seen if place[0] not in ENGINE_FAULTS or place[1] not in ROLES or place[2] not in PHASES]
     assert set(ROLES) == {role for _, role, _ in seen}
     assert set(PHASES) == {phase for _, _, phase in seen}
 

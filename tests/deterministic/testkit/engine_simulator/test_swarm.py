@@ -3,7 +3,8 @@
 from quorate.protocols.raft import RaftOptions
 from quorate.testkit.engine_simulator import swarm
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
-from quorate.testkit.engine_simulator.swarm import FAULTS, PROFILES
+from quorate.testkit.engine_simulator.swarm import PROFILES
+from quorate.testkit.fault_names import ENGINE_FAULTS
 
 WORLDS = [swarm(seed) for seed in range(400)]
 
@@ -11,16 +12,18 @@ WORLDS = [swarm(seed) for seed in range(400)]
 def test_every_profile_is_some_seeds_and_favours_its_faults() -> None:
     for name, favoured in PROFILES.items():
         worlds = [world for world in WORLDS if world.profile == name]
-        often = [sum(weight for world in worlds for fault, weight in zip(FAULTS, world.weights) if fault == one) for one in FAULTS]
+        often = [
+            sum(weight for world in worlds for fault, weight in zip(ENGINE_FAULTS, world.weights) if fault == one) for one in ENGINE_FAULTS
+        ]
 
         assert len(worlds) > len(WORLDS) // len(PROFILES) // 2
-        assert favoured <= set(FAULTS)
-        assert favoured == {fault for fault, weight in zip(FAULTS, often) if weight >= 4 * len(worlds)} & favoured
-        assert all(weight < 4 * len(worlds) for fault, weight in zip(FAULTS, often) if favoured and fault not in favoured)
+        assert favoured <= set(ENGINE_FAULTS)
+        assert favoured == {fault for fault, weight in zip(ENGINE_FAULTS, often) if weight >= 4 * len(worlds)} & favoured
+        assert all(weight < 4 * len(worlds) for fault, weight in zip(ENGINE_FAULTS, often) if favoured and fault not in favoured)
 
 
 def test_every_fault_is_absent_from_some_worlds_and_present_in_others() -> None:
-    for at, fault in enumerate(FAULTS):
+    for at, fault in enumerate(ENGINE_FAULTS):
         assert {True, False} == {world.weights[at] > 0 for world in WORLDS}, fault
 
 

@@ -27,8 +27,9 @@ from quorate.testkit.checkers.histories.history import History
 from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
 from quorate.testkit.engine_simulator.ablations.raft import AcksBeforeSync, CountsItselfBeforeSync, raft_without
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.fault_names import NODE_FAULTS
 from quorate.testkit.node_simulator.run import Result, run
-from quorate.testkit.node_simulator.settings import CONSENSUS, FAULTS, RunSettings, swarm
+from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings, swarm
 from quorate.testkit.node_simulator.workload import MODEL, ClientBehavior
 
 SEEDS = 4
@@ -58,7 +59,7 @@ def power_cuts() -> RunSettings:
         read_share=0.3,
         faults_ns=6 * SECOND,
         fault_ns=400 * MILLISECOND,
-        weights={"crash_all": 3, "crash_within": 3, "isolate_leader": 1},
+        weights={"kill all": 3, "kill soon": 3, "isolate leader": 1},
         repair_ns=150 * MILLISECOND,
     )
 
@@ -72,7 +73,7 @@ def lost_leaders() -> RunSettings:
         read_share=0.5,
         faults_ns=4 * SECOND,
         fault_ns=300 * MILLISECOND,
-        weights={"crash": 3, "isolate_leader": 3, "transfer": 2},
+        weights={"kill": 3, "isolate leader": 3, "transfer": 2},
         repair_ns=150 * MILLISECOND,
     )
 
@@ -96,7 +97,7 @@ def test_the_runs_reach_what_they_are_for(results: list[Result]) -> None:
         events.update(result.events)
         operations.update(result.operations)
 
-    assert set(FAULTS) - {"ring"} <= set(faults), "all but the one that needs five nodes"
+    assert set(NODE_FAULTS) - {"ring"} <= set(faults), "all but the one that needs five nodes"
     for event in (
         "became leader",
         "stepped down",
@@ -206,6 +207,14 @@ def test_a_write_repeated_without_a_session_is_found_in_the_history() -> None:
 
 
 def test_one_node_alone_is_a_cluster() -> None:
-    settings = RunSettings(nodes=1, fault_ns=300 * MILLISECOND, weights={"crash": 1, "crash_within": 1, "pause": 1}, faults_ns=5 * SECOND)
+    settings = RunSettings(nodes=1, fault_ns=300 * MILLISECOND, weights={"kill": 1, "kill soon": 1, "pause": 1}, faults_ns=5 * SECOND)
 
     assert "" == run(3, settings, check=judged).violation
+
+
+def test_a_weight_may_name_its_fault_by_an_alias() -> None:
+    result = run(
+        1, RunSettings(nodes=1, clients=1, faults_ns=200 * MILLISECOND, fault_ns=50 * MILLISECOND, weights={"slow_disk": 1, "drift": 1})
+    )
+
+    assert {"slow-disk", "clock drift"} == set(result.faults)

@@ -145,6 +145,7 @@ async def test_to_heal_again_says_how_it_ended_and_to_heal_what_never_was_is_an_
 async def test_shapes_take_the_links_that_their_names_say() -> None:
     for shape, expected in (
         ({"kind": "isolate", "node": "leader"}, {"n2"}),
+        ({"kind": "partition", "left": ["n1", "n2"], "right": ["n3", "n4", "n5"]}, {"n1", "n2"}),
         ({"kind": "halves", "left": ["n1", "n2"], "right": ["n3", "n4", "n5"]}, {"n1", "n2"}),
     ):
         world = World()

@@ -59,7 +59,7 @@ def test_the_hash_shows_what_the_seed_does_not_decide(leak: str) -> None:
 
 
 def test_tracing_changes_nothing_and_tells_something() -> None:
-    settings = RunSettings(faults_ns=2 * SECOND, fault_ns=200 * MILLISECOND, weights={"crash": 1, "halves": 1})
+    settings = RunSettings(faults_ns=2 * SECOND, fault_ns=200 * MILLISECOND, weights={"kill": 1, "partition": 1})
     silent, loud = run(2, settings), run(2, settings, trace=True)
 
     assert silent.trace_hash == loud.trace_hash

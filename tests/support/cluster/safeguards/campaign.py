@@ -12,7 +12,7 @@ from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.nemesis import Nemesis
 from quorate.testkit.node_simulator.settings import RunSettings
 
-FAULTS = {"crash": 4, "crash_within": 1, "crash_all": 1, "isolate": 2, "isolate_leader": 2, "one_way": 1, "reset": 1, "heal": 2}
+FAULTS = {"kill": 4, "kill soon": 1, "kill all": 1, "isolate": 2, "isolate leader": 2, "one-way": 1, "reset": 1, "heal": 2}
 WAIT_NS_MAX = 30 * SECOND
 """A hundred election timeouts."""
 Campaign = Callable[[int], object]

@@ -1,0 +1,72 @@
+"""The names of faults, shared by chaos runs, the fault proxy and both simulators. The module is pure, so that the simulators can use it.
+
+A name is a verb of `quorate chaos`. Where a simulator has several variants of one verb, further words follow it, as in "kill all".
+"""
+
+VERBS = (
+    *("partition", "isolate", "minority", "one-way", "bridge", "ring", "flapping", "swizzle"),
+    *("cut", "delay", "jitter", "drop", "duplicate", "reorder", "corrupt", "bandwidth"),
+    *("refuse", "black-hole", "reset", "half-open", "tear", "slicer", "slow-close", "limit-data"),
+    *("kill", "stop", "restart", "pause", "clock"),
+    *("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk", "flip-bit", "wipe-disk"),
+    *("remove", "learner", "transfer", "promote-by-hand"),
+)
+"""The faults of `quorate chaos`."""
+
+# A seed draws weights and faults by their position in these lists, so any change of their order changes the run of every seed.
+_PARTITIONS = ("isolate", "isolate leader", "partition", "one-way", "bridge", "ring", "minority", "flapping", "swizzle")
+ENGINE_FAULTS = (
+    *("kill", "kill soon", "kill at step", "kill repeatedly", "kill all", "pause"),
+    *_PARTITIONS,
+    *("mix", "delay", "bandwidth", "corrupt", "drop first", "reset", "heal"),
+    *("slow-disk", "stall-disk", "fail-disk", "full-disk", "flip-bit", "wipe-disk"),
+    *("clock drift", "clock", "transfer", "learner", "promote", "remove"),
+)
+"""What the engine simulator injects. `mix` is jitter, drop, duplicate and reorder at once; `promote` makes a learner a voter."""
+NODE_FAULTS = (
+    *("kill", "kill soon", "kill all", "pause"),
+    *_PARTITIONS,
+    *("mix", "delay", "bandwidth", "reset", "heal", "slow-disk", "fail-disk", "clock drift", "transfer", "snapshot"),
+)
+"""What the whole-node simulator injects. `snapshot` makes a node truncate its log, so that nodes that lag need the snapshot."""
+
+_RECORDED_AS = {
+    "crash": "kill",
+    "crash-within": "kill soon",
+    "crash-at": "kill at step",
+    "crash-loop": "kill repeatedly",
+    "crash-all": "kill all",
+    "isolate-leader": "isolate leader",
+    "halves": "partition",
+    "flaky-link": "mix",
+    "slow-link": "delay",
+    "thin-link": "bandwidth",
+    "corrupt-link": "corrupt",
+    "drop-first": "drop first",
+    "drift": "clock drift",
+    "jump": "clock",
+    "add-learner": "learner",
+}
+ALIASES = {
+    **_RECORDED_AS,
+    "latency": "delay",
+    "blackhole": "black-hole",
+    "failing-disk": "fail-disk",
+    "bit-flip": "flip-bit",
+    "lose": "kill --lose-unsynced",
+    "tear": "kill --torn-tail",  # Only in scenarios of the engine simulator, which has no frames to tear.
+}
+"""The other accepted names, each with the name that it stands for. Any name may also be written with `_` in place of `-`."""
+
+_SPELLINGS = {name: name.replace("-", "_") for name in VERBS} | {name: alias.replace("-", "_") for alias, name in _RECORDED_AS.items()}
+
+
+def resolve(word: str) -> str:
+    """Returns the name that an alias stands for. Any other word is returned with `-` in place of `_`."""
+    word = word.replace("_", "-")
+    return ALIASES.get(word, word)
+
+
+def recorded(name: str) -> str:
+    """Returns the spelling that JSON output and trace hashes use for a simulated fault in every release. Other names are unchanged."""
+    return _SPELLINGS.get(name, name)
