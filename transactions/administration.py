@@ -3,13 +3,12 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from msgpack import packb, unpackb
-
 from quorate.errors import BadRequest, Refused
-from quorate.transactions.commands import Answer, Command, Query
+from quorate.transactions.commands import Begin, Decision, GetOutcome, ListedLocks, ListLocks, Resolve
+from quorate.transactions.encoding import Answer, Done
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
-from quorate.transactions.records import State, row_named
+from quorate.transactions.records import row_named
 from quorate.transactions.survey import Survey
 
 LOCKS_SHOWN_MAX = 1_000
@@ -38,7 +37,7 @@ class Administration(CoordinatorLog):
         if not self.id:
             await self.open()
         gid = self.new_gid()
-        await self._open_write(Command.BEGIN, gid, "", max(1, int(lasts * 1000)), 2, [], timeout=CALL_S)
+        await self._register(Begin(gid, "", max(1, int(lasts * 1000)), 2, []), CALL_S)
         return gid
 
     async def survey(self, *, gid: str = "", limit: int, timeout: float = CALL_S) -> Survey:
@@ -51,20 +50,15 @@ class Administration(CoordinatorLog):
 
     async def locks(self, *, timeout: float = CALL_S) -> dict[tuple[str, str], str]:
         """The rows that branches of the AT mode have locked, in words, by gid and branch; at most LOCKS_SHOWN_MAX branches."""
-        match unpackb(await self._client.query(packb((Query.LOCKS, "", LOCKS_SHOWN_MAX)), timeout=timeout)):
-            case [Answer.OK, held]:
-                return {(gid, branch): _rows_named(count, keys) for gid, branch, count, keys in held}
-            case _:  # a node of an older release
-                return {}
+        result = await self._ask(ListLocks("", LOCKS_SHOWN_MAX), timeout)
+        held = result.branches if isinstance(result, ListedLocks) else ()
+        return {(each.gid, each.branch): _rows_named(each.row_count, each.keys) for each in held}
 
     async def known(self, gid: str, *, timeout: float = CALL_S) -> Known:
-        match unpackb(await self._client.query(packb((Query.OUTCOME, gid)), timeout=timeout)):
-            case [Answer.OK | Answer.CLOSED as answer, state, reason]:
-                return Known(Answer(answer), OUTCOMES[State(state)], reason)
-            case [answer, *_]:
-                return Known(Answer(answer), Outcome.ROLLED_BACK, "the coordinator does not know it: it was never committed")
-            case reply:
-                raise BadRequest(f"not an answer of a coordinator: {reply!r:.100}")
+        result = await self._ask(GetOutcome(gid), timeout)
+        if isinstance(result, Decision):
+            return Known(Answer(result.tag), OUTCOMES[result.state], result.reason)
+        return Known(Answer(result.tag), Outcome.ROLLED_BACK, "the coordinator does not know it: it was never committed")
 
     async def retry(self, *, gid: str = "", database: str = "", timeout: float = CALL_S) -> int:
         """Try branches again now. How many are open."""
@@ -73,8 +67,5 @@ class Administration(CoordinatorLog):
 
     async def resolve(self, gid: str, branch: str, note: str, *, timeout: float = CALL_S) -> None:
         """Say what became of a branch; nobody works on it any more."""
-        match await self._write(Command.RESOLVE, gid, branch, note, timeout=timeout):
-            case [Answer.OK]:
-                return
-            case _:
-                raise Refused(f"transaction {gid} is not unfinished: there is nothing to resolve")
+        if not isinstance(await self._write(Resolve(gid, branch, note), timeout), Done):
+            raise Refused(f"transaction {gid} is not unfinished: there is nothing to resolve")

@@ -1,72 +1,271 @@
-"""The commands and queries of the coordinator, and their results."""
+"""The commands and queries of the coordinator, and their results. coordinator/decisions.py carries the commands out."""
 
+from collections.abc import Sequence
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
-from quorate.transactions.records import State
+from quorate.transactions.encoding import Answer, Done, Forgotten, Item, Record, Rejected, Request, Unknown
+from quorate.transactions.records import STATES_BY_NUMBER, Registration, State, Transaction
 
 
 class Command(IntEnum):
-    """The first field of a command. A number is never reused."""
+    """The tag of a command. A number is never reused."""
 
     IDENTIFY = 1
-    """[id]: name this coordinator, for all time. The first one counts."""
     BEGIN = 2
-    """[gid, worker, timeout_ms, phases, branches]: also registers the branches that are known by then."""
     REGISTER = 3
-    """[gid, branches]"""
     DECIDE = 4
-    """[gid, commit, branches that voted yes, branches that refused, reason]"""
     FINISH = 5
-    """[[gid, branch, state, note], ...]: what became of branches, of any number of transactions."""
     EXPIRE = 6
-    """[[gid, worker], ...]: roll back what is past its deadline or unknown, or whose caller (if given) is gone."""
     RESOLVE = 7
-    """[gid, branch, note]: an operator says what became of a branch; nobody works on it any more."""
     COMMIT = 8
-    """[gid, worker, branches]: begin and commit in one entry. Only for branches in the cluster's own groups, all prepared: what is left of
-    them asks for its decision by itself."""
     LOCK = 9
-    """[gid, worker, timeout_ms, phases, branch, keys]: register a branch with the rows that it has changed, if no other transaction has one
-    of them: [OK, its place among the branches]. Begins the transaction if timeout_ms is not 0, also where a row is taken."""
-
-
-class Answer(IntEnum):
-    """The first field of a result."""
-
-    OK = 0
-    CLOSED = 1
-    """[outcome, reason]: the transaction was decided before; nothing was registered."""
-    UNKNOWN = 2
-    """[]: no such transaction; where a decision was asked for, it counts as rolled back."""
-    FORGOTTEN = 3
-    """[]: it is older than what is remembered."""
-    REFUSED = 4
-    """[message]"""
-    TAKEN = 5
-    """[gid, state, since_ms, key]: another transaction has this row, and what became of it so far."""
 
 
 class Query(IntEnum):
-    """The first field of a query."""
+    """The tag of a query."""
 
     OUTCOME = 1
-    """[gid]: [OK, state, reason], or as a command is answered about what has ended."""
     SHOW = 2
-    """[gid]: [OK, transaction]"""
     LIST = 3
-    """[after gid, limit]: [OK, unfinished transactions]"""
     TAKEN = 4
-    """[gid, keys]: [OK], or TAKEN as LOCK answers it."""
     LOCKS = 5
-    """[after gid, limit]: [OK, [[gid, branch, number of rows, some of their keys], ...]], by gid."""
 
 
-class Taken(NamedTuple):
-    """A row that another transaction has changed, or is undoing."""
+# Rows
+
+
+class Report(NamedTuple):
+    """What became of one branch."""
+
+    gid: str
+    branch: str
+    state: int
+    """A BranchState. Any other than the decided one makes the branch heuristic."""
+    note: str
+
+
+class Expiry(NamedTuple):
+    """A transaction to roll back if it is unknown or past its deadline, or if it was begun by `worker`, which is gone."""
+
+    gid: str
+    worker: str = ""
+
+
+class LockedRows(NamedTuple):
+    """The number of rows that one branch has locked, and some of their keys."""
+
+    gid: str
+    branch: str
+    row_count: int
+    keys: Sequence[bytes]
+
+
+# Results
+
+
+class Identity(Record, tag=Answer.OK):
+    """The coordinator's id, and the time by its clock."""
+
+    id: str
+    now_ms: int
+
+
+class Registered(Record, tag=Answer.OK):
+    """The log has the transaction and the branches."""
+
+    deadline_ms: int
+    began_ms: int
+
+
+class Locked(Record, tag=Answer.OK):
+    """The branch is registered at this position among the branches, and holds its rows."""
+
+    branch_index: int
+
+
+class Decision(Record, tag=Answer.OK):
+    """The state of a transaction, and why it was rolled back. Only a query can find it ACTIVE."""
+
+    state: State
+    reason: str
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        _, state, reason = row
+        return cls(STATES_BY_NUMBER[state], reason)
+
+
+class AlreadyDecided(Decision, tag=Answer.CLOSED):
+    """The transaction has ended, or was decided before a command that would have added to it. Nothing was changed."""
+
+
+class Taken(Record, tag=Answer.TAKEN):
+    """Another transaction has changed this row, or is undoing it."""
 
     gid: str
     state: State
     since_ms: int
-    """When it began, or was decided."""
+    """When that transaction began, or was decided."""
     key: bytes
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        _, gid, state, since_ms, key = row
+        return cls(gid, STATES_BY_NUMBER[state], since_ms, key)
+
+
+class Shown(Record, tag=Answer.OK):
+    """One unfinished transaction."""
+
+    transaction: Transaction
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        return cls(*map(Transaction.from_row, row[1:]))
+
+
+class Listed(Record, tag=Answer.OK):
+    """Unfinished transactions, ordered by gid."""
+
+    transactions: Sequence[Transaction]
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        _, transactions = row
+        return cls([Transaction.from_row(each) for each in transactions])
+
+
+class ListedLocks(Record, tag=Answer.OK):
+    """Branches that hold row locks, ordered by gid."""
+
+    branches: Sequence[LockedRows]
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        _, branches = row
+        return cls([LockedRows(*each) for each in branches])
+
+
+Ended = AlreadyDecided | Forgotten
+"""The results for a transaction that has ended."""
+
+
+# Commands. Each may be repeated.
+
+
+class Identify(Request[Identity], tag=Command.IDENTIFY):
+    """Names this coordinator for all time. The first id counts."""
+
+    id: str
+
+
+class Begin(Request[Registered | Ended | Unknown], tag=Command.BEGIN):
+    """Begins a transaction, and registers the branches that are known by then."""
+
+    gid: str
+    worker: str
+    timeout_ms: int
+    phases: int
+    branches: Sequence[Item[Registration]]
+
+
+class Register(Request[Registered | Ended | Unknown], tag=Command.REGISTER):
+    """Adds branches to an undecided transaction."""
+
+    gid: str
+    branches: Sequence[Item[Registration]]
+
+
+class Lock(Request[Locked | Taken | Ended | Unknown], tag=Command.LOCK):
+    """Registers a branch with the rows that it has changed, unless another transaction holds one of them."""
+
+    gid: str
+    worker: str
+    timeout_ms: int
+    """Unless this is 0, the command begins the transaction, even if a row is taken."""
+    phases: int
+    branch: Item[Registration]
+    keys: Sequence[Item[bytes]]
+
+
+class Decide(Request[Decision | Ended | Unknown], tag=Command.DECIDE):
+    """Asks for a commit or a rollback. The result is what was decided, now or earlier."""
+
+    gid: str
+    commit: bool
+    ready: Sequence[str]
+    """The branches that voted yes."""
+    refused: Sequence[str]
+    """The branches that voted no and did nothing."""
+    reason: str
+
+
+class Commit(Request[Decision | Ended], tag=Command.COMMIT):
+    """Begins and commits in one entry. All branches must be prepared in the cluster's own groups, which query the decision themselves."""
+
+    gid: str
+    worker: str
+    branches: Sequence[Item[Registration]]
+
+
+class Finish(Request[Done], tag=Command.FINISH):
+    """Reports what became of branches, of any number of transactions."""
+
+    reports: Sequence[Item[Report]]
+
+
+class Expire(Request[Done], tag=Command.EXPIRE):
+    """Rolls back transactions that nobody will decide."""
+
+    transactions: Sequence[Item[Expiry]]
+
+
+class Resolve(Request[Done | Ended | Unknown], tag=Command.RESOLVE):
+    """Records an operator's statement of what became of a branch. Nobody works on the branch afterwards."""
+
+    gid: str
+    branch: str
+    note: str
+
+
+AnyCommand = Identify | Begin | Register | Lock | Decide | Commit | Finish | Expire | Resolve
+
+
+# Queries. A node that predates row locks rejects the last two.
+
+
+class GetOutcome(Request[Decision | Ended | Unknown], tag=Query.OUTCOME):
+    """Reads the state of a transaction."""
+
+    gid: str
+
+
+class Show(Request[Shown | Ended | Unknown], tag=Query.SHOW):
+    """Reads an unfinished transaction."""
+
+    gid: str
+
+
+class ListUnfinished(Request[Listed], tag=Query.LIST):
+    """Reads the unfinished transactions after a gid."""
+
+    after: str
+    limit: int
+
+
+class FindTaken(Request[Done | Taken | Rejected], tag=Query.TAKEN):
+    """Finds the first of these rows that another transaction holds."""
+
+    gid: str
+    keys: Sequence[bytes]
+
+
+class ListLocks(Request[ListedLocks | Rejected], tag=Query.LOCKS):
+    """Reads the row locks of the transactions after a gid."""
+
+    after: str
+    limit: int
+
+
+AnyQuery = GetOutcome | Show | ListUnfinished | FindTaken | ListLocks

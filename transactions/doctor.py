@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.administration import Administration, Known
-from quorate.transactions.commands import Answer
+from quorate.transactions.encoding import Answer
 from quorate.transactions.errors import Outcome
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.database import Mode, SqlDatabase

@@ -35,6 +35,10 @@ class State(IntEnum):
     ROLLED_BACK = 2
 
 
+STATES_BY_NUMBER = ACTIVE, COMMITTED, ROLLED_BACK = State.ACTIVE, State.COMMITTED, State.ROLLED_BACK
+"""For hot paths, because calling State, or looking a member up in it, takes several times as long."""
+
+
 class BranchState(IntEnum):
     """Of a branch. It only moves forward."""
 
@@ -53,8 +57,8 @@ class BranchState(IntEnum):
 AS_DECIDED = {State.COMMITTED: BranchState.COMMITTED, State.ROLLED_BACK: BranchState.ROLLED_BACK}
 
 
-_ACTIVE, _OPEN = State.ACTIVE, BranchState.OPEN
-"""Looked up once: these are compared for every transaction, on every node."""
+_OPEN = BranchState.OPEN
+"""Looked up once: it is compared for every transaction, on every node."""
 _ENDED = {state: (done, BranchState.RESOLVED, BranchState.REFUSED) for state, done in AS_DECIDED.items()}
 
 
@@ -69,6 +73,10 @@ class Mode(IntEnum):
     """Another service, called back over HTTP by the node that leads."""
     AT = 4
     """A database whose local transaction commits at once, and is undone from images of its rows."""
+
+
+Registration = tuple[str, int, str, str, bytes, bytes, str, str]
+"""A branch in a command: its fields up to `trace`, without what became of it."""
 
 
 class Branch(NamedTuple):
@@ -91,6 +99,10 @@ class Branch(NamedTuple):
     state: BranchState = BranchState.OPEN
     note: str = ""
     """Why it is heuristic, or who resolved it and why."""
+
+    @property
+    def registration(self) -> Registration:
+        return self[:8]
 
     @property
     def undone_in_turn(self) -> str | None:
@@ -131,7 +143,7 @@ class Transaction(NamedTuple):
     @property
     def has_ended(self) -> bool:
         """Decided, and every branch did as decided, or an operator has looked at it."""
-        if self.state == _ACTIVE:
+        if self.state == ACTIVE:
             return False
         ended = _ENDED[self.state]
         return not [branch for branch in self.branches if branch.state not in ended]
@@ -148,6 +160,9 @@ class Transaction(NamedTuple):
     def decided(self, state: State, now_ms: int, reason: str) -> "Transaction":
         return Transaction(self.gid, self.worker, self.began_ms, self.deadline_ms, self.phases, self.branches, state, now_ms, reason)
 
+    def with_branches(self, branches: tuple[Branch, ...]) -> "Transaction":
+        return Transaction(*self[:5], branches, *self[6:])
+
     def needs_locks(self, branch: Branch) -> bool:
         """Whether its rows may still change by what this transaction does."""
         return self.state == State.ACTIVE or (self.state == State.ROLLED_BACK and branch.state in (BranchState.OPEN, BranchState.HEURISTIC))
@@ -156,8 +171,8 @@ class Transaction(NamedTuple):
         """One branch in another state, if it was open; RESOLVED takes the place of every other."""
         for place, branch in enumerate(self.branches):
             if branch.id == id and (branch.state == _OPEN or state == BranchState.RESOLVED):
-                changed = Branch(*branch[:8], state, note)
-                return Transaction(*self[:5], (*self.branches[:place], changed, *self.branches[place + 1 :]), *self[6:])
+                changed = Branch(*branch.registration, state, note)
+                return self.with_branches((*self.branches[:place], changed, *self.branches[place + 1 :]))
         return self
 
     @classmethod

@@ -71,7 +71,7 @@ def show(
     - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
     """
     from quorate.cli.transactions.listing import show_one
-    from quorate.transactions.commands import Answer
+    from quorate.transactions.encoding import Answer
 
     _check(gid)
 
@@ -171,7 +171,7 @@ def rollback(
     """
     from quorate.cli.transactions.listing import printable
     from quorate.errors import Refused
-    from quorate.transactions.commands import Answer
+    from quorate.transactions.encoding import Answer
     from quorate.transactions.errors import Outcome
 
     _check(gid)

@@ -27,7 +27,7 @@ from quorate.testkit import closed_loop
 from quorate.testkit.demo import temporary_cluster
 from quorate.transactions import Coordinator
 from quorate.transactions.resources import BranchId, DecidingResource, Finished, Work
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.operations import Decide, Hold
 
 BODY = {"order": 7, "text": "x" * 80}
 CONSUMED = 5_000
@@ -82,8 +82,8 @@ async def measure(endpoints: str, in_flight: int, lasts_s: float, rounds: int) -
 
         async def decided() -> None:
             topics, gid = tx._messages.opened(), tx._opened().new_gid()
-            await topics.write(Operation.HOLD, gid, topics.worker, "memory", 10_000, [topics.row("decided", BODY, "", gid)])
-            await topics.write(Operation.DECIDE, gid, True)
+            await topics.write(Hold(gid, topics.worker, "memory", 10_000, [topics.row("decided", BODY, "", gid)]))
+            await topics.write(Decide(gid, True))
 
         async def alone() -> None:
             async with tx.begin() as deal:

@@ -25,7 +25,7 @@ from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
 from quorate.transactions.resources import check_name
 from quorate.transactions.topics.client.branch import TopicsResource
 from quorate.transactions.topics.client.topics import LEASE_S, WINDOW, Message
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.operations import Send
 
 if TYPE_CHECKING:
     from sqlalchemy.engine import URL
@@ -215,7 +215,7 @@ class Coordinator:
             return
         self._opened()
         topics = self._messages.opened()
-        await topics.write(Operation.SEND, [topics.row(topic, body, key, id)])
+        await topics.write(Send([topics.row(topic, body, key, id)]))
 
     def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> AsyncGenerator[Message, None]:
         """`async for message in tx.messages("orders", group="billing")`, for ever. Each message goes to one consumer of each group.

@@ -13,7 +13,8 @@ from quorate.logs import program_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.topics.client.topics import ALIVE_S, PAUSE_S, Topics
-from quorate.transactions.topics.records import Operation, gid_of
+from quorate.transactions.topics.operations import Decide
+from quorate.transactions.topics.records import gid_of
 
 AWAY_S = 10.0
 """Before a database that could not be opened is tried again."""
@@ -81,6 +82,6 @@ class Answering:
     async def _answer(self, id: str, database: DecidingResource) -> None:
         try:
             has_committed = await database.settle(BranchId(self._coordinator, gid_of(id), database.name))
-            await self._topics.write(Operation.DECIDE, id, has_committed)
+            await self._topics.write(Decide(id, has_committed))
         except Exception as error:
             program_logger().warning("messages wait for a transaction that cannot be looked up yet", gid=gid_of(id), reason=str(error))

@@ -1,1 +1,1 @@
-"""The transaction coordinator, which runs in the nodes. Its state machine decides every transaction."""
+"""The transaction coordinator, which runs in the nodes. decisions.py is where every transaction is decided."""

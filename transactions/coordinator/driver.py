@@ -10,6 +10,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from quorate.backoff import Backoff
+from quorate.transactions.commands import Expiry
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.records import Branch, Mode, State, Transaction, capability
 
@@ -72,8 +73,7 @@ class Due:
     """What is to be done now."""
 
     orders: list[tuple[Worker, Order]] = field(default_factory=list)
-    expired: list[tuple[str, str]] = field(default_factory=list)
-    """(gid, worker) for an EXPIRE command."""
+    expired: list[Expiry] = field(default_factory=list)
 
 
 class Driver:
@@ -158,9 +158,9 @@ class Driver:
             caller = self.workers.get(transaction.worker)
             if transaction.state == State.ACTIVE:
                 if transaction.deadline_ms <= unix_ms:
-                    due.expired.append((transaction.gid, ""))
+                    due.expired.append(Expiry(transaction.gid))
                 elif transaction.worker and caller is None and self._had_time(transaction, now_ms, unix_ms):
-                    due.expired.append((transaction.gid, transaction.worker))
+                    due.expired.append(Expiry(transaction.gid, transaction.worker))
             else:
                 is_done_by_caller = caller is not None and caller.lost_ms is None and unix_ms - transaction.decided_ms < GRACE_MS
                 self._carry_out(transaction, now_ms, due, spared=transaction.worker if is_done_by_caller else "")

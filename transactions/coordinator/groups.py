@@ -18,9 +18,10 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import BranchOutcome
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.commands import Answer, Command, Query
+from quorate.transactions.commands import Decision, Expire, Expiry, Finish, GetOutcome, Report
 from quorate.transactions.coordinator.driver import Driver, Order, Worker
-from quorate.transactions.coordinator.machine import CoordinatorMachine, stamped
+from quorate.transactions.coordinator.machine import CoordinatorMachine
+from quorate.transactions.encoding import Forgotten, stamped
 from quorate.transactions.records import AS_DECIDED, BranchState, State, began_ms
 from quorate.transactions.resources import TOPICS, BranchId, name_of_group
 from quorate.transactions.topics.broker.machine import TopicsMachine
@@ -73,19 +74,16 @@ async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyVal
 async def _finish_as_decided(log: "Replica", replica: "Replica", branch: BranchId) -> None:
     """Nothing, as long as nobody has decided, or if another coordinator does."""
     with suppress(QuorateError):  # it is asked again
-        answer = unpackb(await log.query(packb((Query.OUTCOME, branch.gid)), timeout=CALL_S))
+        query = GetOutcome(branch.gid)
+        result = query.result(unpackb(await log.query(packb(query.row), timeout=CALL_S)))
         assert isinstance(log.machine, CoordinatorMachine), log.machine
         if log.machine.id != branch.coordinator:
             return
-        match answer:
-            case [Answer.OK | Answer.CLOSED, State.COMMITTED | State.ROLLED_BACK as state, _]:
-                commit = state == State.COMMITTED
-            case [Answer.FORGOTTEN]:
-                logs.logger().warning("a prepared branch whose outcome is no longer known", group=replica.group, branch=str(branch))
-                return
-            case _:
-                return
-        await replica.propose(commands.encode(commands.finish(str(branch), began_ms(branch.gid), commit=commit)), timeout=CALL_S)
+        if isinstance(result, Forgotten):
+            logs.logger().warning("a prepared branch whose outcome is no longer known", group=replica.group, branch=str(branch))
+        elif isinstance(result, Decision) and result.state != State.ACTIVE:
+            finish = commands.finish(str(branch), began_ms(branch.gid), commit=result.state == State.COMMITTED)
+            await replica.propose(commands.encode(finish), timeout=CALL_S)
 
 
 async def roll_back_unknown(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> None:
@@ -100,11 +98,11 @@ async def roll_back_unknown(node: HostingNode, log: "Replica", machine: Coordina
             if isinstance(replica.machine, TopicsMachine):
                 waiting |= {gid_of(held.id) for held in replica.machine.held.values() if not held.decider}
         unknown = {gid for gid in waiting if not machine.knows(gid)}
-        rows = [(gid, "") for gid in sorted(unknown & seen)[:ASKED_MAX]]
+        rows = [Expiry(gid) for gid in sorted(unknown & seen)[:ASKED_MAX]]
         seen = unknown
         if rows:
             with suppress(QuorateError):  # they are found again
-                await log.propose(stamped(node.unix_ms(), packb((Command.EXPIRE, rows))), timeout=CALL_S)
+                await log.propose(stamped(node.unix_ms(), packb(Expire(rows).row)), timeout=CALL_S)
 
 
 def _published(machine: TopicsMachine, id: str, *, commit: bool) -> BranchState | None:
@@ -153,7 +151,7 @@ class GroupWorker:
                 state = None if id in store.locks.branches else STATES[outcome(store, id, began_ms(gid), commit=order.commit).outcome]
             if state is None:
                 return  # the group's leader is at it; the driver asks again
-            command = packb((Command.FINISH, [(gid, branch.id, state, "")]))
+            command = packb(Finish([Report(gid, branch.id, state, "")]).row)
             await self._log.propose(stamped(self._node.unix_ms(), command), timeout=CALL_S)
         except QuorateError as error:
             self._driver.on_failed(gid, branch.id, f"{type(error).__name__}: {error}")

@@ -10,7 +10,7 @@ from itertools import islice
 
 from msgpack import packb
 
-from quorate.transactions.records import State, began_ms
+from quorate.transactions.records import COMMITTED, ROLLED_BACK, State, began_ms
 
 REMEMBERED_MS = 3_600_000
 """An hour: a repeated request comes within seconds; who is in doubt asks within minutes."""
@@ -36,14 +36,14 @@ class Outcomes:
 
     def get(self, gid: str) -> State | None:
         ended = self._ended.get(gid)
-        return None if ended is None else State.COMMITTED if ended & 1 else State.ROLLED_BACK
+        return None if ended is None else COMMITTED if ended & 1 else ROLLED_BACK
 
     def may_have_forgotten(self, gid: str) -> bool:
         """Of one that is not known."""
         return began_ms(gid) <= self.forgotten_ms
 
     def add(self, gid: str, state: State, now_ms: int) -> None:
-        self._ended[gid] = now_ms << 1 | (state == State.COMMITTED)
+        self._ended[gid] = now_ms << 1 | (state == COMMITTED)
         # Two for one: after a busy hour their number falls again, without a step that takes long.
         for _ in range(2):
             if not self._oldest:

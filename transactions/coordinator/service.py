@@ -19,13 +19,14 @@ from quorate.cluster.wire.needs import OPERATOR, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import QuorateError, Unavailable
 from quorate.protocols.shared import sessions
-from quorate.transactions.commands import Command
+from quorate.transactions.commands import Expire, Expiry
 from quorate.transactions.coordinator.driver import Driver, Order, Worker
 from quorate.transactions.coordinator.groups import GroupWorker, finish_prepared, roll_back_unknown
-from quorate.transactions.coordinator.machine import CoordinatorMachine, Rules, extends_transaction, stamped
+from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction
 from quorate.transactions.coordinator.metrics import fact, samples
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import local_machine, survey
+from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP, State
 
 if TYPE_CHECKING:
@@ -50,12 +51,10 @@ class TransactionsService(Service):
     Settings = TransactionsSettings
     groups: ClassVar[tuple[str, ...]] = (GROUP,)
     http_modules = ("quorate.transactions.coordinator.http_api", "quorate.transactions.coordinator.connections")
-    rules: ClassVar[Rules] = Rules()
-    """Of the machines that are made. Only tests of what a rule is for set others."""
 
     @classmethod
     def machine(cls) -> CoordinatorMachine:
-        return CoordinatorMachine(cls.rules)
+        return CoordinatorMachine()
 
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
@@ -247,7 +246,7 @@ class TransactionsService(Service):
         finally:
             await finishing.close()
 
-    async def _expire(self, replica: "Replica", rows: list[tuple[str, str]]) -> None:
-        command = packb((Command.EXPIRE, rows))
+    async def _expire(self, replica: "Replica", expired: list[Expiry]) -> None:
+        command = packb(Expire(expired).row)
         with suppress(QuorateError):  # they are due again at the next look, here or at the next leader
             await replica.propose(stamped(self.node.unix_ms(), command), timeout=PROPOSE_S)

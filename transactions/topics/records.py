@@ -1,7 +1,7 @@
-"""What the log of topics holds: the operations that change them, and what is remembered of each message."""
+"""What the log of topics holds: messages in each of their states, and the summaries that operators get."""
 
-from enum import IntEnum
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from quorate.transactions.records import GID_LENGTH
 
@@ -13,52 +13,13 @@ GONE = -1
 """In place of a generation: the group was removed, or the process was taken for dead. Its consumers have to begin anew."""
 
 
-class Operation(IntEnum):
-    """The first field of an operation. A command is a list of them, each with its own answer: what a process writes at the same time shares
-    an entry of the log. A number is never reused."""
+class NewMessage(NamedTuple):
+    """A message that is not published yet."""
 
-    SEND = 1
-    """[[topic, id, key, body], ...]: publish those whose id the topic does not know."""
-    HOLD = 2
-    """[id, worker, decider, lasts_ms, [[topic, id, key, body], ...]]: keep the messages invisible until their transaction is decided.
-    `decider` is the identity of the database whose commit decides it, or empty for the coordinator; after `lasts_ms` it is asked."""
-    DECIDE = 3
-    """[id, commit]: make the messages of a transaction visible, or drop them."""
-    JOIN = 4
-    """[topic, group]: a group that is new begins with the oldest message."""
-    DONE = 5
-    """[topic, group, generation, [sequence, ...]]"""
-    FAIL = 6
-    """[topic, group, generation, [[sequence, failures before, delay_ms or -1, error], ...]]: deliver them again later."""
-    REPLAY = 7
-    """[topic, group, sequence]: deliver everything from there on, again or for the first time."""
-    REVIVE = 8
-    """[topic, group, [sequence, ...]]: deliver dead letters once more; all, if none is named."""
-    DROP = 9
-    """[topic, group, [sequence, ...]]: forget dead letters; all, if none is named."""
-    FORGET = 10
-    """[topic, group]: remove a group, or with an empty name a topic that has none."""
-    KEEP = 11
-    """[topic, milliseconds, count, bytes]: how much is kept of what every group is done with."""
-    PUBLISH = 12
-    """[id, [[topic, id, key, body], ...]]: HOLD and DECIDE at once, of a transaction that has only messages."""
-
-
-ADDING = frozenset({Operation.SEND, Operation.HOLD, Operation.PUBLISH})
-"""The operations that a cluster refuses while it is low on disk or over its storage quota."""
-
-
-class Query(IntEnum):
-    """The first field of a query."""
-
-    OUTCOME = 1
-    """[id]: [OK, state] of a transaction that had messages; [UNKNOWN], or [FORGOTTEN] if it may have been one."""
-    SURVEY = 2
-    """[limit]: topics, groups and messages that wait for their transaction."""
-    DEAD = 3
-    """[topic, group, after sequence, limit]: dead letters with their bodies."""
-    FIND = 4
-    """[topic, time_ms]: the sequence number of the first message that was published then or later."""
+    topic: str
+    id: str
+    key: str
+    body: bytes
 
 
 class Message(NamedTuple):
@@ -74,6 +35,17 @@ class Message(NamedTuple):
     body: bytes
 
 
+class Failure(NamedTuple):
+    """A consumer's report that one delivery failed."""
+
+    sequence: int
+    earlier_count: int
+    """The failures of this message before this one, which tells a repeated report from a further failure."""
+    delay_ms: int
+    """The time until the next delivery, or -1 for exponential backoff."""
+    error: str
+
+
 class Failed(NamedTuple):
     """A message that a group could not consume yet."""
 
@@ -82,6 +54,11 @@ class Failed(NamedTuple):
     due_ms: int
     """When it is delivered again; of a dead letter, when it died."""
     error: str
+
+    @classmethod
+    def from_row(cls, row: Sequence[Any]) -> "Failed":
+        message, *others = row
+        return cls(Message(*message), *others)
 
 
 class Held(NamedTuple):
@@ -95,8 +72,42 @@ class Held(NamedTuple):
     held_ms: int
     due_ms: int
     """When others may ask for the decision."""
-    rows: tuple[tuple[str, str, str, bytes], ...]
-    """Topic, id, key and body of each."""
+    messages: tuple[NewMessage, ...]
+
+
+class GroupState(NamedTuple):
+    name: str
+    position: int
+    """Every message before it is done, or failed, or a dead letter."""
+    backlog: int
+    """Messages that it has not done."""
+    failed_count: int
+    """Those of them that failed and are delivered again."""
+    dead_count: int
+    oldest_ms: int
+    """When the oldest of the backlog was published; 0 if there is none."""
+
+
+class TopicState(NamedTuple):
+    name: str
+    message_count: int
+    size: int
+    """Bytes in memory."""
+    next: int
+    """The sequence number of the next message."""
+    groups: tuple[GroupState, ...]
+
+
+class Waiting(NamedTuple):
+    """Messages whose transaction is not decided."""
+
+    id: str
+    worker: str
+    decider: str
+    """The identity of the database that decides; empty for the coordinator."""
+    held_ms: int
+    due_ms: int
+    topics: list[str]
 
 
 def gid_of(id: str) -> str:

@@ -16,7 +16,7 @@ from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.topics.broker.service import TopicsService
 from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.operations import Decide
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 SETTLE_NS = 8 * SECOND
@@ -161,7 +161,7 @@ def test_the_message_of_a_dead_process_is_published_exactly_if_its_database_has_
 
 def test_without_asking_the_database_the_message_of_a_committed_transaction_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     async def presume_abort(answering: Answering, id: str, database: DecidingResource) -> None:
-        await answering._topics.write(Operation.DECIDE, id, False)
+        await answering._topics.write(Decide(id, False))
 
     monkeypatch.setattr(Answering, "_answer", presume_abort)
 

@@ -21,7 +21,7 @@ from quorate.testkit.node_simulator.host import Host
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.client.participation import Part, Participation, PartStatus
 from quorate.transactions.coordinator.driver import Driver
-from quorate.transactions.coordinator.machine import CoordinatorMachine, Rules
+from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import BranchId, Finished
@@ -372,7 +372,7 @@ def no_retry(patch: pytest.MonkeyPatch) -> None:
 
 
 def decides_twice(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Rules, "decides_once", lambda rules: False)
+    patch.setattr(CoordinatorMachine, "_is_decided", lambda *_: False)
 
 
 def no_expiry(patch: pytest.MonkeyPatch) -> None:

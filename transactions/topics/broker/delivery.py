@@ -9,12 +9,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
-from typing import NamedTuple
 
 from quorate.backoff import Backoff
-from quorate.transactions.topics.broker.machine import Rules, TopicsMachine
+from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.broker.topic import Group, Topic
-from quorate.transactions.topics.records import GONE, Held, Message
+from quorate.transactions.topics.operations import Fail
+from quorate.transactions.topics.records import GONE, Failure, Held, Message
 
 SILENT_MS = 5_000
 """A process that has not been heard for so long is taken for dead. Processes say every second that they live."""
@@ -73,22 +73,12 @@ class Process:
         return now_ms - self.heard_ms >= SILENT_MS or (self.lost_ms is not None and now_ms - self.lost_ms >= LOST_MS)
 
 
-class Charged(NamedTuple):
-    """A message with which a process died: a FAIL operation."""
-
-    topic: str
-    group: str
-    generation: int
-    sequence: int
-    failure_count: int
-    error: str
-
-
 @dataclass(slots=True)
 class Due:
     """What the service has to do."""
 
-    charged: list[Charged] = field(default_factory=list)
+    charged: list[Fail] = field(default_factory=list)
+    """One operation for each message with which a process died."""
     undecided: list[Held] = field(default_factory=list)
     """Transactions of which the coordinator has to be asked."""
 
@@ -96,8 +86,7 @@ class Due:
 class Feed:
     """A group while it has consumers."""
 
-    def __init__(self, topic: Topic, group: Group, rules: Rules) -> None:
-        self._rules = rules
+    def __init__(self, topic: Topic, group: Group) -> None:
         self.topic = topic
         self.group = group
         self.generation = group.generation
@@ -133,9 +122,12 @@ class Feed:
     def give_back(self, consumer: Consumer) -> None:
         """What it has goes to others."""
         for sequence in sorted(consumer.has, reverse=True):
-            if self.holders.pop(sequence, None) is not None and self._rules.gives_back():
-                self._ready.appendleft(sequence)
+            if self.holders.pop(sequence, None) is not None:
+                self._redeliver(sequence)
         consumer.has.clear()
+
+    def _redeliver(self, sequence: int) -> None:
+        self._ready.appendleft(sequence)
 
     def adopt(self, consumer: Consumer, sequence: int) -> None:
         """A message that it got from another leader, or over another connection."""
@@ -198,7 +190,7 @@ class Feed:
 
     def _take_key(self, sequence: int, key: str) -> bool:
         """False if it has to wait for another message with that key."""
-        if not key or not self._rules.keeps_order():
+        if not key:
             return True
         if (waiting := self._keys.get(key)) is not None:
             waiting.append(sequence)
@@ -238,7 +230,7 @@ class Delivery:
         self._began_ms = now_ms
         self._looked_ms = 0
         """When everything was looked at."""
-        self._charged: dict[tuple[Group, int], Charged] = {}
+        self._charged: dict[tuple[Group, int], Fail] = {}
         """By group and sequence number, until the log has it. The group may have no consumers by then."""
         self._asked: dict[str, tuple[int, int]] = {}
         """By id: how often it was asked what became of a transaction, and when next."""
@@ -273,7 +265,7 @@ class Delivery:
 
     def _renewed(self, old: Feed) -> Feed:
         """What consumers have, they keep, unless the group was replayed."""
-        feed = Feed(old.topic, old.group, self.machine.rules)
+        feed = Feed(old.topic, old.group)
         feed.consumers = old.consumers
         for consumer in feed.consumers:
             has, consumer.has = consumer.has, {}
@@ -323,7 +315,7 @@ class Delivery:
         group = topic.groups[consumer.group]
         feed = self._feeds.setdefault(topic.name, {}).get(consumer.group)
         if feed is None:
-            feed = self._feeds[topic.name][consumer.group] = Feed(topic, group, self.machine.rules)
+            feed = self._feeds[topic.name][consumer.group] = Feed(topic, group)
         for earlier in [each for each in process.consumers if each.number == consumer.number]:
             self._remove(process, earlier)
         process.consumers.append(consumer)
@@ -384,9 +376,8 @@ class Delivery:
                 del consumer.has[first], feed.holders[first]  # nobody gets it before the log has its failure
                 failed = feed.group.failed.get(first)
                 count = failed.failure_count if failed is not None else 0
-                self._charged[feed.group, first] = Charged(
-                    consumer.topic, consumer.group, feed.generation, first, count, "the process that had it is gone"
-                )
+                failure = Failure(first, count, -1, "the process that had it is gone")
+                self._charged[feed.group, first] = Fail(consumer.topic, consumer.group, feed.generation, [failure])
             self._remove(process, consumer)
             consumer.send(GONE, [])  # if it was only silent, it begins anew
 

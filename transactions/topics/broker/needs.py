@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator
 from msgpack import unpackb
 
 from quorate.cluster.wire.needs import Need, Verb
-from quorate.transactions.coordinator.machine import MALFORMED
 from quorate.transactions.coordinator.service import TAKES_PART
+from quorate.transactions.encoding import MALFORMED
 from quorate.transactions.resources import TOPICS
-from quorate.transactions.topics.records import Operation, Query
+from quorate.transactions.topics.operations import Operation, Query
 
 READS_ALL, WRITES_ALL = Need(Verb.READ, TOPICS), Need(Verb.WRITE, TOPICS)
 

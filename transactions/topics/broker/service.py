@@ -5,7 +5,7 @@ and questions about transactions that nobody has decided.
 """
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, ClassVar
 
@@ -17,18 +17,18 @@ from quorate.cluster.wire.needs import ANY_USER, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared import sessions
-from quorate.transactions.commands import Answer
-from quorate.transactions.commands import Query as TransactionsQuery
-from quorate.transactions.coordinator.machine import stamped
+from quorate.transactions.commands import Decision, GetOutcome
 from quorate.transactions.coordinator.service import TAKES_PART
+from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP as COORDINATOR
 from quorate.transactions.records import State
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.broker import needs
 from quorate.transactions.topics.broker.delivery import Consumer, Delivery, Process
-from quorate.transactions.topics.broker.machine import Rules, TopicsMachine
+from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.broker.metrics import samples
-from quorate.transactions.topics.records import Held, Message, Operation, gid_of
+from quorate.transactions.topics.operations import AnyOperation, Decide
+from quorate.transactions.topics.records import Held, Message, gid_of
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -46,12 +46,10 @@ class TopicsService(Service):
 
     name = "topics"
     groups: ClassVar[tuple[str, ...]] = (GROUP,)
-    rules: ClassVar[Rules] = Rules()
-    """Of the machines that are made. Only tests of what a rule is for set others."""
 
     @classmethod
     def machine(cls) -> TopicsMachine:
-        return TopicsMachine(cls.rules)
+        return TopicsMachine()
 
     def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
         super().__init__(node, settings)
@@ -171,11 +169,7 @@ class TopicsService(Service):
             while True:
                 work.clear()
                 due = delivery.look(self.node.clock.now_ms(), self.node.unix_ms())
-                operations: list[object] = [
-                    (Operation.FAIL, each.topic, each.group, each.generation, [(each.sequence, each.failure_count, -1, each.error)])
-                    for each in due.charged
-                ]
-                await self._propose(replica, operations)
+                await self._propose(replica, due.charged)
                 if due.undecided and (deciding is None or deciding.done()):  # beside: while the coordinator has no leader, messages go on
                     deciding = asyncio.create_task(self._decide(replica, due.undecided))
                 wait_ms = delivery.wait_ms()
@@ -198,21 +192,21 @@ class TopicsService(Service):
         if replica.serving:
             await self._propose(replica, replica.machine.trimming(keep_bytes))
 
-    async def _propose(self, replica: "Replica", operations: list[object]) -> None:
+    async def _propose(self, replica: "Replica", operations: Sequence[AnyOperation]) -> None:
         if operations:
             with suppress(QuorateError):  # they are due again at the next look, here or at the next leader
-                await replica.propose(stamped(self.node.unix_ms(), packb(operations)), timeout=CALL_S)
+                await replica.propose(stamped(self.node.unix_ms(), packb([each.row for each in operations])), timeout=CALL_S)
 
     async def _decide(self, replica: "Replica", undecided: list[Held]) -> None:
         await self._propose(replica, await self._decisions(undecided))
 
-    async def _decisions(self, undecided: list[Held]) -> list[object]:
+    async def _decisions(self, undecided: list[Held]) -> list[Decide]:
         """What the coordinator's log says of them. What it has never heard of, its leader rolls back: see groups.roll_back_unknown."""
-        found: list[object] = []
+        found = []
         with suppress(QuorateError):  # they are asked about again
             for held in undecided:
-                query = packb((TransactionsQuery.OUTCOME, gid_of(held.id)))
-                match unpackb(await self.node.replica(COORDINATOR).query(query, timeout=CALL_S)):
-                    case [Answer.OK | Answer.CLOSED, State.COMMITTED | State.ROLLED_BACK as state, _]:
-                        found.append((Operation.DECIDE, held.id, state == State.COMMITTED))
+                query = GetOutcome(gid_of(held.id))
+                result = query.result(unpackb(await self.node.replica(COORDINATOR).query(packb(query.row), timeout=CALL_S)))
+                if isinstance(result, Decision) and result.state != State.ACTIVE:
+                    found.append(Decide(held.id, result.state == State.COMMITTED))
         return found

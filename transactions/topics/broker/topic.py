@@ -7,7 +7,7 @@ the topic, or in the group as one to be delivered again, or as a dead letter.
 from collections.abc import Iterable
 
 from quorate.backoff import Backoff
-from quorate.transactions.topics.records import FAILURES_MAX, Failed, Message
+from quorate.transactions.topics.records import FAILURES_MAX, Failed, Failure, Message, NewMessage
 
 MESSAGE_BYTES = 500
 """What a message takes in memory beside its texts and its body."""
@@ -20,7 +20,7 @@ DEAD_MAX = 10_000
 ERROR_LENGTH_MAX = 500
 
 
-def cost(message: Message) -> int:
+def cost(message: Message | NewMessage) -> int:
     """In memory, about."""
     return MESSAGE_BYTES + len(message.id) + len(message.key) + len(message.body)
 
@@ -44,6 +44,11 @@ class Group:
         other = Group(self.position, self.generation)
         other.settled, other.failed, other.dead = self.settled.copy(), self.failed.copy(), self.dead.copy()
         return other
+
+    @property
+    def letter_bytes(self) -> int:
+        """The memory that its failed messages and dead letters take."""
+        return sum(cost(letter.message) for letters in (self.failed, self.dead) for letter in letters.values())
 
     def backlog(self, next: int) -> int:
         """What it has not done of the messages before `next`."""
@@ -104,14 +109,13 @@ class Topic:
 
     def publish(self, now_ms: int, id: str, key: str, body: bytes) -> int:
         """The memory that it takes."""
-        message = Message(self.next, now_ms, id, key, body)
-        self.messages[self.next] = message
+        message = self.messages[self.next] = Message(self.next, now_ms, id, key, body)
         self.next += 1
         size = cost(message)
         self.bytes += size
         return size
 
-    def trim(self, now_ms: int, count_max: int, *, keeps_unfinished: bool = True) -> int:
+    def trim(self, now_ms: int, count_max: int) -> int:
         """Remove up to `count_max` old messages; the memory that it frees. What no group has asked for yet is kept for its time."""
         freed = 0
         for _ in range(count_max):
@@ -121,7 +125,7 @@ class Topic:
             is_old = oldest.published_ms <= now_ms - self.kept_ms
             if not is_old and (not self.groups or (len(self.messages) <= self.kept_count and self.bytes <= self.kept_bytes)):
                 break
-            if keeps_unfinished and any(group.position <= self.first for group in self.groups.values()):
+            if self._is_unconsumed(self.first):
                 break
             del self.messages[self.first]
             self.first += 1
@@ -129,8 +133,12 @@ class Topic:
         self.bytes -= freed
         return freed
 
-    def fail(self, now_ms: int, group: Group, sequence: int, before: int, delay_ms: int, error: str) -> int:
-        """A delivery that did not succeed; the memory that it takes. `before` tells a repetition from a further failure."""
+    def _is_unconsumed(self, sequence: int) -> bool:
+        return any(group.position <= sequence for group in self.groups.values())
+
+    def fail(self, now_ms: int, group: Group, failure: Failure) -> int:
+        """Records a delivery that did not succeed, and returns the memory that this takes."""
+        sequence, before, delay_ms, error = failure
         known = group.failed.get(sequence)
         if known is None and group.has_settled(sequence):
             return 0

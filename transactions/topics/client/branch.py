@@ -10,20 +10,21 @@ import asyncio
 from collections.abc import Mapping
 
 from quorate.errors import Refused, Unavailable, Uncertain
-from quorate.transactions.commands import Answer
-from quorate.transactions.records import State
+from quorate.transactions.encoding import Done
+from quorate.transactions.records import COMMITTED, ROLLED_BACK
 from quorate.transactions.resources import TOPICS, BranchId, Finished, ResourceManager, Work
 from quorate.transactions.topics.client.topics import Topics
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.operations import Decide, Decision, Hold, Publish
+from quorate.transactions.topics.records import NewMessage
 
-FINISHED = {State.COMMITTED: Finished.COMMITTED, State.ROLLED_BACK: Finished.ROLLED_BACK}
+FINISHED = {COMMITTED: Finished.COMMITTED, ROLLED_BACK: Finished.ROLLED_BACK}
 
 
 class TopicsResource(ResourceManager):
     """Of one coordinator, which sets `topics` while it is entered."""
 
     name = TOPICS
-    asks_for_decisions = True  # see service.py
+    asks_for_decisions = True  # see broker/service.py
 
     def __init__(self) -> None:
         self.topics: Topics | None = None
@@ -34,11 +35,8 @@ class TopicsResource(ResourceManager):
         return MessagesWork(self.opened(), branch, timeout)
 
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished:
-        match await self.opened().write(Operation.DECIDE, held_id(branch), commit):
-            case [Answer.OK, state]:
-                return FINISHED[State(state)]
-            case _:
-                return Finished.HEURISTIC
+        result = await self.opened().write(Decide(held_id(branch), commit))
+        return FINISHED[result.state] if isinstance(result, Decision) else Finished.HEURISTIC
 
     async def prepared(self) -> list[BranchId]:
         """None that a coordinator would have to look for: the leader of the topics does."""
@@ -56,7 +54,7 @@ class MessagesWork(Work):
     """Its session is itself."""
 
     def __init__(self, topics: Topics, branch: BranchId, timeout: float) -> None:
-        self.rows: list[tuple[str, str, str, bytes]] = []
+        self.rows: list[NewMessage] = []
         self.decider: str | None = ""
         """The identity of the database that decides; empty for the coordinator, None if there is nothing else in the transaction."""
         self._topics = topics
@@ -74,17 +72,16 @@ class MessagesWork(Work):
         if self.decider is None:
             return
         lasts_ms = max(0, int((self._until - asyncio.get_running_loop().time()) * 1000))
-        arguments = held_id(self._branch), self._topics.worker, self.decider, lasts_ms, self.rows
-        answer = await self._topics.write(Operation.HOLD, *arguments)
-        if answer[0] != Answer.OK:
+        result = await self._topics.write(Hold(held_id(self._branch), self._topics.worker, self.decider, lasts_ms, self.rows))
+        if not isinstance(result, Done):
             raise Refused(f"transaction {self._branch.gid} was decided before its messages were stored")
 
     async def commit(self) -> None:
         try:
-            _, state = await self._topics.write(Operation.PUBLISH, held_id(self._branch), self.rows)
+            decision = await self._topics.write(Publish(held_id(self._branch), self.rows))
         except Unavailable as error:
             raise Uncertain(f"its messages may have been published: {error}") from None
-        if state != State.COMMITTED:
+        if decision.state != COMMITTED:
             raise Refused("somebody asked for its outcome before its messages were published")
 
     async def abandon(self) -> None:

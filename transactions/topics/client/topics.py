@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
 from contextlib import aclosing, suppress
 from itertools import count
-from typing import Any
+from typing import Any, cast
 
 from msgpack import packb, unpackb
 
@@ -18,10 +18,11 @@ from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.logs import program_logger
 from quorate.protocols.shared.sessions import Status
-from quorate.transactions.commands import Answer
-from quorate.transactions.records import State
+from quorate.transactions.encoding import Forgotten, R, Request
+from quorate.transactions.records import State, pack
 from quorate.transactions.resources import TOPICS
-from quorate.transactions.topics.records import ADDING, BODY_BYTES_MAX, FAILURES_MAX, GONE, Operation, Query
+from quorate.transactions.topics.operations import ADDING, Acknowledge, Decide, Decision, Fail, GetOutcome, Join
+from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, GONE, Failure, NewMessage
 
 CALL_S = 5.0
 PAUSE_S = 0.2
@@ -78,7 +79,7 @@ class Message:
 
     async def done(self) -> None:
         """The group has consumed it. Written soon, together with others: a process that is killed right now gets it again."""
-        await self._answer(Operation.DONE, self.sequence)
+        await self._answer(self.sequence)
 
     async def again(self, *, delay: float | None = None, reason: str = "") -> None:
         """Deliver it later once more, to any consumer of the group: after `delay` seconds, or after a time that doubles with each failure.
@@ -87,11 +88,11 @@ class Message:
             raise BadRequest(f"a message comes again after at most {DELAY_S_MAX:.0f} seconds, not {delay!r}")
         delay_ms = -1 if delay is None else max(0, int(delay * 1000))
         storable = reason[:500].encode(errors="backslashreplace").decode()  # names of files in errors may be no UTF-8
-        await self._answer(Operation.FAIL, (self.sequence, self._failure_count, delay_ms, storable))
+        await self._answer(Failure(self.sequence, self._failure_count, delay_ms, storable))
 
-    async def _answer(self, operation: Operation, what: object) -> None:
+    async def _answer(self, what: int | Failure) -> None:
         if self._generation == self._consuming.generation:  # else the group was replayed, and the message comes once more
-            await self._consuming.topics.answer(self._consuming, operation, what)
+            await self._consuming.topics.answer(self._consuming, what)
         self._consuming.forget(self)  # not before: a caller that is cancelled while it waits has not answered
 
 
@@ -127,7 +128,7 @@ class Consuming:
         """Makes a message a dead letter at once, by reporting all its remaining failures together."""
         program_logger().warning("a message is set aside", topic=self.topic, group=self.group, number=sequence, reason=reason)
         for before in range(failure_count, max(FAILURES_MAX, failure_count + 1)):
-            await self.topics.answer(self, Operation.FAIL, (sequence, before, -1, reason))
+            await self.topics.answer(self, Failure(sequence, before, -1, reason))
 
     def go_on_with(self, generation: int) -> None:
         """Answers about what came in another one do not count."""
@@ -152,8 +153,8 @@ class Topics:
         self._waiting: deque[tuple[bytes, asyncio.Future[list[Any]]]] = deque()
         self._writing_count = 0
         """Tasks that write; one ends as soon as nothing waits."""
-        self._answers: dict[tuple[str, str, int, int], list[Any]] = {}
-        """Topic, group, generation and operation: what was said of which messages and is not written yet."""
+        self._answers: dict[tuple[str, str, int, type], list[int | Failure]] = {}
+        """The acknowledgements and failures that are not written yet, by topic, group, generation and type."""
         self._answer_count = 0
         self._answering: asyncio.Task[None] | None = None
         self._numbers = count(1)
@@ -163,22 +164,23 @@ class Topics:
 
     # Writing
 
-    async def write(self, operation: Operation, *arguments: object) -> list[Any]:
-        """The answer. BadRequest if the machine refuses."""
+    async def write(self, operation: Request[R]) -> R:
+        """Replicates an operation and returns its result. Raises BadRequest if the machine rejects it."""
+        row = operation.row
         done: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
         # Checked here, because a refusal by the cluster would fail the other operations of the same batch.
-        check_size(arguments, "a request to topics")
+        check_size(row[1:], "a request to topics")
         try:
-            self._waiting.append((packb((operation, *arguments)), done))
+            self._waiting.append((pack(row), done))
         except UNENCODABLE as error:
             raise unencodable(error) from None
         if self._writing_count < COMMANDS_MAX:
             self._writing_count += 1
             self.spawn(self._write())
-        answer = await done
-        if answer[0] == Answer.REFUSED:
-            raise BadRequest(str(answer[1]))
-        return answer
+        return operation.result(await done)
+
+    async def _ask(self, query: Request[R]) -> R:
+        return query.result(unpackb(await self._client.query(packb(query.row), timeout=CALL_S)))
 
     async def _write(self) -> None:
         try:
@@ -241,8 +243,8 @@ class Topics:
         answers: list[Any] = unpackb(reply[1:])
         return answers
 
-    def row(self, topic: str, body: object, key: str, id: str) -> tuple[str, str, str, bytes]:
-        """Of a message, as operations have it."""
+    def row(self, topic: str, body: object, key: str, id: str) -> NewMessage:
+        """Encodes a message for an operation. Raises BadRequest if its body is too large or cannot be encoded."""
         if exceeds(body, BODY_BYTES_MAX):
             raise BadRequest(f"a message is too large: at most {BODY_BYTES_MAX} bytes. Store the data, and send its key")
         try:
@@ -255,26 +257,24 @@ class Topics:
             decode_body(packed)
         except UndecodableBody as error:
             raise BadRequest(f"consumers could not decode this body ({error}); use strings or numbers as dictionary keys") from None
-        return topic, id or self._make_id(12), key, packed
+        return NewMessage(topic, id or self._make_id(12), key, packed)
 
     async def outcome(self, gid: str) -> State:
         """Of a transaction that the coordinator does not know. If nothing is known here either, it is rolled back from now on."""
-        match unpackb(await self._client.query(packb((Query.OUTCOME, gid)), timeout=CALL_S)):
-            case [Answer.OK, state]:
-                return State(state)
-            case [Answer.FORGOTTEN]:
-                raise BadRequest(f"transaction {gid}: it is longer ago than outcomes are remembered")
-            case _:
-                _, state = await self.write(Operation.DECIDE, gid, False)
-                return State(state)
+        result = await self._ask(GetOutcome(gid))
+        if isinstance(result, Forgotten):
+            raise BadRequest(f"transaction {gid}: it is longer ago than outcomes are remembered")
+        if not isinstance(result, Decision):
+            result = await self.write(Decide(gid, False))
+        return result.state if isinstance(result, Decision) else State.ROLLED_BACK
 
     # Answers about messages
 
-    async def answer(self, consuming: Consuming, operation: Operation, what: object) -> None:
-        """Written in the background; waits only where too many are."""
+    async def answer(self, consuming: Consuming, what: int | Failure) -> None:
+        """Acknowledges a sequence number or reports a failure, in the background. Waits only while too many answers are unwritten."""
         while self._answer_count >= ANSWERS_MAX and self._answering is not None:
             await asyncio.wait([self._answering])
-        self._answers.setdefault((consuming.topic, consuming.group, consuming.generation, operation), []).append(what)
+        self._answers.setdefault((consuming.topic, consuming.group, consuming.generation, type(what)), []).append(what)
         self._answer_count += 1
         if self._answering is None:
             self._answering = asyncio.create_task(self._write_answers())
@@ -284,10 +284,7 @@ class Topics:
         try:
             while self._answers:
                 answers, self._answers, self._answer_count = self._answers, {}, 0
-                works = [
-                    self.write(Operation(operation), topic, group, generation, rows)
-                    for (topic, group, generation, operation), rows in answers.items()
-                ]
+                works = [self.write(_report(topic, group, generation, rows)) for (topic, group, generation, _), rows in answers.items()]
                 results = await asyncio.gather(*works, return_exceptions=True)
                 left = {key: rows for (key, rows), result in zip(answers.items(), results) if _may_be_repeated(result)}
                 if left and self.is_closed:
@@ -324,7 +321,7 @@ class Topics:
     async def _subscribed(self, consuming: Consuming, window: int) -> AsyncGenerator[Message, None]:
         """Until the subscription ends."""
         await self._flush()
-        await self.write(Operation.JOIN, consuming.topic, consuming.group)
+        await self.write(Join(consuming.topic, consuming.group))
         subscription = self._client.subscribe(
             "topics_consume",
             self.worker,
@@ -393,6 +390,13 @@ class Topics:
         while self._background:
             await asyncio.wait(self._background)
         await self._flush()
+
+
+def _report(topic: str, group: str, generation: int, answers: list[int | Failure]) -> Acknowledge | Fail:
+    """Returns the operation for answers that are all of one type."""
+    if isinstance(answers[0], Failure):
+        return Fail(topic, group, generation, cast("list[Failure]", answers))
+    return Acknowledge(topic, group, generation, cast("list[int]", answers))
 
 
 def _may_be_repeated(result: object) -> bool:

@@ -10,9 +10,10 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.machine import CoordinatorMachine, stamped
+from quorate.transactions.coordinator.machine import CoordinatorMachine
+from quorate.transactions.encoding import stamped
 from quorate.transactions.topics.broker.machine import TopicsMachine
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.operations import Operation
 from tests.deterministic.cluster.node.steps import do
 
 

@@ -21,9 +21,9 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.coordinator.machine import stamped
+from quorate.transactions.encoding import stamped
 from quorate.transactions.errors import RolledBack
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.operations import Join, Operation
 from tests.deterministic.cluster.node.steps import do, is_quiet, restart
 
 VALUE = bytes(100_000)
@@ -229,7 +229,7 @@ def test_consumers_free_the_memory_of_topics() -> None:
                 await client.put("small", "1")
 
             topics = tx._messages.opened()
-            joining, sending = topics.write(Operation.JOIN, "orders", "billing"), tx.send("orders", "refused")
+            joining, sending = topics.write(Join("orders", "billing")), tx.send("orders", "refused")
             joined, refused = await asyncio.gather(joining, sending, return_exceptions=True)
             assert ([0, 1], Overloaded) == (joined, type(refused)), "a refused operation does not fail those of its batch"
 

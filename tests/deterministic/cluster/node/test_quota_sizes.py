@@ -11,8 +11,9 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit, memory_limits
 from quorate.cluster.node.capacity.quota import MIB, Limit, fair_share, own_limit, with_bounded_log
 from quorate.protocols.core import Entry
-from quorate.transactions.commands import Answer, Command
-from quorate.transactions.coordinator.machine import CoordinatorMachine, stamped
+from quorate.transactions.commands import Command
+from quorate.transactions.coordinator.machine import CoordinatorMachine
+from quorate.transactions.encoding import Answer, stamped
 from quorate.transactions.records import BranchState, Mode
 
 V2 = "30 24 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw\n"

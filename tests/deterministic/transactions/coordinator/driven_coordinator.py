@@ -5,7 +5,8 @@ from msgpack import packb
 from quorate.protocols.core import Entry, Kind
 from quorate.transactions.commands import Command
 from quorate.transactions.coordinator.driver import Driver, Due, Order, Worker
-from quorate.transactions.coordinator.machine import CoordinatorMachine, stamped
+from quorate.transactions.coordinator.machine import CoordinatorMachine
+from quorate.transactions.encoding import stamped
 from quorate.transactions.records import Mode
 
 NOW_MS = 1_700_000_000_000

@@ -9,9 +9,11 @@ import pytest
 from msgpack import packb, unpackb
 
 from quorate.protocols.core import Entry, Kind
-from quorate.transactions.commands import Answer, Command, Query
-from quorate.transactions.coordinator.machine import BRANCHES_MAX, CoordinatorMachine, Rules, stamped
+from quorate.transactions.commands import Command, Query, Taken
+from quorate.transactions.coordinator.decisions import BRANCHES_MAX
+from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.coordinator.outcomes import REMEMBERED_MAX, REMEMBERED_MS
+from quorate.transactions.encoding import Answer, stamped
 from quorate.transactions.records import KEYS_MAX, BranchState, Mode, State
 
 NOW_MS = 1_700_000_000_000
@@ -36,8 +38,8 @@ def writing_branch(name: str) -> tuple[object, ...]:
 class Log:
     """One replica, and the time that its commands bear."""
 
-    def __init__(self, rules: Rules | None = None) -> None:
-        self.machine = CoordinatorMachine(rules)
+    def __init__(self) -> None:
+        self.machine = CoordinatorMachine()
         self.now_ms = NOW_MS
         self.index = 0
 
@@ -64,9 +66,9 @@ FIRST_SNAPSHOT = (
 class World:
     """Two callers each with their transactions, and a network that repeats what it has delivered."""
 
-    def __init__(self, seed: int, rules: Rules | None = None) -> None:
+    def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
-        self.log = Log(rules)
+        self.log = Log()
         self.delivered: list[tuple[object, ...]] = []
         self.outcomes: dict[str, State] = {}
         """What somebody was told."""
@@ -163,15 +165,30 @@ def test_a_transaction_has_one_outcome_and_commits_only_with_every_vote(seed: in
     World(seed).run()
 
 
-@pytest.mark.parametrize(
-    "rule", ["decides_once", "counts_votes", "closes", "remembers", "remembers_rollbacks", "locks_all_or_none", "frees_rows"]
-)
-def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
-    without = type("Without", (Rules,), {rule: lambda self: False})
+def lock_the_free_rows(machine: CoordinatorMachine, gid: str, branch: str, keys: list[bytes]) -> Taken | None:
+    machine.locks.take(gid, branch, keys)
+    return machine.taken(gid, keys)
+
+
+ABLATIONS = {
+    "decides_once": (CoordinatorMachine, "_is_decided", lambda *_: False),
+    "counts_votes": (CoordinatorMachine, "_missing_votes", lambda *_: []),
+    "closes": (CoordinatorMachine, "_is_closed", lambda *_: False),
+    "remembers": (CoordinatorMachine, "_remember", lambda *_: None),
+    "remembers_rollbacks": (CoordinatorMachine, "_presume_abort", lambda *_: None),
+    "locks_all_or_none": (CoordinatorMachine, "_lock_rows", lock_the_free_rows),
+    "frees_rows": (CoordinatorMachine, "_free_rows", lambda *_: None),
+}
+"""For each rule, the method that holds it and a replacement that breaks it."""
+
+
+@pytest.mark.parametrize("rule", ABLATIONS)
+def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*ABLATIONS[rule])
     caught = 0
     for seed in SEEDS:
         try:
-            World(seed, without()).run()
+            World(seed).run()
         except AssertionError:
             caught += 1
 

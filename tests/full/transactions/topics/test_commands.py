@@ -10,7 +10,8 @@ from msgpack import packb
 from quorate import connect
 from quorate.transactions import Coordinator
 from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.records import FAILURES_MAX, Operation
+from quorate.transactions.topics.operations import Fail, Hold, Join
+from quorate.transactions.topics.records import FAILURES_MAX
 from tests.full.transactions.live_cluster import World
 from tests.support.cli.command import Command
 from tests.support.transactions.topics.topic_log import gid
@@ -25,12 +26,12 @@ async def prepare(endpoints: str) -> None:
     """A dead letter, a backlog, and a message whose transaction nobody can decide."""
     async with connect(endpoints) as client, Coordinator(client) as tx:
         topics = TopicsAdministration(client, "nobody", lambda size: "0" * size)
-        await topics.write(Operation.JOIN, "parcels", "billing")
+        await topics.write(Join("parcels", "billing"))
         for number in range(3):
             await tx.send("parcels", {"parcel": number}, id=f"p{number}")
         for failures in range(FAILURES_MAX):
-            await topics.write(Operation.FAIL, "parcels", "billing", 0, [(1, failures, 0, "no such customer")])
-        await topics.write(Operation.HOLD, gid(1), "nobody", "vault", 0, [("parcels", "held", "", packb("held"))])
+            await topics.write(Fail("parcels", "billing", 0, [(1, failures, 0, "no such customer")]))
+        await topics.write(Hold(gid(1), "nobody", "vault", 0, [("parcels", "held", "", packb("held"))]))
 
 
 def test_topics_are_listed_with_who_is_behind_and_what_waits_for_whom(world: World, typed: Command) -> None:

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from quorate.clock import unix_ms
 from quorate.cluster.local.ports import free_ports
 from quorate.errors import BadRequest, QuorateError, Unavailable
-from quorate.transactions.coordinator.machine import TIMEOUT_MS_MAX
+from quorate.transactions.coordinator.decisions import TIMEOUT_MS_MAX
 from quorate.transactions.resources import Finished, Operation
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.tables import RETENTION_MS

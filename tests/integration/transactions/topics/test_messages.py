@@ -14,7 +14,7 @@ from quorate.cli.transactions import messages as commands
 from quorate.errors import BadRequest, Unavailable
 from quorate.transactions import Coordinator, Outcome, RolledBack
 from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.operations import Send
 from tests.support.transactions.topics.shop import Shop
 from tests.support.waiting import PATIENCE_S
 
@@ -169,7 +169,7 @@ async def test_a_body_that_consumers_could_not_decode_is_refused(shop: Shop) -> 
 @pytest.mark.parametrize("stored", [packb({("shirt", "L"): 2}), b"\xc1", b"\xa1\xff", b""], ids=repr)
 async def test_a_stored_body_that_cannot_be_decoded_is_a_dead_letter(shop: Shop, stored: bytes) -> None:
     topics = TopicsAdministration(shop.tx._cluster, "an earlier release", lambda size: "0" * size)
-    await topics.write(Operation.SEND, [("orders", "bad", "one", stored)])
+    await topics.write(Send([("orders", "bad", "one", stored)]))
     await shop.tx.send("orders", "behind it", key="one")
     async with aclosing(shop.tx.messages("orders", group="billing")) as messages, asyncio.timeout(PATIENCE_S):
         received = await anext(messages)

@@ -3,8 +3,8 @@
 from msgpack import packb, unpackb
 
 from quorate.protocols.core import Entry, Kind
-from quorate.transactions.coordinator.machine import stamped
-from quorate.transactions.topics.broker.machine import Rules, TopicsMachine
+from quorate.transactions.encoding import stamped
+from quorate.transactions.topics.broker.machine import TopicsMachine
 
 NOW_MS = 1_700_000_000_000
 TOPIC, GROUP = "orders", "billing"
@@ -21,8 +21,8 @@ def row(id: str, topic: str = TOPIC, key: str = "", body: object = None) -> tupl
 class Log:
     """One replica, and the time that its commands bear."""
 
-    def __init__(self, rules: Rules | None = None) -> None:
-        self.machine = TopicsMachine(rules)
+    def __init__(self) -> None:
+        self.machine = TopicsMachine()
         self.now_ms = NOW_MS
         self.index = 0
 

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 from msgpack import packb
 
-from quorate.transactions.topics.broker.delivery import LOST_MS, SILENT_MS, Consumer, Delivery, Process
-from quorate.transactions.topics.broker.machine import Rules
-from quorate.transactions.topics.records import FAILURES_MAX, GONE, Held, Message, Operation
+from quorate.transactions.topics.broker.delivery import LOST_MS, SILENT_MS, Consumer, Delivery, Feed, Process
+from quorate.transactions.topics.operations import Operation
+from quorate.transactions.topics.records import FAILURES_MAX, GONE, Held, Message
 from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 
 SEEDS = range(100)
@@ -52,9 +52,9 @@ class Program:
 
 
 class World:
-    def __init__(self, seed: int, rules: Rules | None = None) -> None:
+    def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
-        self.log = Log(rules)
+        self.log = Log()
         self.done: Counter[str] = Counter()
         self.order: dict[str, list[str]] = {}
         """What was done first, by key."""
@@ -82,7 +82,7 @@ class World:
     def look(self) -> None:
         due = self.delivery.look(self.log.now_ms, self.log.now_ms)
         for each in due.charged:
-            self.log.write(Operation.FAIL, TOPIC, GROUP, each.generation, [(each.sequence, each.failure_count, -1, each.error)])
+            self.log.write(*each.row)
 
     def step(self, kinds: tuple[str, ...]) -> None:
         program = self.rng.choice(self.programs)
@@ -126,13 +126,17 @@ def test_every_message_is_consumed_and_those_with_one_key_in_order_whoever_dies(
     World(seed).run()
 
 
-@pytest.mark.parametrize("rule", ["gives_back", "keeps_order"])
-def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
-    without = type("Without", (Rules,), {rule: lambda self: False})
+ABLATIONS = {"gives_back": (Feed, "_redeliver", lambda *_: None), "keeps_order": (Feed, "_take_key", lambda *_: True)}
+"""For each rule, the method that holds it and a replacement that breaks it."""
+
+
+@pytest.mark.parametrize("rule", ABLATIONS)
+def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*ABLATIONS[rule])
     caught = 0
     for seed in range(20):
         try:
-            World(seed, without()).run()
+            World(seed).run()
         except AssertionError:
             caught += 1
 
@@ -197,7 +201,7 @@ def test_the_death_of_the_last_consumer_is_written_once(is_forgotten: bool) -> N
     if is_forgotten:
         world.log.write(Operation.FORGET, TOPIC, GROUP)
     else:
-        world.log.write(Operation.FAIL, TOPIC, GROUP, charged.generation, [(charged.sequence, charged.failure_count, -1, charged.error)])
+        world.log.write(*charged.row)
     world.log.now_ms += LOST_MS
 
     assert [] == world.delivery.look(world.log.now_ms, world.log.now_ms).charged

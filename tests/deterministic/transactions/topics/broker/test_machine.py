@@ -8,12 +8,13 @@ from random import Random
 import pytest
 from msgpack import packb
 
-from quorate.transactions.commands import Answer
 from quorate.transactions.coordinator.outcomes import REMEMBERED_MS
+from quorate.transactions.encoding import Answer
 from quorate.transactions.records import State
-from quorate.transactions.topics.broker.machine import BYTES_MAX, Rules, TopicsMachine
+from quorate.transactions.topics.broker.machine import BYTES_MAX, TopicsMachine
 from quorate.transactions.topics.broker.topic import Topic
-from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, Operation, Query
+from quorate.transactions.topics.operations import Operation, Query
+from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, Held
 from tests.support.transactions.topics.topic_log import GROUP, NOW_MS, TOPIC, Log, gid, row
 
 SEEDS = range(100)
@@ -22,9 +23,9 @@ SEEDS = range(100)
 class World:
     """Senders, transactions and a group of consumers, and a network that repeats what it has delivered."""
 
-    def __init__(self, seed: int, rules: Rules | None = None) -> None:
+    def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
-        self.log = Log(rules)
+        self.log = Log()
         self.delivered: list[tuple[object, ...]] = []
         self.decisions: dict[str, State] = {}
         """What the first who asked for one was told."""
@@ -97,13 +98,28 @@ def test_messages_are_visible_once_if_committed_and_stay_until_they_are_done(see
     World(seed).run()
 
 
-@pytest.mark.parametrize("rule", ["hides_held", "decides_once", "sends_once", "keeps_unfinished", "keeps_position"])
-def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
-    without = type("Without", (Rules,), {rule: lambda self: False})
+def publish_and_hold(machine: TopicsMachine, held: Held) -> None:
+    machine._publish(held.held_ms, held.messages)
+    machine.held[held.id] = held
+
+
+ABLATIONS = {
+    "hides_held": (TopicsMachine, "_hide", publish_and_hold),
+    "decides_once": (TopicsMachine, "_earlier_decision", lambda *_: None),
+    "sends_once": (TopicsMachine, "_is_duplicate", lambda *_: False),
+    "keeps_unfinished": (Topic, "_is_unconsumed", lambda *_: False),
+    "keeps_position": (TopicsMachine, "_is_new_group", lambda *_: True),
+}
+"""For each rule, the method that holds it and a replacement that breaks it."""
+
+
+@pytest.mark.parametrize("rule", ABLATIONS)
+def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*ABLATIONS[rule])
     caught = 0
     for seed in SEEDS:
         try:
-            World(seed, without()).run()
+            World(seed).run()
         except AssertionError:
             caught += 1
 

@@ -14,7 +14,7 @@ from quorate.cluster.wire.rpc import ServerConnection
 from quorate.transactions.topics.broker.delivery import LEFT_MS
 from quorate.transactions.topics.broker.service import GROUP as TOPICS
 from quorate.transactions.topics.broker.service import TopicsService
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.operations import Operation
 from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 
 

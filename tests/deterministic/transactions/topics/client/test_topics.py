@@ -10,9 +10,9 @@ from msgpack import packb, unpackb
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared.sessions import Status
-from quorate.transactions.commands import Answer
+from quorate.transactions.encoding import Answer
 from quorate.transactions.topics.client.topics import COMMAND_BYTES, COMMANDS_MAX, Consuming, Message, Topics
-from quorate.transactions.topics.records import Operation
+from quorate.transactions.topics.operations import Join, Operation, Send
 from tests.support.waiting import until
 
 
@@ -36,7 +36,7 @@ class Log:
         await self.answers.wait()
         if self.failures:
             raise self.failures.pop()
-        answer: bytes = packb([(Answer.OK, operation[1]) for operation in operations])
+        answer: bytes = packb([(Answer.OK, operation[1]) if operation[0] == Operation.JOIN else (Answer.OK,) for operation in operations])
         return bytes((Status.DONE,)) + answer
 
 
@@ -49,7 +49,7 @@ async def test_what_is_written_while_others_are_written_shares_an_entry_and_each
     topics = new_topics(log)
 
     async def write(name: str) -> object:
-        return (await topics.write(Operation.JOIN, name, "g"))[1]
+        return (await topics.write(Join(name, "g"))).sequence
 
     async def gathered(names: Iterator[str]) -> list[object]:
         return await asyncio.gather(*map(write, names))
@@ -73,7 +73,7 @@ async def test_a_write_that_follows_the_answers_to_all_others_at_once_is_not_lef
 
     async def write(times: int) -> None:
         for _ in range(times):
-            await topics.write(Operation.JOIN, "t", "g")
+            await topics.write(Join("t", "g"))
 
     tasks = []
     for number in range(COMMANDS_MAX):
@@ -92,7 +92,7 @@ async def test_large_operations_go_into_entries_of_their_own() -> None:
     log.answers.set()
     body = b"x" * (COMMAND_BYTES // 2)
 
-    await asyncio.gather(*(topics.write(Operation.SEND, [("t", f"{number}", "", body)]) for number in range(3)))
+    await asyncio.gather(*(topics.write(Send([("t", f"{number}", "", body)])) for number in range(3)))
 
     assert 3 == len(log.commands)
     assert max(log.sizes) <= COMMAND_BYTES
@@ -147,7 +147,7 @@ async def test_what_a_program_says_of_a_message_is_written_again_until_the_clust
     log.failures.append(Unavailable("no leader"))
     log.answers.set()
 
-    await topics.answer(Consuming(topics, "t", "g", 1, 60), Operation.DONE, 7)
+    await topics.answer(Consuming(topics, "t", "g", 1, 60), 7)
     await until(lambda: len(log.commands) == 2, "the retry in the background")
     await topics.close()
 

@@ -1,0 +1,339 @@
+"""Where transactions are decided: the effect of each command of the coordinator's log. Start with `decide`.
+
+The safeguards, each with the method that holds it. A test removes each one and finds what goes wrong:
+- a transaction is decided once, by one entry, and whoever asks later gets that decision (`_is_decided`);
+- it is committed only if every registered branch has voted yes (`_missing_votes`);
+- once decided it takes no further branch (`_is_closed`);
+- what nobody has decided is rolled back, even if the log never heard of it, and a later commit is refused (`_presume_abort`);
+- the outcome is remembered for longer than a repeated request can take (`_remember`);
+- a branch gets the locks of all its rows or of none (`_lock_rows`);
+- the entry that commits a transaction frees its rows, and those of a rollback are freed once they are undone (`_free_rows`).
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import cast, get_args
+
+from quorate.transactions.commands import (
+    AlreadyDecided,
+    Begin,
+    Commit,
+    Decide,
+    Decision,
+    Ended,
+    Expire,
+    Expiry,
+    Finish,
+    Identify,
+    Identity,
+    Lock,
+    Locked,
+    Register,
+    Registered,
+    Report,
+    Resolve,
+    Taken,
+)
+from quorate.transactions.coordinator.outcomes import Outcomes
+from quorate.transactions.coordinator.row_locks import HELD_MAX, RowLocks
+from quorate.transactions.encoding import Done, Forgotten, Item, Refusal, Unknown, row_reader
+from quorate.transactions.records import (
+    ACTIVE,
+    AS_DECIDED,
+    COMMITTED,
+    GID_LENGTH,
+    KEY_LENGTH_MAX,
+    KEYS_MAX,
+    ROLLED_BACK,
+    Branch,
+    BranchState,
+    Mode,
+    Registration,
+    Transaction,
+    is_gid,
+)
+
+TRANSACTIONS_MAX = 100_000
+"""Unfinished ones. Each costs one to two kilobytes here and in every snapshot; more means that nobody finishes them."""
+BRANCHES_MAX = 100
+"""Of one transaction: each has to answer before it can commit."""
+BRANCH_BYTES_MAX = 65_536
+"""Of one branch, its arguments above all: data belongs into the databases, the log holds what finds it again."""
+TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 10, 30 * 24 * 3_600_000
+"""A saga may last weeks."""
+NOTE_LENGTH_MAX = 1_000
+TRANSACTION_BYTES, BRANCH_BYTES = 500, 450
+"""The memory that an unfinished transaction takes, and a branch beyond its arguments and details."""
+
+_read_branch = row_reader(Branch, len(get_args(Registration)))
+_read_report = row_reader(Report)
+_read_expiry = row_reader(Expiry)
+
+
+class Decisions:
+    """The transactions that have not ended, and the outcomes of those that have. A handler that raises Refusal has changed nothing."""
+
+    def __init__(self) -> None:
+        self.id = ""
+        """Names this coordinator in the databases it decides about; empty until it was first asked for."""
+        self.unfinished: dict[str, Transaction] = {}
+        """In the order in which they began."""
+        self._unfinished_bytes = 0
+        self.outcomes = Outcomes()
+        self.locks = RowLocks()
+        self.on_decided: Callable[[str], None] | None = None
+        """Set by the leader: called with the gid when a transaction is decided that has open branches in other processes."""
+        self.on_settled: Callable[[str], None] | None = None
+        """Set by the leader: called with the gid when a transaction is decided that has locks."""
+        self.counts = {COMMITTED: 0, ROLLED_BACK: 0}
+        """Decisions since this replica started."""
+
+    # The decision
+
+    def decide(self, now_ms: int, command: Decide) -> Decision | Ended | Unknown:
+        """Decides as the caller asks, unless the transaction is unknown, was decided before, or lacks a vote."""
+        transaction = self.unfinished.get(command.gid)
+        if transaction is None:
+            _check_gid(command.gid)
+            if (ended := self._ended(command.gid)) is not None:
+                return ended
+            self._presume_abort(now_ms, command.gid)
+            return Unknown()
+        if self._is_decided(transaction):
+            return Decision(transaction.state, transaction.reason)
+        for id in command.refused:
+            transaction = transaction.with_branch(str(id), BranchState.REFUSED)
+        commit, reason = command.commit, command.reason
+        if commit and (missing := self._missing_votes(transaction, command.ready)):
+            commit, reason = False, f"no vote of {', '.join(missing)}"
+        return self._record_decision(now_ms, transaction, commit=commit, reason=reason)
+
+    def _is_decided(self, transaction: Transaction) -> bool:
+        return transaction.state != ACTIVE
+
+    def _missing_votes(self, transaction: Transaction, ready: Sequence[str]) -> list[str]:
+        return [branch.id for branch in transaction.branches if branch.id not in ready and branch.state == BranchState.OPEN]
+
+    def _presume_abort(self, now_ms: int, gid: str) -> None:
+        """Records that a transaction unknown to the log is rolled back, so that nobody can commit it later."""
+        if not self.knows(gid):
+            self.outcomes.add(gid, ROLLED_BACK, now_ms)
+
+    def _record_decision(self, now_ms: int, transaction: Transaction, *, commit: bool, reason: str) -> Decision:
+        """The only place where a transaction leaves the state ACTIVE."""
+        state = COMMITTED if commit else ROLLED_BACK
+        decided = transaction.decided(state, now_ms, "" if commit else reason[:NOTE_LENGTH_MAX])
+        self.counts[state] += 1
+        self._store_or_end(now_ms, decided)
+        if self.on_settled is not None and Mode.AT in [branch.mode for branch in decided.branches]:
+            self.on_settled(decided.gid)
+        if self.on_decided is not None and decided.awaits_others:
+            self.on_decided(decided.gid)
+        return Decision(state, decided.reason)
+
+    def commit(self, now_ms: int, command: Commit) -> Decision | Ended:
+        """Commits a transaction that the log does not know yet, because none of its branches needs to be registered."""
+        _check_gid(command.gid)
+        if (known := self.unfinished.get(command.gid)) is not None:
+            return Decision(known.state, known.reason)  # a repetition
+        if (ended := self._ended(command.gid)) is not None:
+            return ended
+        self._check_room()
+        transaction = Transaction(command.gid, command.worker, now_ms, now_ms, 2, _merged((), map(_read_branch, command.branches)))
+        return self._record_decision(now_ms, transaction, commit=True, reason="")
+
+    def expire(self, now_ms: int, command: Expire) -> Done:
+        for expiry in list(map(_read_expiry, command.transactions)):
+            transaction = self.unfinished.get(expiry.gid)
+            if transaction is None:
+                self._presume_abort(now_ms, expiry.gid)
+            elif transaction.state != ACTIVE:
+                continue
+            elif expiry.worker and transaction.worker == expiry.worker:
+                self._record_decision(now_ms, transaction, commit=False, reason="the process that began it is gone")
+            elif transaction.deadline_ms <= now_ms:
+                self._record_decision(now_ms, transaction, commit=False, reason="its deadline has passed")
+        return Done()
+
+    # Before the decision
+
+    def identify(self, now_ms: int, command: Identify) -> Identity:
+        self.id = self.id or command.id
+        return Identity(self.id, now_ms)
+
+    def begin(self, now_ms: int, command: Begin) -> Registered | Ended | Unknown:
+        if command.gid in self.unfinished:
+            return self.register(Register(command.gid, command.branches))  # a repetition
+        if (ended := self._start(now_ms, command, map(_read_branch, command.branches))) is not None:
+            return ended
+        return Registered(now_ms + command.timeout_ms, now_ms)
+
+    def _start(self, now_ms: int, command: Begin | Lock, branches: Iterable[Branch]) -> Ended | None:
+        """Stores a new transaction. If one with this gid has ended, returns the result for that one instead."""
+        _check_gid(command.gid)
+        if (ended := self._ended(command.gid)) is not None:
+            return ended
+        if not TIMEOUT_MS_MIN <= command.timeout_ms <= TIMEOUT_MS_MAX:
+            raise Refusal(f"a timeout is {TIMEOUT_MS_MIN / 1000:g} s to {TIMEOUT_MS_MAX // 86_400_000} days")
+        self._check_room()
+        self._store(Transaction(command.gid, command.worker, now_ms, now_ms + command.timeout_ms, command.phases, _merged((), branches)))
+        return None
+
+    def register(self, command: Register) -> Registered | Ended | Unknown:
+        transaction = self.unfinished.get(command.gid)
+        if transaction is None:
+            return self._ended(command.gid) or Unknown()
+        branches = _merged(transaction.branches, map(_read_branch, command.branches))
+        if len(branches) > len(transaction.branches):  # Otherwise the command is a repetition.
+            if self._is_closed(transaction):
+                return AlreadyDecided(transaction.state, transaction.reason)
+            self._store(transaction.with_branches(branches))
+        return Registered(transaction.deadline_ms, transaction.began_ms)
+
+    def _is_closed(self, transaction: Transaction) -> bool:
+        return transaction.state != ACTIVE
+
+    def lock(self, now_ms: int, command: Lock) -> Locked | Taken | Ended | Unknown:
+        gid, keys = command.gid, _checked_keys(command.keys)
+        if len(self.locks) + len(keys) > HELD_MAX:
+            raise Refusal(f"{HELD_MAX} rows are locked, the most there may be; `quorate transactions locks` shows by whom")
+        known, branch = self.unfinished.get(gid), _read_branch(command.branch)
+        branches = _merged(known.branches if known is not None else (), [branch])
+        if known is None:
+            if not command.timeout_ms:
+                return self._ended(gid) or Unknown()
+            if (ended := self._start(now_ms, command, ())) is not None:
+                return ended
+        transaction = self.unfinished[gid]
+        if self._is_closed(transaction):
+            return AlreadyDecided(transaction.state, transaction.reason)
+        if (taken := self._lock_rows(gid, branch.id, keys)) is not None:
+            return taken
+        self._store(transaction.with_branches(branches))
+        return Locked([each.id for each in branches].index(branch.id))
+
+    def _lock_rows(self, gid: str, branch: str, keys: Sequence[bytes]) -> Taken | None:
+        if (taken := self.taken(gid, keys)) is None:
+            self.locks.take(gid, branch, keys)
+        return taken
+
+    # After the decision
+
+    def finish(self, now_ms: int, command: Finish) -> Done:
+        for gid, of_transaction in groupby(list(map(_read_report, command.reports)), attrgetter("gid")):
+            transaction = self.unfinished.get(gid)
+            if transaction is None or transaction.state == ACTIVE:
+                continue
+            reports, done = list(of_transaction), AS_DECIDED[transaction.state]
+            finished = [report.branch for report in reports if report.state == done]
+            if len(reports) == len(transaction.branches) and transaction.is_ended_by(finished):
+                self._end(now_ms, transaction)  # as nearly always: no record is made of the steps in between
+                continue
+            for report in reports:
+                state, note = done if report.state == done else BranchState.HEURISTIC, report.note
+                if report.state != done and report.state in (BranchState.COMMITTED, BranchState.ROLLED_BACK):
+                    note = note or f"{BranchState(report.state).name.lower().replace('_', ' ')}, against the decision"
+                transaction = transaction.with_branch(report.branch, state, note[:NOTE_LENGTH_MAX])
+            self._store_or_end(now_ms, transaction)
+        return Done()
+
+    def resolve(self, now_ms: int, command: Resolve) -> Done | Ended | Unknown:
+        transaction = self.unfinished.get(command.gid)
+        if transaction is None:
+            return self._ended(command.gid) or Unknown()
+        if transaction.state == ACTIVE:
+            raise Refusal("it is not decided yet; roll it back instead")
+        if command.branch not in (ids := [branch.id for branch in transaction.branches]):
+            raise Refusal(f"no branch {command.branch!r:.80}; there are: {', '.join(ids)}")
+        self._store_or_end(now_ms, transaction.with_branch(command.branch, BranchState.RESOLVED, command.note[:NOTE_LENGTH_MAX]))
+        return Done()
+
+    # What is stored
+
+    def _check_room(self) -> None:
+        if len(self.unfinished) >= TRANSACTIONS_MAX:
+            raise Refusal(
+                f"{TRANSACTIONS_MAX} transactions are unfinished, the most there may be; `quorate transactions` shows what they wait for"
+            )
+
+    def _store(self, transaction: Transaction) -> None:
+        self._unfinished_bytes += memory_bytes(transaction) - memory_bytes(self.unfinished.get(transaction.gid))
+        self.unfinished[transaction.gid] = transaction
+
+    def _store_or_end(self, now_ms: int, transaction: Transaction) -> None:
+        if transaction.has_ended:
+            self._end(now_ms, transaction)
+            return
+        self._store(transaction)
+        if self.locks.branches:
+            self._free_rows(transaction.gid, [branch for branch in transaction.branches if not transaction.needs_locks(branch)])
+
+    def _end(self, now_ms: int, transaction: Transaction) -> None:
+        if self.locks.branches:
+            self._free_rows(transaction.gid, transaction.branches)
+        self._unfinished_bytes -= memory_bytes(self.unfinished.pop(transaction.gid, None))
+        self._remember(now_ms, transaction)
+
+    def _free_rows(self, gid: str, branches: Iterable[Branch]) -> None:
+        for branch in branches:
+            self.locks.release(gid, branch.id)
+
+    def _remember(self, now_ms: int, transaction: Transaction) -> None:
+        self.outcomes.add(transaction.gid, transaction.state, now_ms)
+
+    # Reading
+
+    def knows(self, gid: str) -> bool:
+        """Returns whether the log has this transaction or its outcome, or may have forgotten it."""
+        return gid in self.unfinished or self._ended(gid) is not None
+
+    def _ended(self, gid: str) -> Ended | None:
+        """Returns the result for a transaction that has ended, or None if there never was one."""
+        if (state := self.outcomes.get(gid)) is not None:
+            return AlreadyDecided(state, "")
+        return Forgotten() if is_gid(gid) and self.outcomes.may_have_forgotten(gid) else None
+
+    def taken(self, gid: str, keys: Sequence[bytes]) -> Taken | None:
+        """Returns the first of these rows that another transaction holds."""
+        if (taken := self.locks.taken(gid, keys)) is None:
+            return None
+        key, holder = taken
+        other = self.unfinished[holder]
+        return Taken(holder, other.state, other.decided_ms or other.began_ms, key)
+
+
+def memory_bytes(transaction: Transaction | None) -> int:
+    if transaction is None:
+        return 0
+    size = TRANSACTION_BYTES
+    for branch in transaction.branches:
+        size += BRANCH_BYTES + len(branch.arguments) + len(branch.details)
+    return size
+
+
+def _check_gid(gid: str) -> None:
+    if not is_gid(gid):
+        raise Refusal(f"a transaction's id is {GID_LENGTH} hexadecimal digits, not {gid!r:.80}")
+
+
+def _checked_keys(keys: Sequence[Item[bytes]]) -> Sequence[bytes]:
+    if len(keys) > KEYS_MAX:
+        raise Refusal(f"{len(keys)} rows changed by one branch; at most {KEYS_MAX}. Change them in several transactions")
+    for key in keys:
+        if type(key) is not bytes or len(key) > KEY_LENGTH_MAX:
+            raise Refusal(f"the key of a row is up to {KEY_LENGTH_MAX} bytes, not {key!r:.100}")
+    return cast("Sequence[bytes]", keys)
+
+
+def _merged(branches: tuple[Branch, ...], added: Iterable[Branch]) -> tuple[Branch, ...]:
+    """Appends the branches that are new. One that is there already was registered by an earlier copy of the command."""
+    found = {branch.id: branch for branch in branches} if branches else {}
+    for branch in added:
+        size = len(branch.arguments) + len(branch.details)
+        if size > BRANCH_BYTES_MAX:
+            raise Refusal(f"branch {branch.id:.80}: {size} bytes of arguments; at most {BRANCH_BYTES_MAX}. Store them, and pass a key")
+        found.setdefault(branch.id, branch)
+    if len(found) > BRANCHES_MAX:
+        raise Refusal(f"more than {BRANCHES_MAX} branches in one transaction; split it")
+    return tuple(found.values())

@@ -1,0 +1,161 @@
+"""Typed records for the commands, queries and results of the coordinator and of topics.
+
+A record is sent and stored as the msgpack array [tag, *fields], so its tag and the order of its fields never change. A request declares its
+possible results as a type argument, which lets mypy check both the handler that returns one and the caller that reads it.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, fields
+from enum import IntEnum
+from operator import attrgetter
+from struct import Struct
+from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeAlias, TypeVar, cast, dataclass_transform, get_args
+
+from msgpack.exceptions import UnpackException
+
+from quorate.errors import BadRequest
+
+STAMP = Struct("<Q")
+"""The prefix of each command in the log: Unix time in milliseconds, by the leader's clock."""
+MALFORMED = (ValueError, TypeError, UnpackException)
+"""The errors that decoding arbitrary bytes can raise."""
+
+T = TypeVar("T")
+R = TypeVar("R", bound="Record")
+N = TypeVar("N", bound=NamedTuple)
+
+
+class Refusal(Exception):
+    """Raised by a handler whose command changes nothing. The message becomes the result `Rejected`."""
+
+
+class Unchecked:
+    """Stands for a decoded value of unknown type, so that mypy makes a handler check it. It has no instances."""
+
+
+Item: TypeAlias = T | Unchecked
+"""A value nested in a command. The caller passes a T, and the handler checks it before use, for example with a `row_reader`."""
+
+
+@dataclass_transform(eq_default=False)
+class Record:
+    """The base of requests and results. A subclass is a dataclass, and names its tag: `class Done(Record, tag=Answer.OK)`."""
+
+    tag: ClassVar[IntEnum]
+    types: ClassVar[tuple[type, ...]]
+    """The type of each field after decoding."""
+    row: ClassVar[tuple[object, ...]]
+    """On an instance, the array [tag, *fields]."""
+
+    def __init_subclass__(cls, tag: IntEnum | None = None) -> None:
+        super().__init_subclass__()
+        if tag is not None:
+            declared = fields(cast(Any, dataclass(eq=False, repr=False)(cls)))
+            cls.tag = tag
+            cls.types = tuple(field.type if field.type in (str, int, bool, bytes) else list for field in declared)
+            cls.row = cast(Any, property(attrgetter("tag", *(field.name for field in declared))) if declared else (tag,))
+
+    @classmethod
+    def checked(cls, arguments: list[object]) -> Self:
+        """Builds a command from its decoded fields. Raises Refusal unless they have exactly the declared types."""
+        if tuple(map(type, arguments)) != cls.types:
+            raise Refusal(f"the arguments of {cls.tag.name} are {_names(cls.types)}")
+        return cls(*arguments)
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        """Builds a result from [tag, *fields]. A result that contains enums or records overrides this method to convert them."""
+        return cls(*row[1:])
+
+
+class Answer(IntEnum):
+    """The tag of a result. The fields that follow OK depend on the request."""
+
+    OK = 0
+    CLOSED = 1
+    UNKNOWN = 2
+    FORGOTTEN = 3
+    REFUSED = 4
+    TAKEN = 5
+
+
+class Done(Record, tag=Answer.OK):
+    """The command was applied, and there is nothing to report."""
+
+
+class Unknown(Record, tag=Answer.UNKNOWN):
+    """There is no such transaction or topic. Where a decision was asked for, the transaction counts as rolled back."""
+
+
+class Forgotten(Record, tag=Answer.FORGOTTEN):
+    """The transaction is older than the outcomes that are remembered."""
+
+
+class Rejected(Record, tag=Answer.REFUSED):
+    """The request is malformed or exceeds a limit, and changed nothing. Any request can have this result."""
+
+    message: str
+
+
+class Request(Record, Generic[R]):
+    """A command or query whose result is an R."""
+
+    _results: ClassVar[Mapping[int, type[Any]]]
+
+    def __init_subclass__(cls, tag: IntEnum) -> None:
+        super().__init_subclass__(tag)
+        cls._results = by_tag(*get_args(cls.__dict__["__orig_bases__"][0]))
+
+    def reply(self, result: R) -> tuple[object, ...]:
+        """Returns the array with which a state machine answers this request."""
+        return result.row
+
+    def result(self, row: list[Any]) -> R:
+        """Returns the result in a decoded answer. Raises BadRequest for one that is not declared, such as `Rejected`."""
+        try:
+            result: R = self._results[row[0]].from_row(row)
+        except (*MALFORMED, LookupError):
+            match row:
+                case [Answer.REFUSED, message]:
+                    raise BadRequest(str(message)) from None
+            raise BadRequest(f"not an answer to {self.tag.name}: {row!r:.100}") from None
+        return result
+
+
+def by_tag(union: object) -> dict[int, type[Any]]:
+    """Returns the records of a union type by their tags."""
+    return {kind.tag: kind for kind in get_args(union) or (cast(Any, union),)}
+
+
+def read_query(kinds: Mapping[int, type[R]], row: object) -> R | None:
+    """Returns the query in a decoded array, or None if it is none of these kinds."""
+    match row:
+        case [int() | float() as tag, *arguments] if kind := kinds.get(cast(int, tag)):
+            if len(arguments) == len(kind.types) and all(map(isinstance, arguments, kind.types)):
+                return kind(*arguments)
+    return None
+
+
+def row_reader(kind: type[N], field_count: int | None = None) -> Callable[[object], N]:
+    """Returns a function that turns a row of a command into a named tuple, or raises Refusal if a field has the wrong type.
+
+    With `field_count`, the row has only so many fields, and the others get their defaults."""
+    types = tuple(kind.__annotations__.values())[:field_count]
+    defaults = [kind._field_defaults[name] for name in kind._fields[len(types) :]]
+    new = tuple.__new__  # It takes half the time of the generated constructor.
+
+    def read(row: object) -> N:
+        if type(row) is not list or tuple(map(type, row)) != types:
+            raise Refusal(f"not a row of {_names(types)}: {row!r:.100}")
+        return new(kind, row + defaults if defaults else row)
+
+    return read
+
+
+def stamped(now_ms: int, command: bytes) -> bytes:
+    """Returns the log entry of a command that the leader accepted at this time."""
+    return STAMP.pack(now_ms) + command
+
+
+def _names(types: tuple[type, ...]) -> str:
+    return ", ".join(each.__name__ for each in types)

@@ -1,0 +1,129 @@
+"""The snapshot of topics: a stream of msgpack values, in which each header says how many rows follow it."""
+
+from collections.abc import Generator, Iterable, Iterator
+from itertools import islice
+from typing import Any, NamedTuple
+
+from msgpack import packb
+
+from quorate.transactions.coordinator.machine import snapshot_values
+from quorate.transactions.coordinator.outcomes import Outcomes
+from quorate.transactions.topics.broker.topic import Group, Topic, cost
+from quorate.transactions.topics.records import Failed, Held, Message, NewMessage
+
+SLICE_ITEMS, SLICE_BYTES = 500, 65_536
+"""Rows that one step of a snapshot writes or reads, and about how many bytes it writes."""
+SNAPSHOT_VERSION = 1
+
+
+class Header(NamedTuple):
+    """The first value. The topics, the held messages, the outcomes and the message ids follow."""
+
+    version: int
+    topic_count: int
+    held_count: int
+    forgotten_ms: int
+    outcome_count: int
+    id_count: int
+
+
+class TopicHeader(NamedTuple):
+    """The start of a topic. Its messages and its groups follow."""
+
+    name: str
+    first: int
+    next: int
+    kept_ms: int
+    kept_count: int
+    kept_bytes: int
+    group_count: int
+
+
+class GroupHeader(NamedTuple):
+    """The start of a group. Its settled sequence numbers, failed messages and dead letters follow."""
+
+    name: str
+    position: int
+    generation: int
+    settled_count: int
+    failed_count: int
+    dead_count: int
+
+
+class Snapshot(NamedTuple):
+    """The replicated state of a TopicsMachine."""
+
+    topics: dict[str, Topic]
+    held: dict[str, Held]
+    outcomes: Outcomes
+    ids: dict[tuple[str, str], int]
+
+    def encode(self) -> Iterator[bytes]:
+        topics, held, outcomes, ids = self
+        yield packb(Header(SNAPSHOT_VERSION, len(topics), len(held), outcomes.forgotten_ms, len(outcomes), len(ids)))
+        for topic in topics.values():
+            retention = topic.kept_ms, topic.kept_count, topic.kept_bytes
+            yield packb(TopicHeader(topic.name, topic.first, topic.next, *retention, len(topic.groups)))
+            yield from _sliced(topic.messages.values())
+            for name, group in topic.groups.items():
+                yield packb(GroupHeader(name, group.position, group.generation, len(group.settled), len(group.failed), len(group.dead)))
+                for rows in sorted(group.settled), group.failed.values(), group.dead.values():
+                    yield from _sliced(rows)
+        yield from _sliced(held.values())
+        yield from outcomes.encode(SLICE_ITEMS)
+        yield from _sliced((*known, published_ms) for known, published_ms in ids.items())
+
+
+def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int]]:
+    """Reads a snapshot in steps. Returns it, and the memory that its messages take."""
+    stream = snapshot_values(chunks, "topics")
+    header = Header(*next(stream))
+    if header.version != SNAPSHOT_VERSION:
+        raise ValueError(f"a snapshot of topics in format {header.version}; this release reads {SNAPSHOT_VERSION}")
+    topics, held, size = {}, {}, 0
+    for _ in range(header.topic_count):
+        start = TopicHeader(*next(stream))
+        topic = topics[start.name] = Topic(start.name, start.first)
+        topic.next, topic.kept_ms, topic.kept_count, topic.kept_bytes = start.next, start.kept_ms, start.kept_count, start.kept_bytes
+        for message in map(Message._make, (yield from _rows(stream, start.next - start.first))):
+            topic.messages[message.sequence] = message
+            topic.bytes += cost(message)
+        size += topic.bytes
+        for _ in range(start.group_count):
+            counts = GroupHeader(*next(stream))
+            group = topic.groups[counts.name] = Group(counts.position, counts.generation)
+            group.settled.update((yield from _rows(stream, counts.settled_count)))
+            for letters, count in ((group.failed, counts.failed_count), (group.dead, counts.dead_count)):
+                for letter in map(Failed.from_row, (yield from _rows(stream, count))):
+                    letters[letter.message.sequence] = letter
+            size += group.letter_bytes
+    for id, worker, decider, held_ms, due_ms, messages in (yield from _rows(stream, header.held_count)):
+        held[id] = Held(id, worker, decider, held_ms, due_ms, tuple(map(NewMessage._make, messages)))
+        size += sum(map(cost, held[id].messages))
+    outcomes = Outcomes(header.forgotten_ms)
+    while len(outcomes) < header.outcome_count:
+        outcomes.extend(next(stream))
+        yield
+    ids = {(name, id): published_ms for name, id, published_ms in (yield from _rows(stream, header.id_count))}
+    return Snapshot(topics, held, outcomes, ids), size
+
+
+def _sliced(rows: Iterable[object]) -> Iterator[bytes]:
+    """One after the other, for `_rows`."""
+    some, size = [], 0
+    for row in rows:
+        packed: bytes = packb(row)
+        some.append(packed)
+        size += len(packed)
+        if size >= SLICE_BYTES or len(some) >= SLICE_ITEMS:
+            yield b"".join(some)
+            some, size = [], 0
+    yield b"".join(some)
+
+
+def _rows(stream: Iterator[Any], count: int) -> Generator[None, None, list[Any]]:
+    found: list[Any] = []
+    while len(found) < count:
+        found += islice(stream, min(SLICE_ITEMS, count - len(found)))
+        yield
+    return found

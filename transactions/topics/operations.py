@@ -1,0 +1,234 @@
+"""The operations and queries of topics, and their results. broker/machine.py carries them out.
+
+A command is a list of operations, each with its own result, so that what a process writes at the same time shares an entry of the log.
+"""
+
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import Any, Self
+
+from quorate.transactions.encoding import Answer, Done, Forgotten, Item, Record, Request, Unknown
+from quorate.transactions.records import STATES_BY_NUMBER, State
+from quorate.transactions.topics.records import Failed, Failure, GroupState, NewMessage, TopicState, Waiting
+
+
+class Operation(IntEnum):
+    """The tag of an operation. A number is never reused."""
+
+    SEND = 1
+    HOLD = 2
+    DECIDE = 3
+    JOIN = 4
+    DONE = 5
+    FAIL = 6
+    REPLAY = 7
+    REVIVE = 8
+    DROP = 9
+    FORGET = 10
+    KEEP = 11
+    PUBLISH = 12
+
+
+ADDING = frozenset({Operation.SEND, Operation.HOLD, Operation.PUBLISH})
+"""The operations that a cluster refuses while it is low on disk or over its storage quota."""
+
+
+class Query(IntEnum):
+    """The tag of a query."""
+
+    OUTCOME = 1
+    SURVEY = 2
+    DEAD = 3
+    FIND = 4
+
+
+# Results
+
+
+class Decision(Record, tag=Answer.OK):
+    """The state of a transaction's messages: published (COMMITTED), dropped (ROLLED_BACK) or held (ACTIVE)."""
+
+    state: State
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        _, state = row
+        return cls(STATES_BY_NUMBER[state])
+
+
+class AlreadyDecided(Decision, tag=Answer.CLOSED):
+    """The decision came before the messages, which were not stored."""
+
+
+class Position(Record, tag=Answer.OK):
+    """A place in a topic."""
+
+    sequence: int
+
+
+class Changed(Record, tag=Answer.OK):
+    """The number of dead letters that were revived or dropped."""
+
+    letter_count: int
+
+
+class Overview(Record, tag=Answer.OK):
+    """All topics, the oldest transactions whose messages are held, and the bytes that everything takes."""
+
+    topics: list[TopicState]
+    held_count: int
+    held: list[Waiting]
+    size: int
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        _, topics, held_count, held, size = row
+        found = [TopicState._make((*fields, tuple(GroupState(*group) for group in groups))) for *fields, groups in topics]
+        return cls(found, held_count, [Waiting(*each) for each in held], size)
+
+
+class DeadLetters(Record, tag=Answer.OK):
+    """Dead letters with their bodies, ordered by sequence number."""
+
+    letters: list[Failed]
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        _, letters = row
+        return cls([Failed.from_row(each) for each in letters])
+
+
+# Operations. Each may be repeated.
+
+
+class Send(Request[Done], tag=Operation.SEND):
+    """Publishes the messages whose id their topic does not know."""
+
+    messages: Sequence[Item[NewMessage]]
+
+
+class Hold(Request[Done | AlreadyDecided], tag=Operation.HOLD):
+    """Keeps messages invisible until their transaction is decided."""
+
+    id: str
+    worker: str
+    decider: str
+    """The identity of the database whose commit decides, or empty for the coordinator. It is asked after `lasts_ms`."""
+    lasts_ms: int
+    messages: Sequence[Item[NewMessage]]
+
+
+class Decide(Request[Decision | Unknown], tag=Operation.DECIDE):
+    """Makes the messages of a transaction visible, or drops them."""
+
+    id: str
+    commit: bool
+
+
+class Publish(Request[Decision], tag=Operation.PUBLISH):
+    """Holds and commits at once, for a transaction that has only messages."""
+
+    id: str
+    messages: Sequence[Item[NewMessage]]
+
+
+class Join(Request[Position], tag=Operation.JOIN):
+    """Creates a group if it is new. It begins with the oldest message."""
+
+    topic: str
+    group: str
+
+
+class Acknowledge(Request[Done], tag=Operation.DONE):
+    """Records that a group has consumed messages."""
+
+    topic: str
+    group: str
+    generation: int
+    sequences: Sequence[int]
+
+
+class Fail(Request[Done], tag=Operation.FAIL):
+    """Has messages delivered again later."""
+
+    topic: str
+    group: str
+    generation: int
+    failures: Sequence[Item[Failure]]
+
+
+class Replay(Request[Position], tag=Operation.REPLAY):
+    """Delivers everything from a sequence number on, again or for the first time."""
+
+    topic: str
+    group: str
+    sequence: int
+
+
+class Revive(Request[Changed], tag=Operation.REVIVE):
+    """Delivers these dead letters once more, or all if none is named."""
+
+    topic: str
+    group: str
+    sequences: Sequence[int]
+
+
+class Drop(Request[Changed], tag=Operation.DROP):
+    """Deletes these dead letters, or all if none is named."""
+
+    topic: str
+    group: str
+    sequences: Sequence[int]
+
+
+class Forget(Request[Done], tag=Operation.FORGET):
+    """Removes a group. With an empty `group`, removes a topic that has no groups."""
+
+    topic: str
+    group: str
+
+
+class Keep(Request[Done], tag=Operation.KEEP):
+    """Sets the retention of the messages that every group has consumed."""
+
+    topic: str
+    kept_ms: int
+    kept_count: int
+    kept_bytes: int
+
+
+AnyOperation = Send | Hold | Decide | Publish | Join | Acknowledge | Fail | Replay | Revive | Drop | Forget | Keep
+
+
+# Queries
+
+
+class GetOutcome(Request[Decision | Unknown | Forgotten], tag=Query.OUTCOME):
+    """Reads what became of the messages of a transaction."""
+
+    id: str
+
+
+class GetOverview(Request[Overview], tag=Query.SURVEY):
+    """Reads topics, groups, and the held messages of at most `limit` transactions."""
+
+    limit: int
+
+
+class ListDead(Request[DeadLetters], tag=Query.DEAD):
+    """Reads the dead letters of a group after a sequence number."""
+
+    topic: str
+    group: str
+    after: int
+    limit: int
+
+
+class Find(Request[Position | Unknown], tag=Query.FIND):
+    """Finds the first message that was published at this time or later."""
+
+    topic: str
+    time_ms: int
+
+
+AnyQuery = GetOutcome | GetOverview | ListDead | Find
