@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.cluster import Cluster
-from benchmarks.etcd import Etcd
+from benchmarks.peers.etcd import Etcd
+from benchmarks.peers.redis import Redis, RedisAlways
+from benchmarks.peers.zookeeper import ZooKeeper
 from benchmarks.processes import BenchError, Children
-from benchmarks.redis import Redis, RedisAlways
-from benchmarks.zookeeper import ZooKeeper
 
-LOAD = Path(__file__).parent / "load"
+LOAD = Path(__file__).parents[1] / "load"
 PACKAGES = {
     "etcd": ("etcd-server", "golang-go", "golang-etcd-server-dev"),
     "zookeeper": ("libzookeeper-java", "libslf4j-java", "default-jdk-headless"),
