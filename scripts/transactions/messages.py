@@ -102,19 +102,20 @@ async def measure(endpoints: str, in_flight: int, lasts_s: float, rounds: int) -
                 for name, load in loads.items():
                     driver = await closed_loop.measure(iter(load, None), in_flight, lasts_s, warm_s=WARM_S)
                     found[name].append(driver.rate())
-                found["consumed"].append(await consume(tx, f"round{round_}"))
+                available = min(CONSUMED, round(sum(found["sent"]) * lasts_s))  # a consumer that wanted more would wait forever
+                found["consumed"].append(await consume(tx, f"round{round_}", available))
         print(f"{'LOAD':10} {'A SECOND':>10} {'OF THE WRITES':>15}")
         for name, rates in found.items():
             part = median(each / writes for each, writes in zip(rates, found["writes"]))
             print(f"{name:10} {median(rates):10,.0f} {part:15.2f}")
 
 
-async def consume(tx: Coordinator, group: str) -> float:
+async def consume(tx: Coordinator, group: str, wanted: int) -> float:
     count, began = 0, time.perf_counter()
     async for message in tx.messages("sent", group=group):
         await message.done()
         count += 1
-        if count == CONSUMED:
+        if count >= wanted:
             break
     return count / (time.perf_counter() - began)
 
