@@ -3,18 +3,21 @@
 Other modules do not import `time`; an import contract in pyproject.toml enforces that and lists the stand-alone exceptions. Leases and
 elections are timed by the boot clock, which is monotonic and keeps counting while the machine is suspended.
 
-asyncio is imported only where it is used, because commands such as `quorate --version` load this module and need no event loop.
+asyncio is imported only where it is used, because commands such as `quorate logs` load this module and need no event loop.
 """
 
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from heapq import heappop, heappush
 from itertools import count
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from quorate.errors import BadRequest
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 NS_PER_MS, NS_PER_S = 1_000_000, 1_000_000_000
 TIMEOUT_S_MAX = 24 * 3600.0
@@ -97,7 +100,12 @@ class LoopTiming:
 
     def call_at(self, when_ns: int, callback: Callable[[], object]) -> Cancellable:
         """The loop has a clock of its own, so a callback that must not run early has to check the time."""
-        return self._running_loop().call_later(max(0, when_ns - self.now_ns()) / NS_PER_S, callback)
+        return self._first_loop.call_later(max(0, when_ns - self.now_ns()) / NS_PER_S, callback)
+
+    @cached_property
+    def _first_loop(self) -> "AbstractEventLoop":
+        """The proxy has one loop and calls `call_at` for each delayed frame, and looking up the running loop costs a system call."""
+        return self._running_loop()
 
 
 class SkewedClock:

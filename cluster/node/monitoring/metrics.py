@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
+from quorate.clock import NS_PER_S
 from quorate.cluster.http.samples import Distribution, Sample
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.replica import Replica
@@ -19,7 +20,6 @@ from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS, RequestMeters
 from quorate.protocols.core import Status
 
 PREFIX = "quorate_"
-NS_PER_S = 1_000_000_000
 RECENT_MS = 60_000
 
 METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {

@@ -9,8 +9,6 @@ import signal
 import threading
 from types import FrameType
 
-from quorate.clock import sleep_blocking
-
 KILLED = 128 + signal.SIGKILL
 """What a shell and a container engine report of a killed process."""
 STOP_S = 20.0
@@ -41,7 +39,7 @@ def end_with_stdin() -> None:
         while os.read(0, 4096):
             pass
         os.kill(os.getpid(), signal.SIGTERM)
-        sleep_blocking(STOP_S)
+        threading.Event().wait(STOP_S)  # Every command imports this module first, so it does without quorate.clock.
         kill_self()
 
     # The signal must reach the main thread, which stops the node in order: block it in the new thread, which inherits the mask.

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
+from quorate.clock import NS_PER_MS
 from quorate.cluster.config.settings import checked_name
 from quorate.errors import BadRequest
 from quorate.testkit.engine_simulator.world.policy import PPM, Jitter, Rule
@@ -18,7 +19,7 @@ TTL_S_MAX = 3_600.0
 """A longer fault must be renewed, so that no fault stays because it was forgotten."""
 DELAY_MS_MAX = 600_000.0
 FAULTS_MAX = 256
-NS_PER_MS, NS_PER_US = 1_000_000, 1_000
+NS_PER_US = 1_000
 HANDSHAKES = ("hello", "welcome")
 
 Share = Annotated[float, Field(ge=0, le=1)]

@@ -1,6 +1,6 @@
 """The only place that reads time, and how a bad clock looks."""
 
-from quorate.clock import BootClock, SkewedClock
+from quorate.clock import BootClock, ManualClock, SkewedClock
 from tests.support.clocks import VirtualClock
 
 
@@ -10,6 +10,16 @@ def test_the_real_clock_never_goes_back() -> None:
 
     assert sorted(times) == times
     assert times[0] > 0
+
+
+def test_a_manual_clock_fires_its_timers_in_order_and_each_at_its_own_time() -> None:
+    clock, fired = ManualClock(), []
+    for delay_ms in (1_500, 200, 2_001):
+        clock.call_later(delay_ms, lambda: fired.append(clock.now_ms()))
+    clock.call_later(100, lambda: fired.append("cancelled")).cancel()
+    clock.advance(2)
+
+    assert ([200, 1_500], 2_000) == (fired, clock.now_ms())
 
 
 def test_a_clock_without_faults_is_the_one_below_it() -> None:
