@@ -231,7 +231,7 @@ def test_consumers_free_the_memory_of_topics() -> None:
             topics = tx._messages.opened()
             joining, sending = topics.write(Join("orders", "billing")), tx.send("orders", "refused")
             joined, refused = await asyncio.gather(joining, sending, return_exceptions=True)
-            assert ([0, 1], Overloaded) == (joined, type(refused)), "a refused operation does not fail those of its batch"
+            assert ((0, 1), Overloaded) == (joined.row, type(refused)), "a refused operation does not fail those of its batch"
 
             async with aclosing(tx.messages("orders", group="billing")) as messages:
                 for _ in range(sent):
