@@ -111,7 +111,7 @@ class CoordinatorLog:
         """How far the coordinator's clock is ahead of this process's event loop."""
         self._reports: list[Report] = []
         self._reporting: asyncio.Task[None] | None = None
-        self._background: set[asyncio.Task[None]] = set()
+        self._background: set[asyncio.Task[object]] = set()
 
     async def open(self) -> None:
         loop = asyncio.get_running_loop()
@@ -211,7 +211,7 @@ class CoordinatorLog:
         finally:
             self._reporting = None
 
-    def spawn(self, work: Coroutine[object, object, None]) -> None:
+    def spawn(self, work: Coroutine[object, object, object]) -> None:
         """For what cannot wait for its own end; `close` does."""
         task = asyncio.create_task(work)
         self._background.add(task)

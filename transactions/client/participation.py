@@ -56,6 +56,7 @@ TRANSITIONS = {
     Status.ROLLING_BACK: (Status.ENDED,),
 }
 """The statuses that may follow each status. One that is not a key is final. `Participation._become` makes every change."""
+OPEN = (Status.ACTIVE, Status.LAST_STEP_DONE)
 
 
 class PartStatus(IntEnum):
@@ -184,7 +185,7 @@ class Participation(ABC):
 
     def _close(self) -> None:
         """Stops accepting work. An abandonment may follow a prepare, or overtake it in another task."""
-        if self._status in (Status.ACTIVE, Status.LAST_STEP_DONE):
+        if self._status in OPEN:
             self._become(Status.CLOSED)
 
     @property
@@ -380,8 +381,7 @@ class Participation(ABC):
 
     def _databases(self) -> list[ResourceManager]:
         """Those that the log has to know, and of which it can be told."""
-        found = [resource for resource in self._wanted.values() if not resource.asks_for_decisions]
-        return [resource for resource in found if resource.name in self.parts or not resource.has_details]
+        return [each for each in self._wanted.values() if not each.asks_for_decisions and (each.name in self.parts or not each.has_details)]
 
     def _branch_in(self, resource: ResourceManager) -> Branch:
         part = self.parts.get(resource.name)
@@ -402,9 +402,10 @@ class Participation(ABC):
 
     async def prepare(self) -> None:
         """Every branch votes. The first no is raised."""
-        await together([check() for check, _ in self._deferred])
-        for _, run in self._deferred:
-            await run()
+        if self._deferred:
+            await together([check() for check, _ in self._deferred])
+            for _, run in self._deferred:
+                await run()
         self._close()
         for ended in list(self._at_work.values()):
             await ended.wait()
@@ -416,9 +417,10 @@ class Participation(ABC):
         for branch in list(self.branches.values()):
             if branch.mode == Mode.XA and branch.resource not in self.parts:
                 self.did_not_happen(branch.id)  # its database could not be reached, and the program went on without it
-        if missing := [self._branch_in(part.resource) for part in self.parts.values() if part.id not in self.branches]:
-            await self._register(missing)
-        await together([part.prepare(self.ended_by) for part in self.parts.values()])
+        if self.parts:
+            if missing := [self._branch_in(part.resource) for part in self.parts.values() if part.id not in self.branches]:
+                await self._register(missing)
+            await together([part.prepare(self.ended_by) for part in self.parts.values()])
 
     def leftovers(self) -> list[str]:
         """After a rollback, one line for each branch of this process whose changes were not all undone."""

@@ -116,31 +116,27 @@ class Transaction(Participation):
         await self._leave(None if error is None else type(error), error, None)
 
     async def _leave(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        try:
-            await self._leave_timer_and_end(kind, error, trace)
-        finally:
-            self._holder = None  # The task's context refers to this transaction, so both would be left to the garbage collector.
-            if self._status is not Status.NESTED:
-                self.log.gathering.open_count -= 1
-
-    async def _leave_timer_and_end(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+        is_nested = self._status is Status.NESTED
         try:
             await self._timer.__aexit__(kind, error, trace)  # never waits
         except TimeoutError:
             late = f"its {self._timeout:g} s are over"
-            if self._status is Status.NESTED:
+            if is_nested:
                 raise self._fail_around(RolledBack(f"transaction {self.gid}: {late}; it is rolled back")) from error
             await settled(self._roll_back(late))
             raise self._rolled_back(late) from error
-        if self._status is Status.NESTED:
-            if error is not None:
-                self._fail_around(error)
-        elif kind is GeneratorExit:  # of a generator that is closed, or of a task that was destroyed, which cannot wait
-            self.log.spawn(self._roll_back("its generator was closed"))
         else:
-            await self._end(error)
+            if is_nested:
+                if error is not None:
+                    self._fail_around(error)
+            elif kind is GeneratorExit:  # of a generator that is closed, or of a task that was destroyed, which cannot wait
+                self.log.spawn(self._roll_back("its generator was closed"))
+            else:
+                await self._end(error)
+        finally:
+            self._holder = None  # The task's context refers to this transaction, so both would be left to the garbage collector.
+            if not is_nested:
+                self.log.gathering.open_count -= 1
 
     async def _end(self, error: BaseException | None) -> None:
         self.ended_by = asyncio.current_task()
@@ -300,7 +296,7 @@ class Transaction(Participation):
         others = []
         for branch in reversed(self.branches.values()):
             if commit and branch.mode == Mode.AT:
-                self.log.spawn(self._forget(branch))
+                self.log.spawn(self._finish_branch(branch, commit=True))  # Nobody needs to wait for the removal of its undo record.
             elif commit or branch.undone_in_turn is None:
                 others.append(self._finish_branch(branch, commit=commit))
             else:
@@ -326,10 +322,6 @@ class Transaction(Participation):
             return await wait_for_verdict(self.log, self.participants, self.gid, decision, finished=finished, wait_s=REMOTE_UNDO_S)
         except QuorateError as error:
             return Verdict(Outcome.ROLLING_BACK, (*own.differences, f"the state of the services that joined is unknown ({error})"))
-
-    async def _forget(self, branch: Branch) -> None:
-        """It is committed already; its undo record is removed, for which nobody needs to wait."""
-        await self._finish_branch(branch, commit=True)
 
     async def _take_back(self, steps: list[Branch]) -> None:
         for step in steps:
