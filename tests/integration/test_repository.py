@@ -11,7 +11,7 @@ import pytest
 from tests.support.checkout import LAYERS, tracked
 from tests.support.paths import ROOT
 
-PURE_FOLDERS = ("protocols/", "testkit/engine_simulator/")
+PURE_FOLDERS = ("protocols/", "testkit/engine_simulator/", "testkit/fault_names.py")
 PURE_BASE = ("quorate.quantiles", "quorate.text")
 """The modules of the base that pure code uses. The same rule holds for them."""
 IMPURE = frozenset(
@@ -63,7 +63,7 @@ def test_the_protocols_and_the_engine_simulator_import_only_each_other_and_pure_
         for path, _, imported in modules
         if str(path).startswith(PURE_FOLDERS) or ".".join(path.with_suffix("").parts) in PURE_BASE
         for module, _ in imported
-        if not module.startswith(("quorate.protocols", "quorate.testkit.engine_simulator", *PURE_BASE))
+        if not module.startswith(("quorate.protocols", "quorate.testkit.engine_simulator", "quorate.testkit.fault_names", *PURE_BASE))
         and ((top := module.partition(".")[0]) not in sys.stdlib_module_names or top in IMPURE)
     ]
 
