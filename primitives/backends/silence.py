@@ -19,7 +19,7 @@ class Watchdog(BlockCancellation):
     """Cancels a block once `answer_count()` has not changed for CHECK_COUNT steps of `step_ms`."""
 
     def __init__(self, timing: Timing, step_ms: int, answer_count: Callable[[], int]) -> None:
-        super().__init__(may_yield=False)
+        BlockCancellation.__init__(self, may_yield=False)  # `super()` is slower, and every decision of a shared limiter comes here.
         self._timing = timing
         self._step_ms = step_ms
         self._answer_count = answer_count
@@ -35,7 +35,7 @@ class Watchdog(BlockCancellation):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None  # The timer refers to this object, and a cycle would wait for the garbage collector.
-        return super().end(error)
+        return BlockCancellation.end(self, error)
 
     def _on_answered(self) -> bool:
         """Is called by a check that finds new answers. Returns whether to cancel the block nevertheless."""

@@ -115,7 +115,7 @@ class AttemptWatchdog(Watchdog):
     """Cancels one attempt after a whole timeout of silence, or at `due_ms` if the cluster answers only other attempts."""
 
     def __init__(self, contact: Contact, due_ms: int) -> None:
-        super().__init__(contact._timing, contact._step_ms, lambda: contact.answer_count)
+        Watchdog.__init__(self, contact._timing, contact._step_ms, lambda: contact.answer_count)
         self._contact = contact
         self._due_ms = due_ms
         self.overloads = contact._overloads()
