@@ -1,16 +1,16 @@
 """What pages point at exists: other pages and their headings, files and folders of this repository."""
 
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
 
+from tests.support.checkout import LAYERS
 from tests.support.documentation.pages import FENCE, PAGES, blocks
 from tests.support.paths import ROOT
 
 LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]*))?\)")
-PLACE = re.compile(r"`((?:protocols|cluster|transactions|primitives|tests|scripts|docs)/[\w./*-]*)`")
+PLACE = re.compile(r"`((?:cli|testkit|quorate|protocols|cluster|transactions|primitives|tests|scripts|docs)/[\w./*-]*)`")
 
 NAMED = re.compile(r"`(\w+)` in `([\w/]+\.py)`")
 
@@ -60,16 +60,9 @@ def test_every_page_is_in_the_table_of_the_readme() -> None:
     assert {str(path.relative_to(ROOT)) for path in PAGES if path.name != "README.md"} <= linked
 
 
-def test_the_map_has_the_packages_of_cluster_in_the_order_of_their_imports() -> None:
-    settings = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["importlinter"]
-    [layers] = [contract["layers"] for contract in settings["contracts"] if contract.get("containers") == ["quorate.cluster"]]
-    packages = [f"cluster/{layer}" for layer in reversed(layers) if (ROOT / "cluster" / layer).is_dir()]
+@pytest.mark.parametrize("layer", LAYERS)
+def test_the_map_names_every_package_under_its_layer(layer: str) -> None:
+    [entry] = re.findall(rf"^{layer}/ .*(?:\n .*)*", (ROOT / "CONTRIBUTING.md").read_text("utf-8"), re.MULTILINE)
+    packages = {path.parent.name for path in ROOT.glob(f"{layer}/*/__init__.py")}
 
-    assert packages == re.findall(r"^\| `(cluster/\w+)`", (ROOT / "CONTRIBUTING.md").read_text("utf-8"), re.MULTILINE)
-
-
-def test_the_map_has_every_package() -> None:
-    text = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
-    packages = {str(path.parent.relative_to(ROOT)) for floor in ("protocols", "cluster") for path in ROOT.glob(f"{floor}/*/__init__.py")}
-
-    assert [] == sorted(package for package in packages if f"`{package}`" not in text)
+    assert set() == packages - set(re.findall(r"\w+", entry))

@@ -1,0 +1,22 @@
+"""The contract of import-linter that forbids import cycles. pyproject.toml registers it."""
+
+from graphlib import CycleError, TopologicalSorter
+
+from grimp import ImportGraph
+from importlinter import Contract, ContractCheck, output
+
+
+class NoCycles(Contract):
+    """No module imports itself through other modules. Imports under TYPE_CHECKING and inside functions count.
+
+    The built-in contract `acyclic_siblings` compares whole packages, and would forbid folders that only group modules by topic."""
+
+    def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
+        try:
+            TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in sorted(graph.modules)}).prepare()
+        except CycleError as error:
+            return ContractCheck(kept=False, metadata={"cycle": error.args[1]})
+        return ContractCheck(kept=True)
+
+    def render_broken_contract(self, check: ContractCheck) -> None:
+        output.print_error(" -> ".join(reversed(check.metadata["cycle"])))
