@@ -22,7 +22,7 @@ SEEDS_QUICK = 15
 SEEDS_MAX = 100_000
 SECONDS = 0.7
 ROUNDS = 6
-"""The fewest that give a confidence interval (compare/measurements.py)."""
+"""The fewest that give a confidence interval (testkit/comparison/measurements.py)."""
 TRIALS = 6
 WORKERS_MAX = 256
 LAGS_QUICK = (0, 1_000)

@@ -1,4 +1,4 @@
-"""Runs seeds of the simulator, in this process or as the work of a pool of others (cluster/pool.py)."""
+"""Runs seeds of the simulator, in this process or in the workers of testkit/worker_pool.py."""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -64,7 +64,7 @@ an acceptor of the confirming quorum had voted in when it answered, which the le
 
 Members change in classic rounds: a change asked for in a fast one ends it. The next begins when the change has taken effect.
 
-Invariants (simulation/fastpaxos_laws.py): one vote per acceptor, slot and round, and per origin and stage, never below a promise; votes
+Invariants (checked by the simulator): one vote per acceptor, slot and round, and per origin and stage, never below a promise; votes
 are safe with fast and classic quorums; no fast vote without Any; what a fast round chose is on a fast quorum's disks; one slot per origin.
 Every rule that keeps them is one method in rules.py.
 

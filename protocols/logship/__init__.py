@@ -48,7 +48,7 @@ generation is (number of promotions, number of the primary) in one integer: 2003
 primary restarts, which is still the primary: nothing had left that its disk had not. A state machine that has applied what is gone is
 rolled back: Effects.rollback.
 
-Invariants (simulation/logship_watch.py): a generation has one primary, ever; a replica's log, as far as acknowledged, and everything
+Invariants (checked by the simulator): a generation has one primary, ever; a replica's log, as far as acknowledged, and everything
 committed in a generation, is a prefix of its primary's; what is committed lies on its primary's disk, and while semi-synchronous on those
 of `acks` replicas when they said so; a switch-over in good order loses nothing; within a generation reads see every write
 acknowledged in it. Every rule that keeps them is one method in rules.py.

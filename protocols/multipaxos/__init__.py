@@ -54,7 +54,7 @@ first unchosen slot has answered a round sent after the question; had another ba
 promised it. Lease: an acceptor that answers a heartbeat promises nobody else for lease_ticks, a tenth and two ticks more, by its own
 clock; the leader relies on lease_ticks from when that heartbeat left. Clocks may run apart by a tenth of lease_ticks.
 
-Invariants (Lamport's Voting, held by simulation/multipaxos_laws.py): an acceptor votes once per ballot and slot, and never below what
+Invariants (Lamport's Voting, checked by the simulator): an acceptor votes once per ballot and slot, and never below what
 it promised; one value per ballot and slot; votes are safe; at most one value is chosen per slot; promised ballots never fall.
 Every rule that keeps them is one method in rules.py.
 

@@ -1,4 +1,4 @@
-"""A core that is left alone until something is due does what one does that is ticked all along (terms/idleness.py)."""
+"""A core that is left alone until something is due does what one does that is ticked all along."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -124,7 +124,7 @@ async def test_merged_survivors_have_every_write_that_one_of_them_had(tmp_path: 
 
 @pytest.mark.parametrize(("running", "loses_disk"), [("raft", True), ("logship", False)])
 async def test_a_member_comes_back_at_another_address(tmp_path: Path, running: str, loses_disk: bool) -> None:
-    """The engines with consensus move with their disks in simulation/test_moves.py."""
+    """The engines with consensus move with their disks in tests/deterministic/cluster/node/test_moves.py."""
     quorate = Terminal(tmp_path)
 
     def is_back() -> bool:

@@ -1,4 +1,4 @@
-"""The end of an upgrade, and the cluster id, on whole nodes in virtual time. The older code itself runs in process/test_upgrade.py."""
+"""The end of an upgrade, and the cluster id, on whole nodes in virtual time. The older code itself runs in tests/full."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

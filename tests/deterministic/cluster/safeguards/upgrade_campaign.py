@@ -1,5 +1,5 @@
 """A simulated cluster whose upgrade is not finished gets old and new commands, while nodes crash and are cut off. All nodes run this
-release; the older code itself reads their disks in process/test_upgrade.py."""
+release; the older code itself reads their disks in tests/full."""
 
 import asyncio
 from contextlib import ExitStack, suppress
