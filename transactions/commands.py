@@ -35,6 +35,10 @@ class Query(IntEnum):
 # Rows
 
 
+PlainReport = tuple[str, str, int, str]
+"""The fields of a Report. Clients queue these, because the garbage collector does not track a tuple of plain values."""
+
+
 class Report(NamedTuple):
     """What became of one branch."""
 
@@ -212,7 +216,7 @@ class Commit(Request[Decision | Ended], tag=Command.COMMIT):
 class Finish(Request[Done], tag=Command.FINISH):
     """Reports what became of branches, of any number of transactions."""
 
-    reports: Sequence[Item[Report]]
+    reports: Sequence[Item[PlainReport]]
 
 
 class Expire(Request[Done], tag=Command.EXPIRE):

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
-from operator import attrgetter
+from operator import itemgetter
 from secrets import token_hex
 
 from msgpack import unpackb
@@ -27,6 +27,7 @@ from quorate.transactions.commands import (
     Identify,
     Lock,
     Locked,
+    PlainReport,
     Register,
     Registered,
     Report,
@@ -109,7 +110,7 @@ class CoordinatorLog:
         self.gathering = Gathering()
         self._ahead_ms = 0
         """How far the coordinator's clock is ahead of this process's event loop."""
-        self._reports: list[Report] = []
+        self._reports: list[PlainReport] = []
         self._reporting: asyncio.Task[None] | None = None
         self._background: set[asyncio.Task[object]] = set()
 
@@ -190,7 +191,7 @@ class CoordinatorLog:
 
     def finished(self, gid: str, branch: str, state: BranchState, note: str = "") -> None:
         """Tell what became of a branch, soon: until then another process may finish it again."""
-        self._reports.append(Report(gid, branch, state, note))
+        self._reports.append((gid, branch, int(state), note))
         if self._reporting is None:
             self._reporting = asyncio.create_task(self._report())
 
@@ -205,7 +206,7 @@ class CoordinatorLog:
                 if len(self._reports) < REPORTS_MAX:
                     await asyncio.sleep(REPORT_S)
                 rows, self._reports = self._reports[:REPORTS_MAX], self._reports[REPORTS_MAX:]
-                rows.sort(key=attrgetter("gid"))  # the machine ends a transaction in one step if its rows stand together
+                rows.sort(key=itemgetter(0))  # the machine ends a transaction in one step if its rows stand together
                 with suppress(QuorateError):  # the leader has somebody finish them again, and then they are told anew
                     await self._write(Finish(rows), CALL_S)
         finally:

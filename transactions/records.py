@@ -7,6 +7,7 @@ changed but replaced, so a frozen view of them stays as it was.
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from hashlib import blake2b
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from msgpack import Packer, packb, unpackb
@@ -59,7 +60,8 @@ AS_DECIDED = {State.COMMITTED: BranchState.COMMITTED, State.ROLLED_BACK: BranchS
 
 _OPEN = BranchState.OPEN
 """Looked up once: it is compared for every transaction, on every node."""
-_ENDED = {state: (done, BranchState.RESOLVED, BranchState.REFUSED) for state, done in AS_DECIDED.items()}
+_ENDED = {state: {done, BranchState.RESOLVED, BranchState.REFUSED} for state, done in AS_DECIDED.items()}
+_state_of = attrgetter("state")
 
 
 class Mode(IntEnum):
@@ -143,10 +145,7 @@ class Transaction(NamedTuple):
     @property
     def has_ended(self) -> bool:
         """Decided, and every branch did as decided, or an operator has looked at it."""
-        if self.state == ACTIVE:
-            return False
-        ended = _ENDED[self.state]
-        return not [branch for branch in self.branches if branch.state not in ended]
+        return self.state != ACTIVE and _ENDED[self.state].issuperset(map(_state_of, self.branches))
 
     @property
     def awaits_others(self) -> bool:

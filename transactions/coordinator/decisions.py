@@ -258,7 +258,11 @@ class Decisions:
             )
 
     def _store(self, transaction: Transaction) -> None:
-        self._unfinished_bytes += memory_bytes(transaction) - memory_bytes(self.unfinished.get(transaction.gid))
+        old = self.unfinished.get(transaction.gid)
+        if old is None:
+            self._unfinished_bytes += memory_bytes(transaction)
+        elif old.branches is not transaction.branches:
+            self._unfinished_bytes += memory_bytes(transaction) - memory_bytes(old)
         self.unfinished[transaction.gid] = transaction
 
     def _store_or_end(self, now_ms: int, transaction: Transaction) -> None:

@@ -45,7 +45,7 @@ class Outcomes:
     def add(self, gid: str, state: State, now_ms: int) -> None:
         self._ended[gid] = now_ms << 1 | (state == COMMITTED)
         # Two for one: after a busy hour their number falls again, without a step that takes long.
-        for _ in range(2):
+        for _ in 0, 1:
             if not self._oldest:
                 self._oldest.extend(islice(self._ended, OLDEST_COUNT))
             if len(self._ended) <= REMEMBERED_MAX and self._ended[self._oldest[0]] >> 1 > now_ms - REMEMBERED_MS:

@@ -240,10 +240,13 @@ class TopicsMachine(StateMachine):
         return (topic, id) in self.ids
 
     def _forget_ids(self, now_ms: int) -> None:
-        """Two for one: see Outcomes."""
-        for known, published_ms in list(islice(self.ids.items(), 2)):
-            if len(self.ids) <= IDS_MAX and published_ms > now_ms - IDS_MS:
-                return
+        """Forgets up to two old ids for each publication, so that their number falls again after a busy hour."""
+        expired: list[tuple[str, str]] = []
+        for known, published_ms in self.ids.items():
+            if len(expired) == 2 or (len(self.ids) - len(expired) <= IDS_MAX and published_ms > now_ms - IDS_MS):
+                break
+            expired.append(known)
+        for known in expired:
             del self.ids[known]
 
     # Consuming

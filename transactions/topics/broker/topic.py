@@ -117,8 +117,8 @@ class Topic:
 
     def trim(self, now_ms: int, count_max: int) -> int:
         """Remove up to `count_max` old messages; the memory that it frees. What no group has asked for yet is kept for its time."""
-        freed = 0
-        for _ in range(count_max):
+        freed, end = 0, self.first + count_max
+        while self.first < end:
             oldest = self.messages.get(self.first)
             if oldest is None:
                 break
