@@ -3,11 +3,11 @@
 The rules that make it safe are in docs/writing-an-engine.md; each has an ablation test.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from random import Random
-from typing import Protocol, runtime_checkable
+from typing import Protocol, TypeVar, runtime_checkable
 
 from quorate.protocols.core.messages import Message
 from quorate.protocols.core.values import Change, Configuration, Entry, NodeId, Snapshot, Token
@@ -236,3 +236,28 @@ class CoreFactory(Protocol):
         snapshot: Snapshot | None,
         entries: list[Entry],
     ) -> Core: ...
+
+
+EngineCore = TypeVar("EngineCore", bound=Core)
+
+
+def core_factory(core: Callable[..., EngineCore], options_type: type, promise_type: type[Message]) -> Callable[..., EngineCore]:
+    """Returns a CoreFactory that refuses the options and logs of other engines. `core` takes the same arguments as the factory."""
+
+    def create(
+        node: NodeId,
+        members: Configuration,
+        options: object,
+        rng: Random,
+        incarnation: int,
+        promise: Message | None,
+        snapshot: Snapshot | None,
+        entries: list[Entry],
+    ) -> EngineCore:
+        if not isinstance(options, options_type):
+            raise TypeError(f"options must be {options_type.__name__}, not {type(options).__name__}")
+        if promise is not None and not isinstance(promise, promise_type):
+            raise TypeError(f"this log was written by another engine: its promise is a {type(promise).__name__}")
+        return core(node, members, options, rng, incarnation, promise, snapshot, entries)
+
+    return create

@@ -52,9 +52,7 @@ protocols/shared/voting/rules.py.
 Modules: engine (the transition table) over leading and fetching, which move entries; all else is shared with Raft (shared/voting).
 """
 
-from random import Random
-
-from quorate.protocols.core import Configuration, Entry, Message, NodeId, Snapshot
+from quorate.protocols.core.interface import core_factory
 from quorate.protocols.kraft.engine import KRaft
 from quorate.protocols.kraft.options import KRaftOptions
 from quorate.protocols.kraft.rules import Rules
@@ -62,20 +60,4 @@ from quorate.protocols.shared.voting.ballots import HardState
 
 __all__ = ["HardState", "KRaft", "KRaftOptions", "Rules", "kraft"]
 
-
-def kraft(
-    node: NodeId,
-    members: Configuration,
-    options: object,
-    rng: Random,
-    incarnation: int,
-    promise: Message | None,
-    snapshot: Snapshot | None,
-    entries: list[Entry],
-) -> KRaft:
-    """The CoreFactory: a node of a KRaft group, fresh or from what its log gave back."""
-    if not isinstance(options, KRaftOptions):
-        raise TypeError(f"options must be KRaftOptions, not {type(options).__name__}")
-    if promise is not None and not isinstance(promise, HardState):
-        raise TypeError(f"this log was written by another engine: its promise is a {type(promise).__name__}")
-    return KRaft(node, members, options, rng, incarnation, promise, snapshot, entries)
+kraft = core_factory(KRaft, KRaftOptions, HardState)

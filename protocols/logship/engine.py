@@ -1,5 +1,7 @@
 """The log shipping core: the transition table, and one batch of effects per turn."""
 
+from random import Random
+
 from quorate.protocols.core import (
     Change,
     Configuration,
@@ -43,6 +45,8 @@ class Logship(NodeCore):
         node: NodeId,
         members: Configuration,
         options: LogshipOptions,
+        rng: Random,
+        incarnation: int,
         tenure: Tenure | None,
         snapshot: Snapshot | None,
         entries: list[Entry],

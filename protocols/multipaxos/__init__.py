@@ -63,9 +63,7 @@ Modules: engine (transition table, roles' beginnings) over state and slots; elec
 shares with other engines is beside this package.
 """
 
-from random import Random
-
-from quorate.protocols.core import Configuration, Entry, Message, NodeId, Snapshot
+from quorate.protocols.core.interface import core_factory
 from quorate.protocols.multipaxos.engine import MultiPaxos
 from quorate.protocols.multipaxos.messages import Promised
 from quorate.protocols.multipaxos.options import MultiPaxosOptions
@@ -73,20 +71,4 @@ from quorate.protocols.multipaxos.rules import Rules
 
 __all__ = ["MultiPaxos", "MultiPaxosOptions", "Promised", "Rules", "multipaxos"]
 
-
-def multipaxos(
-    node: NodeId,
-    members: Configuration,
-    options: object,
-    rng: Random,
-    incarnation: int,
-    promise: Message | None,
-    snapshot: Snapshot | None,
-    entries: list[Entry],
-) -> MultiPaxos:
-    """The CoreFactory: a node of a Multi-Paxos group, fresh or from what its log gave back."""
-    if not isinstance(options, MultiPaxosOptions):
-        raise TypeError(f"options must be MultiPaxosOptions, not {type(options).__name__}")
-    if promise is not None and not isinstance(promise, Promised):
-        raise TypeError(f"this log was written by another engine: its promise is a {type(promise).__name__}")
-    return MultiPaxos(node, members, options, rng, incarnation, promise, snapshot, entries)
+multipaxos = core_factory(MultiPaxos, MultiPaxosOptions, Promised)

@@ -65,9 +65,7 @@ Modules: engine (transition table, roles' beginnings) over state, election, disc
 what is done at the end of one. What it shares with other engines, fifo above all, is beside this package.
 """
 
-from random import Random
-
-from quorate.protocols.core import Configuration, Entry, Message, NodeId, Snapshot
+from quorate.protocols.core.interface import core_factory
 from quorate.protocols.zab.engine import Zab
 from quorate.protocols.zab.messages import Epochs
 from quorate.protocols.zab.options import ZabOptions
@@ -75,20 +73,4 @@ from quorate.protocols.zab.rules import Rules
 
 __all__ = ["Epochs", "Rules", "Zab", "ZabOptions", "zab"]
 
-
-def zab(
-    node: NodeId,
-    members: Configuration,
-    options: object,
-    rng: Random,
-    incarnation: int,
-    promise: Message | None,
-    snapshot: Snapshot | None,
-    entries: list[Entry],
-) -> Zab:
-    """The CoreFactory: a node of a ZAB group, fresh or from what its log gave back."""
-    if not isinstance(options, ZabOptions):
-        raise TypeError(f"options must be ZabOptions, not {type(options).__name__}")
-    if promise is not None and not isinstance(promise, Epochs):
-        raise TypeError(f"this log was written by another engine: its promise is a {type(promise).__name__}")
-    return Zab(node, members, options, rng, incarnation, promise, snapshot, entries)
+zab = core_factory(Zab, ZabOptions, Epochs)

@@ -8,14 +8,12 @@ FOR TESTS ONLY, as everything in this package: a node's configuration reaches no
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
-from random import Random
 
-from quorate.protocols.core import Configuration, Core, Entry, Message, NodeId, Snapshot
-from quorate.protocols.logship import Logship, LogshipOptions, Rules, Tenure
+from quorate.protocols.core import Configuration, Entry, NodeId
+from quorate.protocols.logship import Logship, Rules
 from quorate.protocols.shared.log import Log
 from quorate.testkit.engine_simulator.ablations.raft import WRONG_LOG
-from quorate.testkit.engine_simulator.ablations.row import Row
+from quorate.testkit.engine_simulator.ablations.row import Row, without
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.engines.logship_view import LOGSHIP
 from quorate.testkit.engine_simulator.invariants.consensus import (
@@ -33,28 +31,7 @@ from quorate.testkit.engine_simulator.invariants.logship import ACKNOWLEDGED, GO
 
 
 def logship_without(rules: type[Rules]) -> Engine:
-    """Log shipping as the simulator runs it, but for one rule."""
-
-    class Broken(Logship):
-        pass
-
-    Broken.rules = rules()
-
-    def factory(
-        node: NodeId,
-        members: Configuration,
-        options: object,
-        rng: Random,
-        incarnation: int,
-        promise: Message | None,
-        snapshot: Snapshot | None,
-        entries: list[Entry],
-    ) -> Core:
-        assert isinstance(options, LogshipOptions)
-        assert promise is None or isinstance(promise, Tenure)
-        return Broken(node, members, options, promise, snapshot, entries)
-
-    return replace(LOGSHIP, factory=factory)
+    return without(LOGSHIP, Logship, rules())
 
 
 class GenerationNotPersisted(Rules):

@@ -4,9 +4,9 @@ A row adds nothing to the world that a seed stands for. Faults, clients and rate
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from random import Random
+from typing import cast
 
-from quorate.protocols.core import Configuration, Core, Entry, Message, NodeId, Snapshot, StateMachine
+from quorate.protocols.core import CoreFactory, StateMachine
 from quorate.protocols.shared.sessions import Sessions
 from quorate.testkit.engine_simulator.campaign import EVENTS, Campaign, Result
 from quorate.testkit.engine_simulator.engines.engine import Engine
@@ -59,19 +59,4 @@ def hunt(row: Row, seeds: Iterable[int], steps: int = STEPS) -> Result | None:
 
 def without(engine: Engine, core: type, rules: object) -> Engine:
     """The engine as the simulator runs it, but with these rules. `core`: its class, which is made as a CoreFactory is called."""
-    broken = type("Broken", (core,), {"rules": rules})
-
-    def factory(
-        node: NodeId,
-        members: Configuration,
-        options: object,
-        rng: Random,
-        incarnation: int,
-        promise: Message | None,
-        snapshot: Snapshot | None,
-        entries: list[Entry],
-    ) -> Core:
-        made: Core = broken(node, members, options, rng, incarnation, promise, snapshot, entries)
-        return made
-
-    return replace(engine, factory=factory)
+    return replace(engine, factory=cast(CoreFactory, type("Broken", (core,), {"rules": rules})))

@@ -4,9 +4,9 @@ It differs from our Raft in three things. A heartbeat is an append without entri
 behind its disk. The commit index is sent with the next append. And a leader whose append is refused goes back by one entry."""
 
 from dataclasses import replace
-from random import Random
 
-from quorate.protocols.core import Configuration, Core, Effects, Entry, Message, NodeId, Send, Snapshot
+from quorate.protocols.core import Effects, Message, NodeId, Send
+from quorate.protocols.core.interface import core_factory
 from quorate.protocols.raft import HardState, Raft, RaftOptions
 from quorate.protocols.raft.messages import Append, Commit, Heartbeat, Rejected
 from quorate.protocols.raft.roles import RaftLeader
@@ -37,19 +37,4 @@ class TextbookRaft(Raft):
         return Append(state.term, previous, state.log.term_at(previous) or 0, state.commit, me.round, b"")
 
 
-def textbook(
-    node: NodeId,
-    members: Configuration,
-    options: object,
-    rng: Random,
-    incarnation: int,
-    promise: Message | None,
-    snapshot: Snapshot | None,
-    entries: list[Entry],
-) -> Core:
-    """The CoreFactory."""
-    assert isinstance(options, RaftOptions) and isinstance(promise, HardState | None), (options, promise)
-    return TextbookRaft(node, members, options, rng, incarnation, promise, snapshot, entries)
-
-
-TEXTBOOK_RAFT = replace(RAFT, name="textbook-raft", factory=textbook)
+TEXTBOOK_RAFT = replace(RAFT, name="textbook-raft", factory=core_factory(TextbookRaft, RaftOptions, HardState))

@@ -1,5 +1,7 @@
 """A replica of log shipping: what it takes for its primary's history, and what its primary makes of one that holds nothing any more."""
 
+from random import Random
+
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Member, PromoteByHand, Reason, Snapshot, origin
 from quorate.protocols.logship import Logship, LogshipOptions, logship
 from quorate.protocols.logship.messages import HeartbeatReply, Mismatch, Ship, Shipped
@@ -11,7 +13,7 @@ MEMBERS = Configuration(tuple(Member(f"n{number}", number) for number in (1, 2, 
 
 def replica() -> Logship:
     """n2, which n1 has shipped three entries in its first generation, and a fourth in its second."""
-    core = Logship("n2", MEMBERS, LogshipOptions(), None, None, [])
+    core = Logship("n2", MEMBERS, LogshipOptions(), Random(0), 1, None, None, [])
     first = [Entry(index, 1001, NO_ORIGIN, Kind.NOOP, b"") for index in (1, 2, 3)]
     core.receive("n1", Ship(1001, 0, 0, 3, 1, pack(first)))
     core.receive("n1", Ship(3001, 3, 1001, 4, 1, pack([Entry(4, 3001, NO_ORIGIN, Kind.NOOP, b"")])))
@@ -80,7 +82,7 @@ def test_the_reply_to_a_heartbeat_from_before_the_primarys_restart_is_ignored() 
 
 def test_who_holds_nothing_any_more_is_not_promoted() -> None:
     """As primary it would have all others drop everything."""
-    core = Logship("n2", MEMBERS, LogshipOptions(), None, None, [])
+    core = Logship("n2", MEMBERS, LogshipOptions(), Random(0), 1, None, None, [])
     core.receive("n1", Ship(1001, 5, 1001, 0, 1, b""))
     token = origin(2, 1, 1)
     core.reconfigure(PromoteByHand("n2"), token)
