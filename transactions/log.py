@@ -37,7 +37,7 @@ from quorate.transactions.commands import (
 )
 from quorate.transactions.encoding import Forgotten, R, Request, Unknown
 from quorate.transactions.errors import Closed, Outcome
-from quorate.transactions.records import GID_LENGTH, GROUP, Branch, BranchState, State, Transaction, is_gid, pack
+from quorate.transactions.records import GID_LENGTH, GROUP, Branch, BranchState, State, Transaction, is_gid, pack, registration
 from quorate.units import INTEGER_MAX
 
 REPORT_S = 0.1
@@ -130,11 +130,11 @@ class CoordinatorLog:
     async def begin(self, gid: str, branches: Sequence[Branch], *, phases: int, lasts: float) -> None:
         """`lasts`: seconds until it is rolled back, if nobody has decided."""
         await self.gathering.wait()
-        await self._register(Begin(gid, self.worker, _duration_ms(lasts), phases, [branch.registration for branch in branches]), lasts)
+        await self._register(Begin(gid, self.worker, _duration_ms(lasts), phases, list(map(registration, branches))), lasts)
 
     async def register(self, gid: str, branches: Sequence[Branch], *, timeout: float) -> None:
         """Closed if it has been decided."""
-        await self._register(Register(gid, [branch.registration for branch in branches]), timeout)
+        await self._register(Register(gid, list(map(registration, branches))), timeout)
 
     async def lock(
         self, gid: str, branch: Branch, keys: Sequence[bytes], *, lasts: float | None, phases: int, timeout: float
@@ -143,7 +143,7 @@ class CoordinatorLog:
         `begin`; None for a transaction that has begun."""
         await self.gathering.wait()
         lasts_ms = _duration_ms(lasts) if lasts is not None else 0
-        result = await self._write(Lock(gid, self.worker, lasts_ms, phases, branch.registration, list(keys)), timeout)
+        result = await self._write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), list(keys)), timeout)
         if isinstance(result, Locked):
             return result.branch_index
         if isinstance(result, Taken):
@@ -170,7 +170,7 @@ class CoordinatorLog:
 
     async def commit(self, gid: str, branches: Iterable[Branch], *, timeout: float) -> tuple[Outcome, str]:
         """Begin and commit at once, if nobody has rolled it back; see `Commit`."""
-        return _decision(await self._write(Commit(gid, self.worker, [branch.registration for branch in branches]), timeout))
+        return _decision(await self._write(Commit(gid, self.worker, list(map(registration, branches))), timeout))
 
     async def outcome(self, gid: str, *, timeout: float) -> tuple[Outcome, bool]:
         """And whether the log knows the transaction: what it has never heard of, it has never committed."""

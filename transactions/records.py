@@ -7,7 +7,7 @@ changed but replaced, so a frozen view of them stays as it was.
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from hashlib import blake2b
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
 from msgpack import Packer, packb, unpackb
@@ -103,15 +103,15 @@ class Branch(NamedTuple):
     """Why it is heuristic, or who resolved it and why."""
 
     @property
-    def registration(self) -> Registration:
-        return self[:8]
-
-    @property
     def undone_in_turn(self) -> str | None:
         """Of the open branches for which this is the same, only the latest is taken back: the others may be what it was built on."""
         if self.mode == Mode.AT:
             return self.resource
         return "" if self.mode == Mode.ACTION and not self.resource else None
+
+
+registration: Callable[[Branch], Registration] = itemgetter(slice(8))
+"""Returns the fields of a branch that a command has."""
 
 
 class Transaction(NamedTuple):
@@ -170,7 +170,7 @@ class Transaction(NamedTuple):
         """One branch in another state, if it was open; RESOLVED takes the place of every other."""
         for place, branch in enumerate(self.branches):
             if branch.id == id and (branch.state == _OPEN or state == BranchState.RESOLVED):
-                changed = Branch(*branch.registration, state, note)
+                changed = Branch(*registration(branch), state, note)
                 return self.with_branches((*self.branches[:place], changed, *self.branches[place + 1 :]))
         return self
 
