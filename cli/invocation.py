@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from quorate.cli import output
 from quorate.cli.exits import HintedError, UsageError
-from quorate.cli.output import error_line
 from quorate.errors import NotLeader, QuorateError, Unavailable
 
 if TYPE_CHECKING:
@@ -61,6 +61,10 @@ class Invocation:
     def group(self) -> str:
         """The group whose keys, leader and members the command uses. Empty where none is named."""
         return (self.named_group or self.environment.get("QUORATE_GROUP") or "").strip()
+
+    def report(self, document: output.Json, text: str) -> None:
+        """Prints a result: as a JSON document with --json, and as a line of text otherwise."""
+        output.line(output.json_text(document) if self.json else text)
 
     def directory(self) -> Path:
         """The directory of the local cluster."""
@@ -132,7 +136,7 @@ class Invocation:
             from quorate.cluster.config.loading import unknown_variables
 
             for sentence in unknown_variables(self.environment):
-                error_line(f"warning: {sentence}")
+                output.error_line(f"warning: {sentence}")
 
     def local_address(self, name: str) -> str:
         """The client address of that node, if the command uses the local cluster and it has this node; else empty."""

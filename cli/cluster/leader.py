@@ -22,9 +22,7 @@ leader_app = typer.Typer(rich_markup_mode="markdown", invoke_without_command=Tru
 
 @leader_app.callback()
 @common_options()
-def leader(
-    invocation: Invocation,
-) -> None:
+def leader(invocation: Invocation) -> None:
     """Show who leads, or hand leadership over.
 
     Exit code 3 if nobody leads.
@@ -68,10 +66,9 @@ def transfer(
 
     group = invocation.with_client(work).groups.get(invocation.group or DEFAULT_GROUP)
     assert group is not None
-    if invocation.json:
-        output.document({"leader": group.leader, "address": group.leader_address, "term": group.term})
-    else:
-        output.line(f"{group.leader} leads now, term {group.term}")
+    invocation.report(
+        {"leader": group.leader, "address": group.leader_address, "term": group.term}, f"{group.leader} leads now, term {group.term}"
+    )
 
 
 def add_to(app: typer.Typer) -> None:

@@ -332,10 +332,10 @@ def down(
     place = Directory(path)
     if wipe and not _readable(place):
         place.remove()
-        if invocation.json:
-            output.document({"directory": str(path), "stopped": [], "removed": "record"})
-        else:
-            output.line(f"Removed the damaged record of {path}; node directories in it stay, delete them by hand.")
+        invocation.report(
+            {"directory": str(path), "stopped": [], "removed": "record"},
+            f"Removed the damaged record of {path}; node directories in it stay, delete them by hand.",
+        )
         return
     cluster = LocalCluster.open(path, attached=False)
     running = [name for name in cluster.names if cluster.is_running(name)]

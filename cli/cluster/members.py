@@ -48,9 +48,7 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False,
 
 @member_app.command("list")
 @common_options()
-def list_members(
-    invocation: Invocation,
-) -> None:
+def list_members(invocation: Invocation) -> None:
     """Show the members and how far each is, as the leader knows them.
 
     MATCH is the last entry of the log that is known to be on the member's disk; a silent member has not answered for an election timeout.
@@ -194,10 +192,7 @@ def _show_added(member: "Member", *, json: bool) -> None:
 
 @member_app.command("promote")
 @common_options(timeout=CHANGE_S)
-def promote(
-    invocation: Invocation,
-    name: NameArgument,
-) -> None:
+def promote(invocation: Invocation, name: NameArgument) -> None:
     """Let a learner vote.
 
     Refused while it has not caught up.
@@ -214,10 +209,7 @@ def promote(
         return any(member.name == name and member.voter for member in await group.members())
 
     invocation.with_client(work)
-    if invocation.json:
-        output.document({"name": name, "voter": True})
-    else:
-        output.line(f"{name} votes now.")
+    invocation.report({"name": name, "voter": True}, f"{name} votes now.")
 
 
 @member_app.command("promote-by-hand")
@@ -247,18 +239,15 @@ def promote_by_hand(
     from quorate.protocols.core import PromoteByHand
 
     invocation.with_client(lambda client: client.reconfigure(PromoteByHand(name), timeout=invocation.timeout))
-    if invocation.json:
-        output.document({"name": name, "primary": True})
-    else:
-        output.line(f"{name} is the primary now. What it had not is lost; a former primary that comes back drops it and follows.")
+    invocation.report(
+        {"name": name, "primary": True},
+        f"{name} is the primary now. What it had not is lost; a former primary that comes back drops it and follows.",
+    )
 
 
 @member_app.command("remove")
 @common_options(timeout=CHANGE_S)
-def remove(
-    invocation: Invocation,
-    name: NameArgument,
-) -> None:
+def remove(invocation: Invocation, name: NameArgument) -> None:
     """Take a node out of the cluster.
 
     Its process goes on until it is stopped.
@@ -276,10 +265,9 @@ def remove(
 
     invocation.with_client(work)
     invocation.record_removed(name, removed=True)
-    if invocation.json:
-        output.document({"name": name, "removed": True})
-    else:
-        output.line(f"{name} is no member any more; stop its process. A new node joins with `quorate member add`.")
+    invocation.report(
+        {"name": name, "removed": True}, f"{name} is no member any more; stop its process. A new node joins with `quorate member add`."
+    )
 
 
 @member_app.command("move")
@@ -319,10 +307,7 @@ def move(
 
 @member_app.command("replace")
 @common_options(timeout=CHANGE_S)
-def replace(
-    invocation: Invocation,
-    name: NameArgument,
-) -> None:
+def replace(invocation: Invocation, name: NameArgument) -> None:
     """Bring back a node whose disk was lost.
 
     With its empty disk it must not vote under its old name. Start the node with the empty disk first. It is taken out, added

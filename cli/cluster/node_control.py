@@ -101,10 +101,10 @@ def _start_new(invocation: Invocation, cluster: "LocalCluster", *, promote: bool
     except HintedError as hinted:
         later = f"{name} runs and waits: `quorate member add {name} --client {node.client}`"
         raise HintedError(hinted.error, later) from None
-    if invocation.json:
-        output.document({"started": [name], "added": added_json(added)})
-    else:
-        output.line(f"{name} is a member; it votes as soon as it has caught up." if promote else f"{name} is a learner now.")
+    invocation.report(
+        {"started": [name], "added": added_json(added)},
+        f"{name} is a member; it votes as soon as it has caught up." if promote else f"{name} is a learner now.",
+    )
 
 
 @common_options(endpoints=False, timeout=None)

@@ -4,7 +4,6 @@ from typing import Annotated
 
 import typer
 
-from quorate.cli import output
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 
@@ -24,10 +23,10 @@ def snapshot(
     - `quorate snapshot n2`
     """
     taken = invocation.with_client(lambda client: client.snapshot(node))
-    if invocation.json:
-        output.document({"id": taken.id, "index": taken.index, "term": taken.term, "size": taken.size})
-    else:
-        output.line(f"snapshot {taken.id} up to index {taken.index} (term {taken.term}), {taken.size:,} bytes")
+    invocation.report(
+        {"id": taken.id, "index": taken.index, "term": taken.term, "size": taken.size},
+        f"snapshot {taken.id} up to index {taken.index} (term {taken.term}), {taken.size:,} bytes",
+    )
 
 
 def add_to(app: typer.Typer) -> None:

@@ -46,9 +46,7 @@ class Advice(NamedTuple):
 
 @upgrade_app.command("status")
 @common_options()
-def status(
-    invocation: Invocation,
-) -> None:
+def status(invocation: Invocation) -> None:
     """Show which release each member runs, and what comes next.
 
     Example:
@@ -108,9 +106,7 @@ def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
 
 @upgrade_app.command("finish")
 @common_options(timeout=30.0)
-def finish(
-    invocation: Invocation,
-) -> None:
+def finish(invocation: Invocation) -> None:
     """Let the cluster use what only this release can read. There is no way back.
 
     Refused (exit code 5) unless every member is up and runs this release. Where it is finished already, nothing changes.
@@ -130,10 +126,7 @@ def finish(
         await client.group(DEFAULT_GROUP).call("finish_upgrade")
 
     invocation.with_client(work)
-    if invocation.json:
-        output.document({"finished": True})
-    else:
-        output.line(FINISHED)
+    invocation.report({"finished": True}, FINISHED)
 
 
 async def _identities(client: "Client") -> "dict[str, NodeIdentity | None]":

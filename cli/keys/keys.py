@@ -108,8 +108,7 @@ def get(
     """
     wanted = consistency(level)
     item = invocation.with_client(
-        lambda client: client.get(bytes_of(key), revision=revision, consistency=wanted),
-        only_named=wanted is Consistency.LOCAL,
+        lambda client: client.get(bytes_of(key), revision=revision, consistency=wanted), only_named=wanted is Consistency.LOCAL
     )
     if invocation.json:
         output.document(item_json(item) if item else None)
@@ -141,10 +140,10 @@ def delete(
     named = bytes_of(key)
     delete_them = _delete_prefix if prefix else _delete_key
     result = invocation.with_client(lambda client: delete_them(client, named))
-    if invocation.json:
-        output.document({"deleted": result.deleted, "revision": result.revision})
-    else:
-        output.line(f"deleted {result.deleted}, revision {result.revision}" if result.deleted else "nothing to delete")
+    invocation.report(
+        {"deleted": result.deleted, "revision": result.revision},
+        f"deleted {result.deleted}, revision {result.revision}" if result.deleted else "nothing to delete",
+    )
     if not result.deleted:
         raise ExitWith(Exit.NO)
 
@@ -212,9 +211,7 @@ def cas(
         raise UsageError("give KEY EXPECTED NEW; EXPECTED is left out with --absent or --revision, NEW with --delete")
     value = None if remove else bytes_of(words[-1])
     condition = None if absent else revision if revision is not None else bytes_of(words[0])
-    result = invocation.with_client(
-        lambda client: client.compare_and_swap(bytes_of(key), expected=condition, value=value, lease=lease),
-    )
+    result = invocation.with_client(lambda client: client.compare_and_swap(bytes_of(key), expected=condition, value=value, lease=lease))
     if invocation.json:
         current = item_json(result.current) if result.current else None
         output.document({"succeeded": result.succeeded, "revision": result.revision, "current": current})
@@ -243,10 +240,7 @@ def compact(
     - `quorate compact 1000`
     """
     result = invocation.with_client(lambda client: client.compact(revision))
-    if invocation.json:
-        output.document({"revision": result.revision, "compacted": result.compacted})
-    else:
-        output.line(f"history begins at revision {result.compacted}")
+    invocation.report({"revision": result.revision, "compacted": result.compacted}, f"history begins at revision {result.compacted}")
 
 
 def add_to(app: typer.Typer) -> None:

@@ -50,10 +50,7 @@ def grant(
         return lease.id, lease.ttl_ms
 
     id, ttl_ms = invocation.with_client(work)
-    if invocation.json:
-        output.document({"id": id, "ttl_ms": ttl_ms})
-    else:
-        output.line(str(id))
+    invocation.report({"id": id, "ttl_ms": ttl_ms}, str(id))
 
 
 @lease_app.command("keep-alive")
@@ -80,10 +77,7 @@ def keep_alive(
         while True:
             began = monotonic()
             left_ms = await client.keep_alive(id)
-            if invocation.json:
-                output.document({"id": id, "left_ms": left_ms})
-            else:
-                output.line(f"lease {id} lives for another {left_ms / 1000:g} s")
+            invocation.report({"id": id, "left_ms": left_ms}, f"lease {id} lives for another {left_ms / 1000:g} s")
             if once:
                 return
             await asyncio.sleep(max(0.0, ttl_ms / 1000 / KEEP_ALIVES_PER_TTL - (monotonic() - began)))
@@ -95,10 +89,7 @@ def keep_alive(
 
 @lease_app.command("revoke")
 @common_options()
-def revoke(
-    invocation: Invocation,
-    id: IdArgument,
-) -> None:
+def revoke(invocation: Invocation, id: IdArgument) -> None:
     """End a lease now and delete its keys.
 
     Exit code 1 if there is none.
@@ -108,10 +99,9 @@ def revoke(
     - `quorate lease revoke 1234`
     """
     result = invocation.with_client(lambda client: client.revoke_lease(id))
-    if invocation.json:
-        output.document({"id": id, "deleted": result.deleted, "revision": result.revision})
-    else:
-        output.line(f"lease {id} ended, {counted(result.deleted, 'key')} deleted")
+    invocation.report(
+        {"id": id, "deleted": result.deleted, "revision": result.revision}, f"lease {id} ended, {counted(result.deleted, 'key')} deleted"
+    )
 
 
 @lease_app.command("list")

@@ -62,10 +62,7 @@ def list_range(
 
     async def count_them(client: "Client") -> int:
         found = await client.range(low, high, revision=revision, count_only=True, consistency=wanted.consistency)
-        if invocation.json:
-            output.document({"revision": found.revision, "total": found.total, "more": False})
-        else:
-            output.line(str(found.total))
+        invocation.report({"revision": found.revision, "total": found.total, "more": False}, str(found.total))
         return found.total
 
     async def list_them(client: "Client") -> int:

@@ -93,10 +93,7 @@ def register(
 
 @service_app.command("list")
 @common_options()
-def list_services(
-    invocation: Invocation,
-    name: ServiceArgument = "",
-) -> None:
+def list_services(invocation: Invocation, name: ServiceArgument = "") -> None:
     """Show the instances that are registered, also those whose checks fail.
 
     Example:
@@ -116,10 +113,7 @@ def list_services(
 
 @service_app.command("watch")
 @common_options()
-def watch_services(
-    invocation: Invocation,
-    name: ServiceArgument = "",
-) -> None:
+def watch_services(invocation: Invocation, name: ServiceArgument = "") -> None:
     """Print the instances that are registered, and each change, until Ctrl-C.
 
     A line has + or -, the service, the address and the state.
@@ -137,10 +131,10 @@ def watch_services(
             found = {record for records in services.values() for record in records}
             for sign, changed in (("-", seen - found), ("+", found - seen)):
                 for record in sorted(changed, key=lambda record: (record.service, record.instance.address)):
-                    if invocation.json:
-                        output.document({"change": "added" if sign == "+" else "removed", **_record_json(record)})
-                    else:
-                        output.line(f"{sign} {record.service} {_shown(record.instance.address)} {_state(record)}")
+                    invocation.report(
+                        {"change": "added" if sign == "+" else "removed", **_record_json(record)},
+                        f"{sign} {record.service} {_shown(record.instance.address)} {_state(record)}",
+                    )
             seen = found
 
     from quorate.primitives.discovery.records import Record

@@ -40,10 +40,7 @@ NumbersArgument = Annotated[
 
 @queue_app.command("stats")
 @common_options()
-def stats(
-    invocation: Invocation,
-    name: NameArgument,
-) -> None:
+def stats(invocation: Invocation, name: NameArgument) -> None:
     """Count the waiting, running and delayed jobs of a queue, and its dead letters.
 
     Example:
@@ -86,11 +83,7 @@ def dead(
 
 @queue_app.command("retry")
 @common_options()
-def retry(
-    invocation: Invocation,
-    name: NameArgument,
-    numbers: NumbersArgument = None,
-) -> None:
+def retry(invocation: Invocation, name: NameArgument, numbers: NumbersArgument = None) -> None:
     """Requeue dead letters as new jobs at the back of the queue. The exit code is 1 if a given number does not exist.
 
     Example:
@@ -103,11 +96,7 @@ def retry(
 
 @queue_app.command("drop")
 @common_options()
-def drop(
-    invocation: Invocation,
-    name: NameArgument,
-    numbers: NumbersArgument = None,
-) -> None:
+def drop(invocation: Invocation, name: NameArgument, numbers: NumbersArgument = None) -> None:
     """Discard dead letters permanently. The exit code is 1 if a given number does not exist.
 
     Example:

@@ -85,10 +85,7 @@ def _administer(invocation: Invocation, work: "Callable[[AccessAdministration], 
 
 def _change(invocation: Invocation, change: Change, name: str, *arguments: object, said: str, **fields: Json) -> None:
     unconfirmed = _administer(invocation, lambda access: access.change(change, name, *arguments))
-    if invocation.json:
-        output.document({"name": name, **fields, "unconfirmed": unconfirmed})
-    else:
-        output.line(said)
+    invocation.report({"name": name, **fields, "unconfirmed": unconfirmed}, said)
     if unconfirmed:
         output.error_line(
             f"uncertain: the change is made, but not confirmed by {', '.join(unconfirmed)}\n"
@@ -135,10 +132,7 @@ def _has_roles(name: str, roles: list[str] | None) -> str:
 
 @user_app.command("remove")
 @common_options()
-def remove_user(
-    invocation: Invocation,
-    name: UserArgument,
-) -> None:
+def remove_user(invocation: Invocation, name: UserArgument) -> None:
     """Remove a user, and close its connections and watches.
 
     Examples:
@@ -238,9 +232,7 @@ def limit(
 
 @user_app.command("list")
 @common_options()
-def list_users(
-    invocation: Invocation,
-) -> None:
+def list_users(invocation: Invocation) -> None:
     """Show the users, and the administrators that the nodes' configuration names.
 
     Examples:
@@ -347,10 +339,7 @@ def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes
 
 @role_app.command("remove")
 @common_options()
-def remove_role(
-    invocation: Invocation,
-    name: RoleArgument,
-) -> None:
+def remove_role(invocation: Invocation, name: RoleArgument) -> None:
     """Remove a role that no user has.
 
     Examples:
@@ -362,9 +351,7 @@ def remove_role(
 
 @role_app.command("list")
 @common_options()
-def list_roles(
-    invocation: Invocation,
-) -> None:
+def list_roles(invocation: Invocation) -> None:
     """Show the roles and their rights.
 
     Examples:
@@ -419,9 +406,7 @@ def check(
 
 @access_app.command("refused")
 @common_options()
-def refused(
-    invocation: Invocation,
-) -> None:
+def refused(invocation: Invocation) -> None:
     """Show what each node has refused since it started; with access.mode = "observe", what it would have.
 
     Exit code 4 if a node does not answer.

@@ -91,10 +91,7 @@ def doctor(
 
 @surviving_hangup()
 @common_options(json=False)
-def work(
-    invocation: Invocation,
-    databases: DatabasesOption,
-) -> None:
+def work(invocation: Invocation, databases: DatabasesOption) -> None:
     """Finish branches in databases until Ctrl-C, for when no program runs that declares them.
 
     Nodes hold no passwords of databases, so some process has to carry their decisions out. Programs with a Coordinator do it by themselves.

@@ -44,9 +44,7 @@ SequencesArgument = Annotated[
 
 @messages_app.callback()
 @common_options()
-def messages(
-    invocation: Invocation,
-) -> None:
+def messages(invocation: Invocation) -> None:
     found = _with_topics(invocation, lambda topics: topics.survey())
     if invocation.json:
         output.document(_as_json(found))
@@ -80,12 +78,7 @@ def dead(
 
 @messages_app.command("retry")
 @common_options()
-def retry(
-    invocation: Invocation,
-    topic: TopicArgument,
-    group: GroupArgument,
-    numbers: SequencesArgument = None,
-) -> None:
+def retry(invocation: Invocation, topic: TopicArgument, group: GroupArgument, numbers: SequencesArgument = None) -> None:
     """Deliver dead letters again, once their cause is mended.
 
     Example:
@@ -98,12 +91,7 @@ def retry(
 
 @messages_app.command("drop")
 @common_options()
-def drop(
-    invocation: Invocation,
-    topic: TopicArgument,
-    group: GroupArgument,
-    numbers: SequencesArgument = None,
-) -> None:
+def drop(invocation: Invocation, topic: TopicArgument, group: GroupArgument, numbers: SequencesArgument = None) -> None:
     """Forget dead letters for good.
 
     Example:
@@ -130,10 +118,7 @@ def resolve(
     if outcome not in ("publish", "drop"):
         raise UsageError(f"messages are to `publish` or to `drop`, not {outcome!r}")
     is_published = _with_topics(invocation, lambda topics: topics.resolve(transaction, publish=outcome == "publish"))
-    if invocation.json:
-        output.document({"transaction": transaction, "published": is_published})
-    else:
-        output.line("published" if is_published else "dropped")
+    invocation.report({"transaction": transaction, "published": is_published}, "published" if is_published else "dropped")
 
 
 @messages_app.command("replay")
@@ -157,10 +142,7 @@ def replay(
         raise UsageError("say where to begin: --from NUMBER, or --since TIME")
     since_ms = None if since is None else unix_ms() - _parsed_ms("--since", since)
     first = _with_topics(invocation, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms))
-    if invocation.json:
-        output.document({"topic": topic, "group": group, "next": first})
-    else:
-        output.line(f"the group goes on with message {first}")
+    invocation.report({"topic": topic, "group": group, "next": first}, f"the group goes on with message {first}")
 
 
 @messages_app.command("keep")
@@ -180,10 +162,10 @@ def keep(
     """
     ms = _parsed_ms("--for", period)
     _with_topics(invocation, lambda topics: topics.keep(topic, ms=ms, count=count, size=mib << 20))
-    if invocation.json:
-        output.document({"topic": topic, "ms": ms, "count": count, "bytes": mib << 20})
-    else:
-        output.line(f"kept for {format_duration(ms)}, while there are at most {count:,}, of {mib} MiB")
+    invocation.report(
+        {"topic": topic, "ms": ms, "count": count, "bytes": mib << 20},
+        f"kept for {format_duration(ms)}, while there are at most {count:,}, of {mib} MiB",
+    )
 
 
 @messages_app.command("forget")
@@ -200,10 +182,7 @@ def forget(
     - `quorate transactions messages forget orders old-billing`
     """
     _with_topics(invocation, lambda topics: topics.forget(topic, group))
-    if invocation.json:
-        output.document({"topic": topic, "group": group or None})
-    else:
-        output.line("removed")
+    invocation.report({"topic": topic, "group": group or None}, "removed")
 
 
 def _with_topics(invocation: Invocation, work: "Callable[[TopicsAdministration], Awaitable[T]]") -> T:

@@ -58,10 +58,7 @@ def transactions(
 
 @transactions_app.command("show")
 @common_options()
-def show(
-    invocation: Invocation,
-    gid: GidArgument,
-) -> None:
+def show(invocation: Invocation, gid: GidArgument) -> None:
     """Show one transaction: its time line, who is awaited, the next attempt, the last error.
 
     Exit code 1 if the coordinator does not know it.
@@ -97,9 +94,7 @@ def show(
 
 @transactions_app.command("locks")
 @common_options()
-def locks(
-    invocation: Invocation,
-) -> None:
+def locks(invocation: Invocation) -> None:
     """Show which transactions hold locks in databases: their branches there are prepared, or about to be. Those of the AT mode come with
     the rows that they have changed.
 
@@ -185,10 +180,10 @@ def rollback(
     is_known, outcome, why = _with_log(invocation, roll_back)
     if outcome is Outcome.COMMITTED:
         raise Refused(f"transaction {gid} is committed: that cannot be taken back")
-    if invocation.json:
-        output.document({"gid": gid, "known": is_known, "outcome": outcome.value if is_known else None, "reason": why})
-    else:
-        output.line(f"rolled back{f': {printable(why)}' if why else ''}" if is_known else "no such transaction, or it ended long ago")
+    invocation.report(
+        {"gid": gid, "known": is_known, "outcome": outcome.value if is_known else None, "reason": why},
+        f"rolled back{f': {printable(why)}' if why else ''}" if is_known else "no such transaction, or it ended long ago",
+    )
     if not is_known:
         raise ExitWith(Exit.NO)
 
@@ -217,10 +212,7 @@ def resolve(
     _check(gid)
     note = f"{outcome.replace('-', ' ')}: {reason}"
     _with_log(invocation, lambda log: log.resolve(gid, branch, note, timeout=invocation.timeout))
-    if invocation.json:
-        output.document({"gid": gid, "branch": branch, "note": note})
-    else:
-        output.line(f"branch {printable(branch)} is resolved")
+    invocation.report({"gid": gid, "branch": branch, "note": note}, f"branch {printable(branch)} is resolved")
 
 
 transactions_app.command("doctor")(doctor)
