@@ -6,9 +6,9 @@ no configuration of a node reaches it, and nothing under cluster/node imports it
 
 from importlib import import_module
 
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, SEEDS_MAX, STEPS, Row, hunt
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, SEEDS_MAX, STEPS, Row
 
-__all__ = ["LIVENESS", "SAFETY", "SEEDS_MAX", "STEPS", "TABLES", "Row", "hunt", "rows_of"]
+__all__ = ["LIVENESS", "SAFETY", "SEEDS_MAX", "STEPS", "TABLES", "Row", "rows_of"]
 
 TABLES = ("fastpaxos", "multipaxos", "raft", "zab", "kraft", "logship")
 """The engines that have a module here with their ROWS."""

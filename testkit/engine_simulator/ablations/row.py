@@ -2,7 +2,7 @@
 
 A row adds nothing to the world that a seed stands for. Faults, clients and rates are the ordinary ones."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import cast
 
@@ -49,12 +49,6 @@ class Row:
         """The ordinary world of this seed, without the safeguard."""
         campaign = Campaign(self.engine, seed, node_class=self.node_class, disk_class=self.disk_class, sessions=self.sessions)
         return campaign.run(steps, liveness=self.kind == LIVENESS)
-
-
-def hunt(row: Row, seeds: Iterable[int], steps: int = STEPS) -> Result | None:
-    """The first of the seeds whose world breaks without the safeguard."""
-    results = (row.run(seed, steps) for seed in seeds)
-    return next((result for result in results if result.violation is not None), None)
 
 
 def without(engine: Engine, core: type, rules: object) -> Engine:

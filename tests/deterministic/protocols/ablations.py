@@ -8,9 +8,9 @@ table in testkit/engine_simulator/ablations.
 import sys
 from time import perf_counter
 
-from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, TABLES, hunt, rows_of
-from quorate.testkit.engine_simulator.ablations.report import document
+from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, TABLES, rows_of
 from tests.support.paths import ROOT
+from tests.support.protocols.ablation_report import document, hunt
 
 PAGE = ROOT / "docs" / "ablations.md"
 

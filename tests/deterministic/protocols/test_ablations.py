@@ -10,11 +10,11 @@ import pytest
 
 from quorate.protocols.raft import Rules
 from quorate.testkit.engine_simulator import Campaign, Result
-from quorate.testkit.engine_simulator.ablations import LIVENESS, SAFETY, TABLES, Row, hunt, raft, rows_of
-from quorate.testkit.engine_simulator.ablations.report import at_its_seed, document
+from quorate.testkit.engine_simulator.ablations import LIVENESS, SAFETY, TABLES, Row, raft, rows_of
 from quorate.testkit.engine_simulator.engines import load
 from tests.deterministic.protocols.ablation_schedules import SCHEDULES
 from tests.deterministic.protocols.ablations import PAGE
+from tests.support.protocols.ablation_report import at_its_seed, document, hunt
 
 ROWS = [(engine, row) for engine in TABLES for row in rows_of(engine) if row.seed is not None]
 

@@ -4,7 +4,7 @@ import pytest
 
 from quorate.protocols.engines import ENGINES
 from quorate.testkit.engine_simulator.engines import load
-from quorate.testkit.engine_simulator.faults.fuzzing import fuzz
+from tests.support.protocols.fuzzing import fuzz
 
 
 @pytest.mark.parametrize("engine", ENGINES)

@@ -5,12 +5,12 @@ import pytest
 from quorate.protocols.core import NodeId
 from quorate.protocols.engines import ENGINES
 from quorate.testkit.engine_simulator.engines import load
-from quorate.testkit.engine_simulator.faults.fuzzing import Unchecked
 from quorate.testkit.engine_simulator.swarm import Settings
 from quorate.testkit.engine_simulator.workload import Operation, Outcome
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.engine_simulator.world.world import World
+from tests.support.protocols.fuzzing import Unchecked
 
 SECOND = 1_000 * MILLISECOND
 

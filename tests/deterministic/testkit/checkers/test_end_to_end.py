@@ -16,8 +16,9 @@ from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.invariants.consensus import InvariantChecker
 from quorate.testkit.engine_simulator.workload import Operation
-from quorate.testkit.engine_simulator.world.application import Application, Lists, Registers
+from quorate.testkit.engine_simulator.world.application import Application, Registers
 from quorate.testkit.engine_simulator.world.node import Node
+from tests.support.testkit.list_clients import Lists
 from tests.support.testkit.simulation_recorder import SimulationRecorder
 
 ROWS = {row.name: row for row in rows_of("raft")}

@@ -18,7 +18,8 @@ from quorate.testkit.engine_simulator.faults.nemesis import BY_HAND, BY_HAND_FRO
 from quorate.testkit.engine_simulator.invariants.consensus import LEADER_COMPLETE, ONE_LEADER, QUORUM_DURABLE, InvariantChecker
 from quorate.testkit.engine_simulator.invariants.logship import LogshipChecker
 from quorate.testkit.engine_simulator.workload import Observer
-from quorate.testkit.engine_simulator.world.application import Application, Lists, Registers
+from quorate.testkit.engine_simulator.world.application import Application, Registers
+from tests.support.testkit.list_clients import Lists
 from tests.support.testkit.simulation_recorder import SimulationRecorder
 
 STEPS = 4_000

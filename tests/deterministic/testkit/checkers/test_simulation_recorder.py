@@ -7,7 +7,8 @@ import pytest
 from quorate.testkit.checkers.histories.history import History, Outcome
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
-from quorate.testkit.engine_simulator.world.application import Lists, Registers
+from quorate.testkit.engine_simulator.world.application import Registers
+from tests.support.testkit.list_clients import Lists
 from tests.support.testkit.simulation_recorder import SimulationRecorder
 
 

@@ -2,7 +2,7 @@
 
 Every figure comes from a run of the row at its pinned seed, none from memory."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from quorate.testkit.engine_simulator.ablations.row import SEEDS_MAX, STEPS, Row
 from quorate.testkit.engine_simulator.campaign import Result
@@ -19,6 +19,12 @@ invariant broke; a liveness row has {STEPS:,} events of faults first, and then a
 
 Run = Callable[[Row], Result]
 """What became of a row at its seed."""
+
+
+def hunt(row: Row, seeds: Iterable[int], steps: int = STEPS) -> Result | None:
+    """The first of the seeds whose world breaks without the safeguard."""
+    results = (row.run(seed, steps) for seed in seeds)
+    return next((result for result in results if result.violation is not None), None)
 
 
 def at_its_seed(row: Row) -> Result:
