@@ -2,6 +2,7 @@
 
 All times are in ms since the run's start; numbers that were not measured are left out."""
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 
 from quorate.cluster.local import endings as local
@@ -21,9 +22,7 @@ HELD_MAX = 3_600
 
 
 def counts(meter: Meter, bands: Sequence[FaultBand], observer: Observer) -> Counts:
-    kinds: dict[str, int] = {}
-    for band in bands:
-        kinds[band.kind] = kinds.get(band.kind, 0) + 1
+    kinds = dict(Counter(band.kind for band in bands))
     answered, failed, unknown = (meter.count(outcome) for outcome in (Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN))
     return Counts(len(meter), answered, failed, unknown, kinds, observer.frames)
 

@@ -62,7 +62,7 @@ class RunOptions:
     budget: Budget
     """Of each checker."""
     workload: str = KEYS
-    """What the clients do: a name for `load.named`."""
+    """What the clients do: a name for `workloads.named`."""
 
 
 class Broken(QuorateError):

@@ -55,7 +55,6 @@ class GossipWorld:
         self.names = tuple(names)
         self.seed = seed
         self.told: list[Told] = []
-        self.packet_count = 0
         self._make = make
         self._join = tuple(join) or self.names[:1]
         self._options = options
@@ -164,5 +163,4 @@ class GossipWorld:
         effects = node.take()
         self.told += [Told(self.now_ms, node.name, event) for event in effects.events]
         for send in effects.sends:
-            self.packet_count += 1
             (self._streams if send.is_stream else self._datagrams).send(node.name, send.to, send.packet)

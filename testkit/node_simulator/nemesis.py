@@ -21,6 +21,8 @@ PAUSE_NS_MAX = 1_500 * MILLISECOND
 FLAP_NS_MAX = 200 * MILLISECOND
 SWIZZLE_NS_MAX = 100 * MILLISECOND
 FLAKY = Rule(MILLISECOND, 20 * MILLISECOND, 100_000, 100_000, 100_000, 50 * MILLISECOND)
+HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk")
+"""The faults that hit one running host, which their methods take as an argument."""
 
 
 class Nemesis:
@@ -36,7 +38,7 @@ class Nemesis:
         self.strike_count = 0
         self.counts: dict[str, int] = {}
         """How often each fault was injected."""
-        self._faults: dict[str, Callable[[], bool | None]] = {name: getattr(self, "_" + re.sub("[ -]", "_", name)) for name in NODE_FAULTS}
+        self._faults: dict[str, Callable[..., bool | None]] = {name: getattr(self, "_" + re.sub("[ -]", "_", name)) for name in NODE_FAULTS}
 
     def start(self) -> None:
         if self._settings.fault_ns and any(self._settings.weights.values()):
@@ -61,9 +63,16 @@ class Nemesis:
         weights = {resolve(word): weight for word, weight in self._settings.weights.items()}
         name = self._rng.choices(NODE_FAULTS, [weights.get(fault, 0) for fault in NODE_FAULTS])[0]
         self._cluster.trace.say("--", name, hashed_as=recorded(name))
-        if self._faults[name]() is not False:
+        if self._try_fault(name):
             self.counts[name] = self.counts.get(name, 0) + 1
         self._next()
+
+    def _try_fault(self, name: str) -> bool:
+        """Injects the fault, and returns False if it found no target."""
+        if name not in HOST_FAULTS:
+            return self._faults[name]() is not False
+        host = self._running_host()
+        return host is not None and self._faults[name](host) is not False
 
     # Targets.
 
@@ -86,56 +95,37 @@ class Nemesis:
         if self.on and not host.is_up:
             host.start()
 
-    def _crash_one(self, host: Host) -> None:
+    def _kill(self, host: Host) -> None:
         host.crash(power_loss=self._rng.random() < 0.5)
         self._later(self._settings.repair_ns, self._restart, host)
 
-    def _crash_one_within(self, host: Host) -> None:
+    def _kill_soon(self, host: Host) -> None:
         host.lose_power_soon()
         self._later(self._settings.repair_ns, self._restart, host)  # no effect if the crash has not happened yet
         self._cluster.schedule.after(2 * self._settings.repair_ns, self._restart, host)
-
-    def _kill(self) -> bool | None:
-        host = self._running_host()
-        if host is None:
-            return False
-        self._crash_one(host)
-        return None
-
-    def _kill_soon(self) -> bool | None:
-        host = self._running_host()
-        if host is None:
-            return False
-        self._crash_one_within(host)
-        return None
 
     def _kill_all(self) -> None:
         """All machines lose power: at once, or each at one of its disk's next steps."""
         within = self._rng.random() < 0.5
         for host in self._cluster.hosts.values():
             if host.is_up and within:
-                self._crash_one_within(host)
+                self._kill_soon(host)
             elif host.is_up:
-                self._crash_one(host)
+                self._kill(host)
 
-    def _pause(self) -> bool | None:
-        host = self._running_host()
-        if host is None or host.process is None or host.process.is_paused:
+    def _pause(self, host: Host) -> bool:
+        if host.process is None or host.process.is_paused:
             return False
         host.pause()
         self._later(PAUSE_NS_MAX // 2, self._resume, host, host.life)
-        return None
+        return True
 
     def _resume(self, host: Host, life: int) -> None:
         if host.life == life:
             host.resume()
 
-    def _clock_drift(self) -> bool | None:
-        host = self._running_host()
-        if host is None:
-            return False
+    def _clock_drift(self, host: Host) -> None:
         host.clock.drift(self._rng.randint(-DRIFT_MAX_PPM, DRIFT_MAX_PPM))
-        return None
 
     # Links.
 
@@ -227,25 +217,17 @@ class Nemesis:
 
     # Disks.
 
-    def _slow_disk(self) -> bool | None:
-        host = self._running_host()
-        if host is None:
-            return False
+    def _slow_disk(self, host: Host) -> None:
         host.has_slow_disk = not host.has_slow_disk
-        return None
 
-    def _fail_disk(self) -> bool | None:
+    def _fail_disk(self, host: Host) -> None:
         """Syncs fail from now on; the operator restarts the node some time later."""
-        host = self._running_host()
-        if host is None:
-            return False
         host.fail_disk()
         self._later(PAUSE_NS_MAX // 2, self._replace_process, host, host.life)
-        return None
 
     def _replace_process(self, host: Host, life: int) -> None:
         if host.life == life and host.is_up:
-            self._crash_one(host)
+            self._kill(host)
 
     # Requests of operators.
 

@@ -6,22 +6,14 @@ FOR TESTS ONLY, as everything in this package: a node's configuration reaches no
 """
 
 from collections.abc import Mapping
+from functools import partial
 
 from quorate.protocols.fastpaxos import FastPaxos, FastRules
 from quorate.protocols.fastpaxos.votes import Value
-from quorate.testkit.engine_simulator.ablations.row import SAFETY, Row, without
-from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.ablations.row import Row, make_row
 from quorate.testkit.engine_simulator.engines.fastpaxos_view import FASTPAXOS
+from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE
-from quorate.testkit.engine_simulator.invariants.consensus import (
-    ANSWER_TRUE,
-    COMMIT_GROWS,
-    FRESH_LEASE_READ,
-    FRESH_READ,
-    QUORUM_DURABLE,
-    REAL_TIME,
-    VOTE_DURABLE,
-)
 from quorate.testkit.engine_simulator.invariants.fastpaxos import (
     ANY_FIRST,
     CHOSEN_STAYS,
@@ -33,11 +25,6 @@ from quorate.testkit.engine_simulator.invariants.fastpaxos import (
     WINDOW,
 )
 from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
-
-
-def fastpaxos_without(rules: type[FastRules]) -> Engine:
-    """Fast Paxos as the simulator runs it, but for one rule."""
-    return without(FASTPAXOS, FastPaxos, rules())
 
 
 class MajorityAsFastQuorum(FastRules):
@@ -130,22 +117,19 @@ WRONG = (
     ONE_VOTE_PER_ORIGIN,
     ANY_FIRST,
     WINDOW,
-    QUORUM_DURABLE,
+    consensus.QUORUM_DURABLE,
     COMMITTED_PREFIXES,
     APPLIED_ONCE,
     REFUSED_IS_DEFINITE,
-    ANSWER_TRUE,
-    REAL_TIME,
-    VOTE_DURABLE,
-    COMMIT_GROWS,
+    consensus.ANSWER_TRUE,
+    consensus.REAL_TIME,
+    consensus.VOTE_DURABLE,
+    consensus.COMMIT_GROWS,
     CORE_ASSERTION,
 )
-STALE = (FRESH_READ, FRESH_LEASE_READ, REAL_TIME)
+STALE = (consensus.FRESH_READ, consensus.FRESH_LEASE_READ, consensus.REAL_TIME)
 
-
-def _row(broken: type[FastRules], seed: int | None, source: str, safeguard: str, *invariants: str) -> Row:
-    return Row(broken.__name__, safeguard, source, invariants, seed, fastpaxos_without(broken), SAFETY)
-
+_row = partial(make_row, FASTPAXOS, FastPaxos)
 
 ROWS: tuple[Row, ...] = (
     # Quorums

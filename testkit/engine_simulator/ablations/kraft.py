@@ -10,16 +10,10 @@ from quorate.protocols.kraft import KRaft, Rules
 from quorate.protocols.shared.log import Log
 from quorate.protocols.shared.voting.rules import TermRules
 from quorate.testkit.engine_simulator.ablations import raft as shared
-from quorate.testkit.engine_simulator.ablations.raft import STALE, STALE_LEASE, STANDSTILL, WRONG_LOG
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, Row, without
-from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.ablations.raft import WRONG_LOG
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, STALE, STALE_LEASE, STANDSTILL, Row, make_row
 from quorate.testkit.engine_simulator.engines.kraft_view import KRAFT
 from quorate.testkit.engine_simulator.invariants.consensus import ONE_CHANGE, ONE_VOTE, OWN_TERM, SNAPSHOT_STATE, TERM_GROWS
-
-
-def kraft_without(rules: type[Rules]) -> Engine:
-    """KRaft as the simulator runs it, but for one rule."""
-    return without(KRAFT, KRaft, rules())
 
 
 def as_in_raft(broken: type[TermRules]) -> type[Rules]:
@@ -68,7 +62,7 @@ class TruncatesToTheEpochThere(Rules):
 
 def _row(broken: type[TermRules], seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY) -> Row:
     rules = broken if issubclass(broken, Rules) else as_in_raft(broken)
-    return Row(broken.__name__, safeguard, source, invariants, seed, kraft_without(rules), kind)
+    return make_row(KRAFT, KRaft, rules, seed, source, safeguard, *invariants, kind=kind)
 
 
 ROWS: tuple[Row, ...] = (

@@ -8,30 +8,16 @@ FOR TESTS ONLY, as everything in this package: a node's configuration reaches no
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 from quorate.protocols.core import Configuration, Entry, NodeId
 from quorate.protocols.logship import Logship, Rules
 from quorate.protocols.shared.log import Log
 from quorate.testkit.engine_simulator.ablations.raft import WRONG_LOG
-from quorate.testkit.engine_simulator.ablations.row import Row, without
-from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.ablations.row import Row, make_row
 from quorate.testkit.engine_simulator.engines.logship_view import LOGSHIP
-from quorate.testkit.engine_simulator.invariants.consensus import (
-    COMMIT_GROWS,
-    DURABLE_TRUE,
-    FRESH_READ,
-    LEADER_APPENDS,
-    ONE_CHANGE,
-    ONE_VOTE,
-    REAL_TIME,
-    SNAPSHOT_STATE,
-    TERM_GROWS,
-)
+from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.logship import ACKNOWLEDGED, GOOD_ORDER, ONE_PRIMARY, PREFIX, PRIMARY_HOLDS
-
-
-def logship_without(rules: type[Rules]) -> Engine:
-    return without(LOGSHIP, Logship, rules())
 
 
 class GenerationNotPersisted(Rules):
@@ -118,31 +104,45 @@ class LateSyncsVouch(Rules):
     log_type = _LogThatTrustsLateSyncs
 
 
-WRONG = (PREFIX, PRIMARY_HOLDS, ONE_PRIMARY, SNAPSHOT_STATE, COMMIT_GROWS, LEADER_APPENDS, REAL_TIME, *WRONG_LOG)
+WRONG = (
+    PREFIX,
+    PRIMARY_HOLDS,
+    ONE_PRIMARY,
+    consensus.SNAPSHOT_STATE,
+    consensus.COMMIT_GROWS,
+    consensus.LEADER_APPENDS,
+    consensus.REAL_TIME,
+    *WRONG_LOG,
+)
 
-
-def _row(broken: type[Rules], seed: int | None, source: str, safeguard: str, *invariants: str) -> Row:
-    return Row(broken.__name__, safeguard, source, invariants, seed, logship_without(broken))
-
+_row = partial(make_row, LOGSHIP, Logship)
 
 ROWS: tuple[Row, ...] = (
     # Generations
-    _row(GenerationNotPersisted, 0, "package page", "whom a node follows outlives a restart", TERM_GROWS, ONE_VOTE, *WRONG),
+    _row(
+        GenerationNotPersisted,
+        0,
+        "package page",
+        "whom a node follows outlives a restart",
+        consensus.TERM_GROWS,
+        consensus.ONE_VOTE,
+        *WRONG,
+    ),
     _row(LeadsBeforeItsGenerationIsDurable, 5, "rule Sends", "nothing leaves under a generation that is not durable", *WRONG),
-    _row(ListensToOlderGenerations, 0, "package page", "a message of an older generation is not acted upon", ONE_VOTE, *WRONG),
-    _row(DoesNotStepDown, 0, "package page", "who hears of a newer generation follows it", ONE_VOTE, *WRONG),
+    _row(ListensToOlderGenerations, 0, "package page", "a message of an older generation is not acted upon", consensus.ONE_VOTE, *WRONG),
+    _row(DoesNotStepDown, 0, "package page", "who hears of a newer generation follows it", consensus.ONE_VOTE, *WRONG),
     # Shipping
     _row(ShipsBeforeSync, 0, "sync_binlog", "nothing leaves that the primary's disk may still lose", *WRONG),
     _row(AcknowledgesBeforeSync, 0, "sync_relay_log", "a replica acknowledges what is durable", *WRONG),
     _row(TakesEntriesAnywhere, 0, "package page", "entries follow a place that both logs hold", *WRONG),
     _row(TruncatesWhatMatches, 0, "package page", "what matches is never truncated", *WRONG),
-    _row(LateSyncsVouch, 0, "rule Truncation", "a truncation clips what is being written", DURABLE_TRUE, *WRONG),
+    _row(LateSyncsVouch, 0, "rule Truncation", "a truncation clips what is being written", consensus.DURABLE_TRUE, *WRONG),
     # Committing
     _row(CommitsBeforeSync, 0, "sync_binlog", "the primary answers for what its disk holds", *WRONG),
     _row(CountsOneTooFew, 3, "AFTER_SYNC", "semi-synchronous waits for as many replicas as asked for", ACKNOWLEDGED, *WRONG),
     # Reads, changes, switch-over
-    _row(ReadsBeforeTakingOver, 0, "package page", "a primary reads once it has committed what it took over", FRESH_READ),
-    _row(TwoChangesAtOnce, 3, "package page", "one change at a time", ONE_CHANGE),
+    _row(ReadsBeforeTakingOver, 0, "package page", "a primary reads once it has committed what it took over", consensus.FRESH_READ),
+    _row(TwoChangesAtOnce, 3, "package page", "one change at a time", consensus.ONE_CHANGE),
     _row(HandsOverTooEarly, 6, "package page", "the heir holds the whole log", GOOD_ORDER, *WRONG),
     _row(ForgetsThatItHandedOver, 148, "package page", "who has handed over stays out of commits", GOOD_ORDER, *WRONG),
 )

@@ -6,35 +6,16 @@ FOR TESTS ONLY, as everything in this package: a node's configuration reaches no
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 from quorate.protocols.core import Configuration, Entry
 from quorate.protocols.multipaxos import MultiPaxos, Rules
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, Row, without
-from quorate.testkit.engine_simulator.campaign import CONVERGENCE, PROGRESS, STABILITY
-from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, STALE, STANDSTILL, Row, make_row
 from quorate.testkit.engine_simulator.engines.multipaxos_view import MULTIPAXOS
+from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE
-from quorate.testkit.engine_simulator.invariants.consensus import (
-    ANSWER_TRUE,
-    COMMIT_GROWS,
-    FRESH_LEASE_READ,
-    FRESH_READ,
-    ONE_CHANGE,
-    ONE_LEADER,
-    ONE_LEASE,
-    ONE_VOTE,
-    QUORUM_DURABLE,
-    REAL_TIME,
-    TERM_GROWS,
-    VOTE_DURABLE,
-)
 from quorate.testkit.engine_simulator.invariants.multipaxos import CHOSEN_STAYS, ONE_SLOT, ONE_VALUE, VOTES_RISE, VOTES_SAFE, WINDOW
 from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
-
-
-def multipaxos_without(rules: type[Rules]) -> Engine:
-    """Multi-Paxos as the simulator runs it, but for one rule."""
-    return without(MULTIPAXOS, MultiPaxos, rules())
 
 
 class BallotNotPersisted(Rules):
@@ -156,22 +137,17 @@ WRONG = (
     VOTES_SAFE,
     CHOSEN_STAYS,
     ONE_SLOT,
-    QUORUM_DURABLE,
+    consensus.QUORUM_DURABLE,
     COMMITTED_PREFIXES,
     APPLIED_ONCE,
     REFUSED_IS_DEFINITE,
-    ANSWER_TRUE,
-    REAL_TIME,
-    ONE_LEADER,
+    consensus.ANSWER_TRUE,
+    consensus.REAL_TIME,
+    consensus.ONE_LEADER,
     CORE_ASSERTION,
 )
-STALE = (FRESH_READ, FRESH_LEASE_READ)
-STANDSTILL = (PROGRESS, STABILITY, CONVERGENCE)
 
-
-def _row(broken: type[Rules], seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY) -> Row:
-    return Row(broken.__name__, safeguard, source, invariants, seed, multipaxos_without(broken), kind)
-
+_row = partial(make_row, MULTIPAXOS, MultiPaxos)
 
 ROWS: tuple[Row, ...] = (
     # Persistence
@@ -180,31 +156,31 @@ ROWS: tuple[Row, ...] = (
         2,
         "Made Simple 2.5",
         "the promised ballot is durable before it is promised",
-        VOTE_DURABLE,
-        TERM_GROWS,
+        consensus.VOTE_DURABLE,
+        consensus.TERM_GROWS,
         *WRONG,
     ),
     _row(AcceptedBeforeSync, 0, "Made Simple 2.5", "votes are acknowledged when they are durable", *WRONG),
     _row(CountsItselfBeforeSync, 0, "Made Simple 2.5", "the leader's own votes count when they are durable", *WRONG),
-    _row(LeadsBeforeItsPromiseIsDurable, 30, "rule Sends", "nothing leaves under a ballot that is not durable", ONE_VOTE, *WRONG),
+    _row(LeadsBeforeItsPromiseIsDurable, 30, "rule Sends", "nothing leaves under a ballot that is not durable", consensus.ONE_VOTE, *WRONG),
     # Phase 1
-    _row(PromisesBelowAPromise, 0, "Made Simple, P1a", "nothing is promised below a promise", TERM_GROWS, *WRONG),
+    _row(PromisesBelowAPromise, 0, "Made Simple, P1a", "nothing is promised below a promise", consensus.TERM_GROWS, *WRONG),
     _row(HidesItsVotes, 5, "Made Simple 2.2, phase 1b", "a promise reports every vote", *WRONG),
     _row(ReportsWhatItDropped, 5, "Made Simple 3", "no promise to one that lacks what is dropped here", *WRONG),
     _row(LeadsUnprepared, 2, "Made Simple 2.2", "a quorum promises before anything is proposed", *WRONG),
     _row(ProposesTheFirstReported, 99, "Made Simple, P2c", "of the reported values that of the highest ballot", *WRONG),
     _row(ProposesItsOwn, 0, "Made Simple, P2c", "what was reported is proposed again, before anything else", *WRONG),
     # Phase 2
-    _row(VotesBelowAPromise, 14, "Made Simple, P1a", "no vote below a promise", TERM_GROWS, *WRONG),
+    _row(VotesBelowAPromise, 14, "Made Simple, P1a", "no vote below a promise", consensus.TERM_GROWS, *WRONG),
     _row(CountsVotesOfAnyone, 8, "Made Simple 2.2", "only votes of acceptors count", *WRONG),
-    _row(BelievesEveryCommit, 6, "Made Simple 2.3", "a learner believes only of its votes in that ballot", COMMIT_GROWS, *WRONG),
+    _row(BelievesEveryCommit, 6, "Made Simple 2.3", "a learner believes only of its votes in that ballot", consensus.COMMIT_GROWS, *WRONG),
     # The window
     _row(GovernedAtOnce, 59, "Made Simple 3", "a configuration governs alpha slots after its own", *WRONG),
     _row(OpensEverySlot, 0, "Made Simple 3", "at most alpha slots are open", WINDOW, *WRONG),
-    _row(TwoChangesAtOnce, 132, "package page", "one change at a time", ONE_CHANGE, *WRONG),
+    _row(TwoChangesAtOnce, 132, "package page", "one change at a time", consensus.ONE_CHANGE, *WRONG),
     # Reads
     _row(ReadsBeforeTakingOver, 30, "package page", "a leader reads only after choosing what it took over", *STALE),
-    _row(BreaksLeasePromises, 2, "thesis 6.4.1", "no promise while another's lease may be relied on", ONE_LEASE, *STALE),
+    _row(BreaksLeasePromises, 2, "thesis 6.4.1", "no promise while another's lease may be relied on", consensus.ONE_LEASE, *STALE),
     # Liveness, by bounds in ticks
     _row(NoAsking, 27, "thesis 9.6", "no new ballot before a quorum would promise it", *STANDSTILL, kind=LIVENESS),
     _row(NoAskingNorStickiness, 5, "thesis 4.2.3", "who hears a leader deposes it not", *STANDSTILL, kind=LIVENESS),

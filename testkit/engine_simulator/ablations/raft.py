@@ -9,49 +9,19 @@ FOR TESTS ONLY, as everything in this package: a node's configuration reaches no
 """
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from quorate.protocols.core import Configuration, Entry, NodeId
 from quorate.protocols.raft import Raft, Rules
 from quorate.protocols.shared.log import Log
-from quorate.protocols.shared.sessions import Sessions
 from quorate.testkit.engine_simulator.ablations import driver
 from quorate.testkit.engine_simulator.ablations.driver import ForgetsToClip
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, Row, without
-from quorate.testkit.engine_simulator.campaign import CONVERGENCE, PROGRESS, STABILITY
-from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, STALE, STALE_LEASE, STANDSTILL, Row, make_row
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
+from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE
-from quorate.testkit.engine_simulator.invariants.consensus import (
-    ANSWER_TRUE,
-    ASKED_DURABLE,
-    DURABLE_TRUE,
-    ELECTED,
-    FRESH_LEASE_READ,
-    FRESH_READ,
-    FROZEN_DURABLE,
-    LEADER_COMPLETE,
-    LOG_MATCHING,
-    MATCHING_KEPT,
-    ONE_CHANGE,
-    ONE_LEADER,
-    ONE_LEASE,
-    ONE_VOTE,
-    OWN_TERM,
-    QUORUM_DURABLE,
-    REAL_TIME,
-    SNAPSHOT_STATE,
-    TERM_GROWS,
-    VOTE_DURABLE,
-)
 from quorate.testkit.engine_simulator.invariants.exactly_once import EFFECT_ONCE, ENDS_BY_ENTRY, SAME_ANSWER, SAME_RESULT
-from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
-from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
-
-
-def raft_without(rules: type[Rules]) -> Engine:
-    """Raft as the simulator runs it, but for one rule."""
-    return without(RAFT, Raft, rules())
 
 
 class VoteNotPersisted(Rules):
@@ -213,33 +183,19 @@ class AsksBeforeSync(Rules):
 
 # Once wrong entries are committed, many invariants break; which of them is detected first depends on the seed.
 WRONG_LOG = (
-    VOTE_DURABLE,
-    ASKED_DURABLE,
-    ELECTED,
-    QUORUM_DURABLE,
-    LEADER_COMPLETE,
+    consensus.VOTE_DURABLE,
+    consensus.ASKED_DURABLE,
+    consensus.ELECTED,
+    consensus.QUORUM_DURABLE,
+    consensus.LEADER_COMPLETE,
     COMMITTED_PREFIXES,
-    LOG_MATCHING,
-    ONE_LEADER,
-    MATCHING_KEPT,
+    consensus.LOG_MATCHING,
+    consensus.ONE_LEADER,
+    consensus.MATCHING_KEPT,
     CORE_ASSERTION,
 )
-STALE = (FRESH_READ, FRESH_LEASE_READ)
-STALE_LEASE = (ONE_LEASE, FRESH_LEASE_READ)
-STANDSTILL = (PROGRESS, STABILITY, CONVERGENCE)
 
-
-def _row(broken: type, seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY) -> Row:
-    """`broken` says by its own type which part lacks its safeguard."""
-    if issubclass(broken, Rules):
-        return Row(broken.__name__, safeguard, source, invariants, seed, raft_without(broken), kind)
-    if issubclass(broken, Node):
-        return Row(broken.__name__, safeguard, source, invariants, seed, RAFT, kind, node_class=broken)
-    if issubclass(broken, SimulatedDisk):
-        return Row(broken.__name__, safeguard, source, invariants, seed, RAFT, kind, disk_class=broken)
-    assert issubclass(broken, Sessions), broken
-    return Row(broken.__name__, safeguard, source, invariants, seed, RAFT, kind, sessions=broken)
-
+_row = partial(make_row, RAFT, Raft)
 
 ROWS: tuple[Row, ...] = (
     # Persistence
@@ -248,20 +204,20 @@ ROWS: tuple[Row, ...] = (
         0,
         "thesis, figure 3.1",
         "the vote is durable before it is given",
-        ASKED_DURABLE,
-        VOTE_DURABLE,
-        ONE_VOTE,
-        ONE_LEADER,
+        consensus.ASKED_DURABLE,
+        consensus.VOTE_DURABLE,
+        consensus.ONE_VOTE,
+        consensus.ONE_LEADER,
     ),
     _row(
         TermNotPersisted,
         0,
         "thesis, figure 3.1",
         "the term is durable before anything is said in it",
-        ASKED_DURABLE,
-        VOTE_DURABLE,
-        TERM_GROWS,
-        ONE_VOTE,
+        consensus.ASKED_DURABLE,
+        consensus.VOTE_DURABLE,
+        consensus.TERM_GROWS,
+        consensus.ONE_VOTE,
         CORE_ASSERTION,
     ),
     _row(AcksBeforeSync, 0, "thesis 3.8", "entries are acknowledged when they are durable", *WRONG_LOG),
@@ -271,25 +227,25 @@ ROWS: tuple[Row, ...] = (
         18,
         "rule Sends",
         "nothing leaves under a term that is not durable",
-        TERM_GROWS,
-        ONE_VOTE,
+        consensus.TERM_GROWS,
+        consensus.ONE_VOTE,
         *WRONG_LOG,
     ),
-    _row(AsksBeforeSync, 0, "thesis 3.8", "a candidate asks when its term, vote and log are durable", ONE_VOTE, *WRONG_LOG),
-    _row(driver.SendsTooEarly, 0, "rule Sync", "what is to leave after the sync waits for it", ONE_VOTE, *WRONG_LOG),
+    _row(AsksBeforeSync, 0, "thesis 3.8", "a candidate asks when its term, vote and log are durable", consensus.ONE_VOTE, *WRONG_LOG),
+    _row(driver.SendsTooEarly, 0, "rule Sync", "what is to leave after the sync waits for it", consensus.ONE_VOTE, *WRONG_LOG),
     _row(driver.LetsEmptyBatchesOvertake, 0, "rule Sync", "an empty batch's sends wait for the batches before it", *WRONG_LOG),
     _row(driver.TearsBatches, 10, "rule Atomic batches", "a batch survives a crash whole or not at all", *WRONG_LOG),
-    _row(NoClip, 17, "rule Truncation (ABA)", "a sync vouches for no batch that was overwritten meanwhile", DURABLE_TRUE),
+    _row(NoClip, 17, "rule Truncation (ABA)", "a sync vouches for no batch that was overwritten meanwhile", consensus.DURABLE_TRUE),
     # Elections
     _row(StaleTermsAccepted, 5, "thesis, figure 3.1", "a message of an older term is not acted upon", *WRONG_LOG),
-    _row(VotesTwice, 4, "thesis 3.4", "one vote per term, first come, first served", ONE_VOTE, ONE_LEADER),
+    _row(VotesTwice, 4, "thesis 3.4", "one vote per term, first come, first served", consensus.ONE_VOTE, consensus.ONE_LEADER),
     _row(VotesForShortLogs, 2, "thesis 3.6.1", "votes go to logs at least as up to date", *WRONG_LOG),
     _row(CountsDuplicateVotes, 28, "thesis 3.4", "a vote is counted once per voter", *WRONG_LOG),
     _row(CountsVotesOfAnyone, 67, "thesis 3.4, 4.1", "only votes of members are counted", *WRONG_LOG),
     # Replication
     _row(TakesAppendsAnywhere, 5, "thesis 3.5", "entries are taken in only after the entry that they follow", *WRONG_LOG),
     _row(TruncatesMatchingSuffixes, 0, "thesis 3.5", "a suffix that matches is never truncated", *WRONG_LOG),
-    _row(CommitsOldTermsByCounting, 0, "thesis 3.6.2", "only entries of the own term commit by counting", OWN_TERM),
+    _row(CommitsOldTermsByCounting, 0, "thesis 3.6.2", "only entries of the own term commit by counting", consensus.OWN_TERM),
     # Reads
     _row(ReadsBeforeItsTermCommits, 15, "thesis 6.4", "a leader reads only after committing in its own term", *STALE),
     _row(ReadsByARoundUnderWay, 167, "thesis 6.4", "a read is confirmed by a round sent after it arrived", *STALE),
@@ -307,23 +263,23 @@ ROWS: tuple[Row, ...] = (
         2,
         "thesis 4.1",
         "a configuration is in force from its append on; nobody campaigns by one that its log has replaced",
-        ONE_CHANGE,
+        consensus.ONE_CHANGE,
         *WRONG_LOG,
     ),
-    _row(TwoChangesAtOnce, 14, "thesis 4.1", "one change at a time", ONE_CHANGE, *WRONG_LOG),
-    _row(ChangesBeforeOwnTerm, 7, "raft-dev 2015", "no change before an entry of the leader's own term", ONE_CHANGE, *WRONG_LOG),
+    _row(TwoChangesAtOnce, 14, "thesis 4.1", "one change at a time", consensus.ONE_CHANGE, *WRONG_LOG),
+    _row(ChangesBeforeOwnTerm, 7, "raft-dev 2015", "no change before an entry of the leader's own term", consensus.ONE_CHANGE, *WRONG_LOG),
     _row(driver.CountsWipedDisks, 3, "rule Durability", "a disk that was wiped does not vote under its old name", *WRONG_LOG),
     # Snapshots
-    _row(InstallsOldSnapshots, 17, "rule Recovery", "a snapshot older than the commit is refused", SNAPSHOT_STATE, *WRONG_LOG),
-    _row(driver.FreezesAhead, 0, "rule Sync", "a snapshot is frozen at a durable index only", FROZEN_DURABLE),
+    _row(InstallsOldSnapshots, 17, "rule Recovery", "a snapshot older than the commit is refused", consensus.SNAPSHOT_STATE, *WRONG_LOG),
+    _row(driver.FreezesAhead, 0, "rule Sync", "a snapshot is frozen at a durable index only", consensus.FROZEN_DURABLE),
     # Outcomes and sessions
     _row(
         driver.ResolvesByPosition,
         0,
         "rule Outcomes",
         "a request is answered by the entry of its origin",
-        ANSWER_TRUE,
-        REAL_TIME,
+        consensus.ANSWER_TRUE,
+        consensus.REAL_TIME,
         SAME_ANSWER,
     ),
     _row(
@@ -333,8 +289,8 @@ ROWS: tuple[Row, ...] = (
         "origins are never used again",
         REFUSED_IS_DEFINITE,
         APPLIED_ONCE,
-        ANSWER_TRUE,
-        ONE_LEADER,
+        consensus.ANSWER_TRUE,
+        consensus.ONE_LEADER,
     ),
     _row(driver.AppliesEveryCopy, 0, "thesis 6.3", "a repeated command takes effect once", EFFECT_ONCE, SAME_ANSWER),
     _row(driver.ForgetsTheMark, 21, "thesis 6.3", "a copy below the low-water mark is refused", EFFECT_ONCE, SAME_ANSWER),

@@ -8,8 +8,9 @@ from typing import cast
 
 from quorate.protocols.core import CoreFactory, StateMachine
 from quorate.protocols.shared.sessions import Sessions
-from quorate.testkit.engine_simulator.campaign import EVENTS, Campaign, Result
+from quorate.testkit.engine_simulator.campaign import CONVERGENCE, EVENTS, PROGRESS, STABILITY, Campaign, Result
 from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.invariants.consensus import FRESH_LEASE_READ, FRESH_READ, ONE_LEASE
 from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.node import Node
 
@@ -21,6 +22,11 @@ STEPS = EVENTS
 
 SAFETY = "safety"
 LIVENESS = "liveness"
+
+# Groups of invariants that the tables of several engines expect to break.
+STALE = (FRESH_READ, FRESH_LEASE_READ)
+STALE_LEASE = (ONE_LEASE, FRESH_LEASE_READ)
+STANDSTILL = (PROGRESS, STABILITY, CONVERGENCE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,3 +60,17 @@ class Row:
 def without(engine: Engine, core: type, rules: object) -> Engine:
     """The engine as the simulator runs it, but with these rules. `core`: its class, which is made as a CoreFactory is called."""
     return replace(engine, factory=cast(CoreFactory, type("Broken", (core,), {"rules": rules})))
+
+
+def make_row(
+    engine: Engine, core: type, broken: type, seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY
+) -> Row:
+    """Returns the row in which `broken` replaces the driver, the disk, the sessions or the rules of `core`, depending on its base class."""
+    row = Row(broken.__name__, safeguard, source, invariants, seed, engine, kind)
+    if issubclass(broken, Node):
+        return replace(row, node_class=broken)
+    if issubclass(broken, SimulatedDisk):
+        return replace(row, disk_class=broken)
+    if issubclass(broken, Sessions):
+        return replace(row, sessions=broken)
+    return replace(row, engine=without(engine, core, broken()))

@@ -6,37 +6,18 @@ FOR TESTS ONLY, as everything in this package: a node's configuration reaches no
 """
 
 from collections.abc import Collection, Sequence
+from functools import partial
 
 from quorate.protocols.core import Configuration, Message, NodeId
 from quorate.protocols.shared.fifo import Channel
 from quorate.protocols.shared.log import Log
 from quorate.protocols.zab import Rules, Zab
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, Row, without
-from quorate.testkit.engine_simulator.campaign import CONVERGENCE, PROGRESS, STABILITY
-from quorate.testkit.engine_simulator.engines.engine import Engine
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, STALE_LEASE, STANDSTILL, Row, make_row
 from quorate.testkit.engine_simulator.engines.zab_view import ZAB
+from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import COMMITTED_PREFIXES
-from quorate.testkit.engine_simulator.invariants.consensus import (
-    ELECTED,
-    FRESH_LEASE_READ,
-    LEADER_COMPLETE,
-    LOG_MATCHING,
-    MATCHING_KEPT,
-    ONE_CHANGE,
-    ONE_LEADER,
-    ONE_LEASE,
-    ONE_VOTE,
-    QUORUM_DURABLE,
-    TERM_GROWS,
-    VOTE_DURABLE,
-)
 from quorate.testkit.engine_simulator.invariants.zab import EPOCH_ORDER, ESTABLISHED, HISTORY_FIRST
 from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
-
-
-def zab_without(rules: type[Rules]) -> Engine:
-    """ZAB as the simulator runs it, but for one rule."""
-    return without(ZAB, Zab, rules())
 
 
 class AcceptedNotPersisted(Rules):
@@ -152,19 +133,23 @@ class GovernedByTheCommitted(Rules):
 
 
 # Once wrong entries are committed, many invariants break; which of them is detected first depends on the seed.
-WRONG_LOG = (ESTABLISHED, HISTORY_FIRST, QUORUM_DURABLE, LEADER_COMPLETE, COMMITTED_PREFIXES, LOG_MATCHING, MATCHING_KEPT, CORE_ASSERTION)
-TWO_LEADERS = (VOTE_DURABLE, ONE_VOTE, ONE_LEADER, ELECTED, TERM_GROWS, *WRONG_LOG)
-STALE_LEASE = (ONE_LEASE, FRESH_LEASE_READ)
-STANDSTILL = (PROGRESS, STABILITY, CONVERGENCE)
+WRONG_LOG = (
+    ESTABLISHED,
+    HISTORY_FIRST,
+    consensus.QUORUM_DURABLE,
+    consensus.LEADER_COMPLETE,
+    COMMITTED_PREFIXES,
+    consensus.LOG_MATCHING,
+    consensus.MATCHING_KEPT,
+    CORE_ASSERTION,
+)
+TWO_LEADERS = (consensus.VOTE_DURABLE, consensus.ONE_VOTE, consensus.ONE_LEADER, consensus.ELECTED, consensus.TERM_GROWS, *WRONG_LOG)
 
 DISCOVERY = "DSN 2011, V.A, discovery"
 SYNCHRONIZATION = "DSN 2011, V.A, synchronization"
 BROADCAST = "DSN 2011, V.A, broadcast"
 
-
-def _row(broken: type[Rules], seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY) -> Row:
-    return Row(broken.__name__, safeguard, source, invariants, seed, zab_without(broken), kind)
-
+_row = partial(make_row, ZAB, Zab)
 
 ROWS: tuple[Row, ...] = (
     # Persistence
@@ -190,6 +175,6 @@ ROWS: tuple[Row, ...] = (
     _row(LeaseFromTheAnswer, 241, "as Raft, thesis 6.4.1", "a lease counts from the ping, not from its answer", *STALE_LEASE),
     _row(BreaksLeasePromises, 4, "as Raft, thesis 6.4.1", "no later epoch is accepted while a lease may run", *STALE_LEASE),
     # Membership
-    _row(TwoChangesAtOnce, 19, "thesis 4.1", "one change at a time", ONE_CHANGE, *WRONG_LOG),
-    _row(GovernedByTheCommitted, 2, "thesis 4.1", "the latest configuration is in force", ONE_CHANGE, *TWO_LEADERS),
+    _row(TwoChangesAtOnce, 19, "thesis 4.1", "one change at a time", consensus.ONE_CHANGE, *WRONG_LOG),
+    _row(GovernedByTheCommitted, 2, "thesis 4.1", "the latest configuration is in force", consensus.ONE_CHANGE, *TWO_LEADERS),
 )

@@ -75,7 +75,6 @@ class Network:
         self.queue_max = queue_max
         self.sent = 0
         self.lost = 0
-        self.overflowed = 0
 
     def link(self, source: NodeId, destination: NodeId) -> Link:
         """The link from one node to another, to look at or to give another rule."""
@@ -93,7 +92,6 @@ class Network:
         """Put one frame on its link. False if it was dropped because the queue is full."""
         link = self._links.get((source, destination)) or self.link(source, destination)
         if link.queued >= self.queue_max:
-            self.overflowed += 1
             return False
         self.sent += 1
         rule = link.rule

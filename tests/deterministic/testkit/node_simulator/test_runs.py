@@ -21,11 +21,13 @@ from quorate.cluster.node.environment import MakeCore
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import Uncertain
 from quorate.protocols.core import Configuration, Core, Recovered
-from quorate.protocols.raft import Rules
+from quorate.protocols.raft import Raft, Rules
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History
 from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
-from quorate.testkit.engine_simulator.ablations.raft import AcksBeforeSync, CountsItselfBeforeSync, raft_without
+from quorate.testkit.engine_simulator.ablations.raft import AcksBeforeSync, CountsItselfBeforeSync
+from quorate.testkit.engine_simulator.ablations.row import without as engine_without
+from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.fault_names import NODE_FAULTS
 from quorate.testkit.node_simulator.run import Result, run
@@ -174,7 +176,7 @@ class Repeats(Client):
 
 def without(rules: type[Rules]) -> MakeCore:
     """Raft but for one rule, in the real runtime."""
-    factory = raft_without(rules).factory
+    factory = engine_without(RAFT, Raft, rules()).factory
 
     def make(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered) -> Core:
         options = options_of(config)
