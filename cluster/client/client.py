@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from types import TracebackType
+from typing import TYPE_CHECKING
 
 from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.cluster.client.administration import Administration
@@ -147,6 +148,14 @@ class Client(Connecting):
         for name in COMPATIBLE_ATTRIBUTES:
             setattr(self, name, getattr(self._internals, name))
         self._use_network(shared)
+
+    if not TYPE_CHECKING:  # A type checker would otherwise accept an assignment to any name.
+
+        def __setattr__(self, name: str, value: object) -> None:
+            """Passes a program's assignment to one of COMPATIBLE_ATTRIBUTES on to the internals."""
+            super().__setattr__(name, value)
+            if name in COMPATIBLE_ATTRIBUTES and hasattr(self, "_internals"):
+                setattr(self._internals, name, value)
 
     def _use_network(self, shared: Shared) -> None:
         """Creates the state that lasts until the client closes."""

@@ -7,6 +7,7 @@ The rules, which a place keeps or says that it does not:
 """
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
@@ -24,6 +25,8 @@ DELETED = 0
 """Reported in place of a token when a waiter's key has left its queue."""
 OBSERVE_S = 1.0
 """A place that does not tell of changes is asked so often."""
+COUNT_MAX = (1 << 31) - 1
+"""More than any cluster can hold, and small enough for sums in 64 bits and for the numbers of Redis's Lua."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,3 +160,12 @@ def prefix_of(kind: str, name: str) -> bytes:
     if len(name) > KEY_BYTES_MAX:  # The check is skipped for ordinary names, because every acquisition comes here.
         check_size(name, f"the name of a {kind}")
     return f"{PREFIX}{kind}/{name}\0".encode()
+
+
+def checked_count(argument: str, count: float, *, is_limit: bool = False) -> int:
+    """Returns the count, rounded up, or raises BadRequest. With `is_limit`, every number above COUNT_MAX, `inf` too, means COUNT_MAX."""
+    if not hasattr(count, "__float__") or not count >= 1:  # NaN is refused too.
+        raise BadRequest(f"{argument} must be a number of at least 1, got {count!r:.40}")
+    if count > COUNT_MAX and not is_limit:
+        raise BadRequest(f"{argument} must be at most {COUNT_MAX:,}, got {count!r:.40}")
+    return math.ceil(min(count, COUNT_MAX))

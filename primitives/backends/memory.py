@@ -4,11 +4,11 @@ It is the state machine of the key-value service without a log: the recipes on k
 """
 
 import asyncio
-from collections import deque
+from collections.abc import Callable
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import Self
+from typing import Generic, Self, TypeVar
 
 from quorate.clock import LoopTiming, Timing
 from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
@@ -24,6 +24,8 @@ from quorate.primitives.backends.interface import DESCRIBE, SUBSCRIBE
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.protocols.core import Entry, Kind
+
+T = TypeVar("T")
 
 
 class MemoryLease:
@@ -107,16 +109,11 @@ class MemoryStore:
         return result
 
     async def transaction(
-        self,
-        comparisons: list[Comparison],
-        then: list[Operation],
-        otherwise: list[Operation] | None = None,
-        *,
-        timeout: float | None = None,
+        self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None
     ) -> TxnResult:
         return decoding.decode_transaction(self.write(commands.transaction(comparisons, then, otherwise)))
 
-    async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
+    async def delete(self, key: Text) -> DeleteResult:
         return decoding.decode_delete(self.write(commands.delete(key)))
 
     async def range(
@@ -159,62 +156,55 @@ class MemoryStore:
         return MemorySubscription(self._tracker, lease)
 
 
-class MemorySubscription:
-    """An asynchronous iterator over the notifications about one lease."""
+class MemoryStream(Generic[T]):
+    """An asynchronous iterator over the items that a subclass enqueues. Leaving its block closes it."""
 
-    def __init__(self, tracker: TurnTracker, lease: int) -> None:
-        self._notifications: asyncio.Queue[list[object]] = asyncio.Queue()
+    _close: Callable[[], None]
 
-        def notify(*what: object) -> None:
-            self._notifications.put_nowait(list(what))
-
-        self.reply: object = tracker.subscribe(lease, notify)
-        self._unsubscribe = partial(tracker.unsubscribe, lease, notify)
+    def __init__(self) -> None:
+        self._items: asyncio.Queue[T] = asyncio.Queue()
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._unsubscribe()
+        self._close()
 
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> list[object]:
-        return await self._notifications.get()
+    async def __anext__(self) -> T:
+        return await self._items.get()
 
 
-class MemoryWatch:
-    """An asynchronous iterator over changes."""
+class MemorySubscription(MemoryStream[list[object]]):
+    """The notifications about one lease."""
+
+    def __init__(self, tracker: TurnTracker, lease: int) -> None:
+        super().__init__()
+
+        def notify(*what: object) -> None:
+            self._items.put_nowait(list(what))
+
+        self.reply: object = tracker.subscribe(lease, notify)
+        self._close = partial(tracker.unsubscribe, lease, notify)
+
+
+class MemoryWatch(MemoryStream[WatchEvent]):
+    """The changes in a range of keys."""
 
     def __init__(self, hub: WatchHub, start: bytes, end: bytes, from_revision: int) -> None:
-        self._events: deque[WatchEvent] = deque()
-        self._has_events = asyncio.Event()
-        self._watcher = hub.watch(start, end, from_revision, self)
+        super().__init__()
+        self._close = hub.watch(start, end, from_revision, self).cancel
         hub.advance()
 
     def deliver(self, batch: bytes) -> bool:
-        self._events += decoding.decode_batch(batch).events
-        self._has_events.set()
+        for event in decoding.decode_batch(batch).events:
+            self._items.put_nowait(event)
         return True
 
     def end(self, error: QuorateError) -> None:
         raise AssertionError(f"a watch in memory keeps up: {error}")
-
-    async def __aenter__(self) -> "MemoryWatch":
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._watcher.cancel()
-
-    def __aiter__(self) -> "MemoryWatch":
-        return self
-
-    async def __anext__(self) -> WatchEvent:
-        while not self._events:
-            self._has_events.clear()
-            await self._has_events.wait()
-        return self._events.popleft()
 
 
 class Here(KeyPlace):

@@ -25,6 +25,13 @@ SWEEP_MS = 3_000
 """A session is closed when two sweeps in a row find it unused."""
 
 
+class Dependent(Protocol):
+    """A holder, a waiter or anything else whose keys or nodes vanish with a session."""
+
+    def cut_off(self) -> None:
+        """Is called when the session is lost."""
+
+
 class PooledSession(Protocol):
     @property
     def dependents(self) -> Sized:

@@ -45,7 +45,7 @@ class Policy(ABC, Generic[P]):
         """One member of the pool. `excluded` is some of its members, but not all."""
 
     def change(self, instances: Iterable[Instance]) -> None:
-        """These are all that there are, available or not."""
+        """Receives all instances, available or not. The balancer calls it before the first `choose`."""
 
     def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
         """A call has ended. `succeeded`: None if it was given up."""
@@ -123,10 +123,6 @@ class OnRing(Policy[SummingPool]):
     pool_type = SummingPool
     by_key = True
 
-    def __init__(self, rng: Random, now: Callable[[], int]) -> None:
-        super().__init__(rng, now)
-        self._ring = Ring()
-
     def change(self, instances: Iterable[Instance]) -> None:
         self._ring = Ring({instance.address: instance.weight for instance in instances})
 
@@ -156,10 +152,6 @@ class ByRendezvous(Policy[Pool]):
     pool_type = Pool
     by_key = True
 
-    def __init__(self, rng: Random, now: Callable[[], int]) -> None:
-        super().__init__(rng, now)
-        self._scores = Rendezvous()
-
     def change(self, instances: Iterable[Instance]) -> None:
         self._scores = Rendezvous({instance.address: instance.weight for instance in instances})
 
@@ -170,10 +162,6 @@ class ByRendezvous(Policy[Pool]):
 
 class ByMaglev(ByRendezvous):
     """The one in the table; while that is not available, another for each key."""
-
-    def __init__(self, rng: Random, now: Callable[[], int]) -> None:
-        super().__init__(rng, now)
-        self._table = Maglev()
 
     def change(self, instances: Iterable[Instance]) -> None:
         instances = list(instances)

@@ -23,12 +23,12 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation, absent, prefix, single
 from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, TxnResult, WatchEvent
 from quorate.errors import Compacted, LeaseNotFound, QuorateError, Uncertain
-from quorate.primitives.backends.interface import Place, prefix_of
+from quorate.primitives.backends.interface import Place, checked_count, prefix_of
+from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.backends.keys.sessions import Session
-from quorate.primitives.backends.keys.waiting import change, found_in, key_place
+from quorate.primitives.backends.keys.store import change, found_in
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.blocks import BlockCancellation, Blocks, time_limit
-from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.coordination.line import in_line
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.errors import BarrierBroken, Busy

@@ -12,10 +12,10 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, single
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, QuorateError
-from quorate.primitives.backends.interface import Place, prefix_of
-from quorate.primitives.backends.keys.waiting import change, key_place
+from quorate.primitives.backends.interface import Place, checked_count, prefix_of
+from quorate.primitives.backends.keys.backend import key_place
+from quorate.primitives.backends.keys.store import change, found_in
 from quorate.primitives.blocks import time_limit
-from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.errors import Busy
 
 AMOUNT_BITS_MAX = 63
@@ -121,9 +121,7 @@ class Counter:
     async def add(self, amount: int = 1) -> int:
         """The sum after it. Added once, also if the reply was lost; Uncertain if no answer came in time."""
         result = await self._place.store.transaction([], [*self._puts(amount), commands.range(prefix=self._prefix)])
-        found = result.results[-1]
-        assert isinstance(found, RangeResult), found
-        return self._sum(found)
+        return self._sum(found_in(result))
 
     async def get(self) -> int:
         """The sum of all that was added before."""

@@ -17,10 +17,9 @@ from typing import Literal
 from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest
-from quorate.primitives.backends.interface import Hold, Place, Wanted
+from quorate.primitives.backends.interface import Hold, Place, Wanted, checked_count
 from quorate.primitives.backends.keys.backend import place_of
 from quorate.primitives.blocks import BlockCancellation, Blocks
-from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.decorators import BlockProtection, protecting_block
 from quorate.primitives.errors import LockLost
 

@@ -9,7 +9,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.primitives.backends.interface import PREFIX, Contender
 from quorate.primitives.backends.keys.store import Store
-from quorate.primitives.backends.keys.wait_queue import ahead, queue_of
+from quorate.primitives.backends.keys.wait_queue import queue_of
 
 KINDS = ("lock", "semaphore", "election")
 LISTED_MAX = 20_000
@@ -95,12 +95,12 @@ def circles(lines: Sequence[Line]) -> list[list[Wait]]:
         count = len(stuck)
         for line in lines:
             for each, older in _stuck(line, stuck):
-                if not ahead(older, each):
+                if not _is_blocked(each, older):
                     stuck.discard(each.task)
     following: dict[str, Wait] = {}
     for line in lines:
         for each, older in _stuck(line, stuck):
-            blocker = next(other for _, other in older if not (each.is_shared and other.is_shared))
+            blocker = next(other for other in older if not (each.is_shared and other.is_shared))
             following[each.task] = Wait(line, each, blocker)
     found = []
     seen: set[str] = set()
@@ -115,11 +115,15 @@ def circles(lines: Sequence[Line]) -> list[list[Wait]]:
     return found
 
 
-def _stuck(line: Line, tasks: set[str]) -> Iterator[tuple[Contender, list[tuple[bytes, Contender]]]]:
+def _is_blocked(waiter: Contender, older: Sequence[Contender]) -> bool:
+    return any(not other.is_shared for other in older) if waiter.is_shared else len(older) >= max(1, waiter.permits)
+
+
+def _stuck(line: Line, tasks: set[str]) -> Iterator[tuple[Contender, list[Contender]]]:
     """Those of these tasks that wait in this line, each with the older ones of these tasks. The caller may take tasks out meanwhile."""
-    older: list[tuple[bytes, Contender]] = []
-    for place, (key, each) in enumerate(line.queue):
+    older: list[Contender] = []
+    for place, (_, each) in enumerate(line.queue):
         if place >= line.holder_count and each.task in tasks:
             yield each, older
         if each.task in tasks:
-            older.append((key, each))
+            older.append(each)

@@ -14,11 +14,11 @@ from quorate.clock import sleep
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.results import KeyValue, WatchEvent
+from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable
 from quorate.primitives.backends.interface import Place
-from quorate.primitives.backends.keys.store import Store
-from quorate.primitives.backends.keys.waiting import key_place
+from quorate.primitives.backends.keys.backend import key_place
+from quorate.primitives.backends.keys.store import Store, read_range
 from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.blocks import time_limit
@@ -37,8 +37,7 @@ Services = Mapping[str, tuple[Record, ...]]
 class Directory(ABC):
     """The instances of all services, or of one."""
 
-    @abstractmethod
-    async def ready(self) -> None:
+    async def ready(self) -> None:  # noqa: B027  # Most directories are ready at once.
         """Until it is known who is there. Unavailable if that takes too long."""
 
     @property
@@ -82,9 +81,6 @@ class Given(Directory):
         given = (each if isinstance(each, Instance) else Instance(each) for each in instances)
         self._services = by_service(Record(service, instance) for instance in given)
 
-    async def ready(self) -> None:
-        pass
-
     @property
     def services(self) -> Services:
         return self._services
@@ -100,9 +96,6 @@ class GossipDirectory(Directory):
         self._gossip = gossip
         self._view: int | None = None
         self._services: Services = {}
-
-    async def ready(self) -> None:
-        pass
 
     @property
     def version(self) -> int:
@@ -200,9 +193,9 @@ class KeyDirectory(Directory):
 
     async def confirm(self) -> None:
         sent_ms = self._store.timing.now_ms()
-        items, revision = await self._read()
-        if revision >= self._revision:  # else the watch is ahead of what was read
-            self._replace(items, revision)
+        found = await read_range(self._store, self._start, self._end)
+        if found.revision >= self._revision:  # else the watch is ahead of what was read
+            self._replace(found)
         self._confirmed_ms = sent_ms
 
     async def _follow(self) -> None:
@@ -210,12 +203,12 @@ class KeyDirectory(Directory):
         while True:
             try:
                 sent_ms = self._store.timing.now_ms()
-                items, revision = await self._read()
-                self._replace(items, revision)
+                found = await read_range(self._store, self._start, self._end)
+                self._replace(found)
                 self._confirmed_ms = sent_ms
                 self._is_known.set()
                 failed_count = 0
-                async with self._store.watch(start=self._start, end=self._end, from_revision=revision + 1) as changes:
+                async with self._store.watch(start=self._start, end=self._end, from_revision=found.revision + 1) as changes:
                     async for event in changes:
                         self._apply(event)
             except QuorateError as error:
@@ -223,17 +216,9 @@ class KeyDirectory(Directory):
                 await sleep(self._store.timing, backoff_ms(failed_count, self._store.rng))
                 failed_count += 1
 
-    async def _read(self) -> tuple[dict[bytes, KeyValue], int]:
-        """And the revision after which changes are to be followed. What changes while further pages are read is among them."""
-        found = first = await self._store.range(self._start, self._end)
+    def _replace(self, found: RangeResult) -> None:
         items = {item.key: item for item in found.items}
-        while found.more:
-            found = await self._store.range(found.items[-1].key + b"\0", self._end)
-            items |= {item.key: item for item in found.items}
-        return items, first.revision
-
-    def _replace(self, items: dict[bytes, KeyValue], revision: int) -> None:
-        self._revision = self._read_revision = revision
+        self._revision = self._read_revision = found.revision
         if items != self._items or not self._is_known.is_set():
             self._items, self._records, self._by_address = {}, {}, {}
             self._changes.clear()

@@ -23,8 +23,8 @@ from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.backends.keys.sessions import Joined, Session
-from quorate.primitives.backends.keys.waiting import key_place
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.records import SERVICES, Record, check_address, check_service
@@ -163,12 +163,7 @@ class Registration:
         if session is None or writing is None:
             return
         session.dependents.pop(self, None)
-
-        async def remove() -> None:
-            await writing.has_ended.wait()
-            await session.write([], [commands.delete(key)])
-
-        removing = self._store.background.start(remove())
+        removing = session.write_later([], [commands.delete(key)], after=writing)
         with suppress(TimeoutError):
             async with asyncio.timeout(REMOVAL_S_MAX):
                 await asyncio.shield(removing)

@@ -6,6 +6,7 @@ only after its usage has expired, never to make room for another. One lock guard
 
 import asyncio
 import logging
+from abc import abstractmethod
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass
@@ -14,7 +15,7 @@ from hashlib import blake2b
 from math import ceil
 from threading import RLock
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import Any, Literal, NamedTuple, ParamSpec, Protocol, Self, TypeVar
 
 from quorate.clock import LoopTiming, Timing, boot_ns, sleep
 from quorate.errors import BadRequest, Overloaded
@@ -107,7 +108,31 @@ Turn = asyncio.Future[None]
 """A waiter's place in the queue of a key. It is resolved when the waiter becomes first, or when its timeout expires."""
 
 
-class Limiter(Protection):
+class WaitingLimiter(Protection):
+    """A limiter whose `async with` blocks and decorated coroutine functions wait for their turn. Leaving a block does nothing."""
+
+    @abstractmethod
+    async def wait(self) -> None: ...
+
+    async def __aenter__(self) -> Self:
+        await self.wait()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        pass
+
+    def _block(self) -> Self:
+        return self
+
+    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
+        async def limited(*args: P.args, **kwargs: P.kwargs) -> R:
+            await self.wait()
+            return await function(*args, **kwargs)
+
+        return limited
+
+
+class Limiter(WaitingLimiter):
     """A rate limiter for one process, which allows `rate` for each key. Any number of threads and event loops can share it.
 
     `allow`, `take` and `require` answer immediately. `wait`, `async with limiter` and a decorated `async def` wait for their turn. A
@@ -254,27 +279,14 @@ class Limiter(Protection):
             raise self._refusal(key, cost)
         await self._wait_in_line(key, cost, timeout)
 
-    async def __aenter__(self) -> "Limiter":
+    async def __aenter__(self) -> Self:
         if not self.allow():
             await self._wait_in_line("", 1, None)
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        pass
-
     def events(self) -> AsyncIterator[LimitingStarted | LimitingEnded]:
         """When a key begins to be refused, and when that is over."""
         return self._events.read()
-
-    def _block(self) -> "Limiter":
-        return self
-
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
-        async def limited(*args: P.args, **kwargs: P.kwargs) -> R:
-            await self.wait()
-            return await function(*args, **kwargs)
-
-        return limited
 
     def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
         def limited(*args: P.args, **kwargs: P.kwargs) -> R:

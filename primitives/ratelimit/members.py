@@ -15,7 +15,7 @@ from quorate.forks import call_in_forked_child
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.keys.sessions import Session
-from quorate.primitives.backends.keys.waiting import change, found_in
+from quorate.primitives.backends.keys.store import change, found_in
 from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.ratelimit.algorithms import Gcra
 from quorate.primitives.ratelimit.contact import REFUSALS, Contact

@@ -5,11 +5,10 @@ during an outage (see contact.py) does each process fall back to its equal share
 """
 
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from math import ceil
-from types import TracebackType
-from typing import Literal, ParamSpec, TypeVar, get_args
+from typing import Literal, get_args
 
 from quorate.clock import sleep
 from quorate.cluster.client import Client
@@ -17,21 +16,19 @@ from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge
 from quorate.forks import call_in_forked_child
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Place, prefix_of
+from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.backends.keys.store import ClientStore
-from quorate.primitives.backends.keys.waiting import key_place
 from quorate.primitives.blocks import time_limit
-from quorate.primitives.decorators import Protection, name_of
+from quorate.primitives.decorators import Function, name_of
 from quorate.primitives.events import Events
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.ratelimit import limiter, owner
 from quorate.primitives.ratelimit.contact import REFUSALS, Contact, Locks
-from quorate.primitives.ratelimit.limiter import Decision, negative, refusal, short_key
+from quorate.primitives.ratelimit.limiter import Decision, WaitingLimiter, negative, refusal, short_key
 from quorate.primitives.ratelimit.members import Members, Share
 from quorate.primitives.ratelimit.rate import COUNT_MAX, Rate, parse_rate
 from quorate.primitives.ratelimit.uses import Uses
 
-P = ParamSpec("P")
-R = TypeVar("R")
 Mode = Literal["local", "owner", "quota", "strict"]
 
 ANSWER_S = 1.0
@@ -72,7 +69,7 @@ class Chunk:
     until_ms: int
 
 
-class SharedLimiter(Protection):
+class SharedLimiter(WaitingLimiter):
     """A rate limiter that allows `rate` for each key to all processes that use this name on the same cluster.
 
     `take` and `require` return as soon as the decision is known. `wait`, `async with limiter` and a decorated `async def` wait for their
@@ -209,28 +206,11 @@ class SharedLimiter(Protection):
                     raise refusal(self.name, self.rate, key, cost, None)
                 await sleep(self._timing, max(1, ceil(decision.retry_after * 1000)))
 
-    async def __aenter__(self) -> "SharedLimiter":
-        await self.wait()
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        pass
-
     def events(self) -> AsyncIterator[LimiterCutOff | LimiterReconnected]:
         """When this process has to do without the cluster, and when that is over."""
         return self._events.read()
 
-    def _block(self) -> "SharedLimiter":
-        return self
-
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
-        async def limited(*args: P.args, **kwargs: P.kwargs) -> R:
-            await self.wait()
-            return await function(*args, **kwargs)
-
-        return limited
-
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _around_sync(self, function: Function) -> Function:
         raise BadRequest(f"{name_of(function)} is no `async def`, and cannot wait for a cluster: use a Limiter")
 
     def _on_forked(self) -> None:

@@ -16,8 +16,7 @@ from quorate.clock import sleep
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import RangeResult
 from quorate.errors import LeaseNotFound, Overloaded, QuorateError
-from quorate.primitives.backends.keys.store import Store, StoreLease
-from quorate.primitives.backends.keys.waiting import found_in
+from quorate.primitives.backends.keys.store import Store, StoreLease, found_in
 from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.ratelimit.contact import Contact, Locks
 

@@ -6,7 +6,7 @@ from secrets import token_hex
 
 from quorate.cluster.client.client import Client, internals_of
 from quorate.cluster.kv_api import commands
-from quorate.errors import Compacted
+from quorate.errors import BadRequest, Compacted
 from quorate.forks import call_in_forked_child
 from quorate.primitives.backends.interface import Contender, Hold, Place, Wanted, prefix_of
 from quorate.primitives.backends.keys.entry import QueueEntry
@@ -83,4 +83,12 @@ def place_of(on: Client | Place) -> Place:
     if not isinstance(place, KeyPlace):
         place = internals.kept[KeyPlace] = KeyPlace(ClientStore(on))
         internals.at_close.append(place.sessions.close)
+    return place
+
+
+def key_place(on: Client | Place) -> KeyPlace:
+    """Like `place_of`, for the primitives that need a key-value service. Raises BadRequest for any other backend."""
+    place = place_of(on)
+    if not isinstance(place, KeyPlace):
+        raise BadRequest(f"this lives in a cluster or in Here(), not on {place!r}")
     return place

@@ -7,9 +7,10 @@ from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult
 from quorate.errors import LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.backends.interface import Wanted, prefix_of
-from quorate.primitives.backends.keys.sessions import Dependent, Joined, Session, Sessions
+from quorate.primitives.backends.keys.sessions import Joined, Session, Sessions
 from quorate.primitives.backends.keys.store import Store
 from quorate.primitives.backends.keys.wait_queue import sample_query
+from quorate.primitives.backends.session_pool import Dependent
 from quorate.primitives.backends.waiter import Waiter
 from quorate.primitives.errors import LockLost
 

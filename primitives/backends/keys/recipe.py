@@ -5,7 +5,6 @@ keys do. One deletion therefore both releases the lock and admits the next waite
 Subclasses add the hand-over shortcuts (handover/shortcuts.py), lock delay (lock_delay.py) and force-release (force_release.py).
 """
 
-from abc import abstractmethod
 from collections.abc import Awaitable
 
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
@@ -42,9 +41,8 @@ class KeyWaiter(Waiter):
             found = await wait_for_one_of(store, prefix, blocking, found.revision)
         raise self.entry.removed()
 
-    @abstractmethod
     def _hold(self, token: int) -> "KeyHold":
-        """Chooses the kind of hold."""
+        return KeyHold(self.entry, token)
 
     def _leave(self) -> None:
         """Safeguard: a contender that stops waiting deletes its key."""

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from quorate.clock import sleep
 from quorate.cluster.kv_api.commands import Comparison, Operation
@@ -13,7 +13,7 @@ from quorate.cluster.kv_api.results import LimitReached, TxnResult
 from quorate.errors import Forbidden, QuorateError, TooLarge, Uncertain
 from quorate.primitives.backends.keys.handover.subscription import TurnSubscription
 from quorate.primitives.backends.keys.store import Store, StoreLease
-from quorate.primitives.backends.session_pool import SessionPool
+from quorate.primitives.backends.session_pool import Dependent, SessionPool
 
 WRITE_AGAIN_MS = 200
 """What could not be written is tried again for as long as its lease lives."""
@@ -21,13 +21,6 @@ JOINED_MAX = 64
 """Locks of one entry: it is applied without a pause, in less than a millisecond."""
 CROWDED_COUNT = LEASE_KEYS_MAX // 4
 """A session with this many dependents takes no more jobs. A job has two keys on the lease, so half of the lease remains for locks."""
-
-
-class Dependent(Protocol):
-    """Relies on keys of a session."""
-
-    def cut_off(self) -> None:
-        """They are gone, or will be."""
 
 
 class Part(NamedTuple):
@@ -150,7 +143,7 @@ class Session:
         otherwise: list[Operation] | None = None,
         *,
         after: Joined | None = None,
-    ) -> None:
+    ) -> "asyncio.Task[None]":
         """`write` in the background, once nothing of `after` can come any more."""
 
         async def write() -> None:
@@ -158,7 +151,7 @@ class Session:
                 await after.has_ended.wait()
             await self.write(comparisons, then, otherwise)
 
-        self._store.background.start(write())
+        return self._store.background.start(write())
 
     async def _watch(self) -> None:
         await self.lease.lost.wait()

@@ -1,10 +1,10 @@
-"""What the recipes on keys need of a key-value service: the client of a cluster has it, and so has Here."""
+"""The key-value service as the primitives use it, on a cluster or in Here, and the reads and waits that several of them share."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, suppress
 from random import Random
-from types import TracebackType
-from typing import Protocol, Self
+from typing import Protocol
 
 from quorate.clock import Timing
 from quorate.cluster.client.client import Client, internals_of
@@ -12,6 +12,10 @@ from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.cluster.kv_api.commands import Comparison, Operation, Text
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import Consistency
+from quorate.errors import Compacted
+
+Changes = AbstractAsyncContextManager[AsyncIterator[WatchEvent]]
+"""A watch, which begins with the block."""
 
 
 class StoreLease(Protocol):
@@ -29,22 +33,10 @@ class StoreLease(Protocol):
     async def revoke(self) -> int: ...
 
 
-class Changes(Protocol):
-    """A watch, which begins with the block."""
-
-    async def __aenter__(self) -> AsyncIterator[WatchEvent]: ...
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None: ...
-
-
 class Notifications(Protocol):
-    """A subscription, which begins with the block."""
+    """An open subscription."""
 
     reply: object
-
-    async def __aenter__(self) -> Self: ...
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None: ...
 
     def __aiter__(self) -> AsyncIterator[list[object]]: ...
 
@@ -52,28 +44,16 @@ class Notifications(Protocol):
 class Store(Protocol):
     """The requests of Client that the recipes use, with the clock, random generator and background tasks of its internals."""
 
-    @property
-    def group_name(self) -> str: ...
-
-    @property
-    def timing(self) -> Timing: ...
-
-    @property
-    def rng(self) -> Random: ...
-
-    @property
-    def background(self) -> BackgroundTasks: ...
+    group_name: str
+    timing: Timing
+    rng: Random
+    background: BackgroundTasks
 
     async def transaction(
-        self,
-        comparisons: list[Comparison],
-        then: list[Operation],
-        otherwise: list[Operation] | None = None,
-        *,
-        timeout: float | None = None,
+        self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None
     ) -> TxnResult: ...
 
-    async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult: ...
+    async def delete(self, key: Text) -> DeleteResult: ...
 
     async def range(
         self,
@@ -95,7 +75,7 @@ class Store(Protocol):
 
     def notify(self, method: str, *params: object) -> None: ...
 
-    def subscribe(self, method: str, *params: object, end: str) -> Notifications: ...
+    def subscribe(self, method: str, *params: object, end: str) -> AbstractAsyncContextManager[Notifications]: ...
 
 
 class ClientStore:
@@ -110,3 +90,31 @@ class ClientStore:
 
     def __repr__(self) -> str:
         return repr(self.client)
+
+
+async def read_range(
+    store: Store, start: bytes, end: bytes, *, keys_only: bool = False, consistency: Consistency = Consistency.LINEARIZABLE
+) -> RangeResult:
+    """Reads all keys of a range. The result has the revision of the first page; later pages may reflect later changes."""
+    found = page = await store.range(start, end, keys_only=keys_only, consistency=consistency)
+    while page.more:
+        page = await store.range(page.items[-1].key + b"\0", end, keys_only=keys_only)
+        found = found._replace(items=found.items + page.items, more=False)
+    return found
+
+
+async def change(store: Store, start: bytes, end: bytes, revision: int, is_awaited: Callable[[WatchEvent], bool]) -> bool:
+    """Waits for a change after `revision`. Returns False if those changes have been compacted, so that it may have happened already."""
+    with suppress(Compacted):
+        async with store.watch(start=start, end=end, from_revision=revision + 1) as changes:
+            async for event in changes:
+                if is_awaited(event):
+                    return True
+    return False
+
+
+def found_in(result: TxnResult) -> RangeResult:
+    """Returns the result of the range read with which a transaction ends."""
+    found = result.results[-1]
+    assert isinstance(found, RangeResult), found
+    return found

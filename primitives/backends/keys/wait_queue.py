@@ -15,7 +15,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.errors import BadRequest, Compacted
 from quorate.primitives.backends.interface import DESCRIBE, Contender, QueueState, Wanted
 from quorate.primitives.backends.keys.handover.leader import state_of
-from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.store import Store, read_range
 from quorate.primitives.backends.waiter import contender_of
 
 SAMPLE_COUNT = 2
@@ -29,13 +29,7 @@ def sample_query(prefix: bytes) -> Operation:
 
 
 async def read_queue(store: Store, prefix: bytes, consistency: Consistency = Consistency.LINEARIZABLE) -> RangeResult:
-    """Reads all keys of a queue. The result has the revision of the first page; later pages may reflect later changes."""
-    start, end = commands.prefix(prefix)
-    found = page = await store.range(start, end, consistency=consistency)
-    while page.more:
-        page = await store.range(page.items[-1].key + b"\0", end)
-        found = found._replace(items=found.items + page.items, more=False)
-    return found
+    return await read_range(store, *commands.prefix(prefix), consistency=consistency)
 
 
 async def read_since(store: Store, prefix: bytes, revision: int) -> RangeResult:
@@ -89,15 +83,8 @@ def split_at(found: RangeResult, key: bytes) -> tuple[list[KeyValue], KeyValue] 
     return next(((queue[:index], queue[index]) for index in reversed(range(len(queue))) if queue[index].key == key), None)
 
 
-def ahead(older: Sequence[tuple[bytes, Contender]], wanted: Wanted | Contender) -> set[bytes]:
-    """Returns the older keys of which one has to leave before a contender's turn comes. The set is empty if its turn has come."""
-    if wanted.is_shared:
-        return {key for key, contender in older if not contender.is_shared}
-    return {key for key, _ in older[-wanted.permits :]} if len(older) >= wanted.permits else set()
-
-
 def blocking_keys(older: Sequence[KeyValue], wanted: Wanted) -> set[bytes]:
-    """Like `ahead`, but decodes the descriptions only for a reader, because that takes long in a long queue."""
-    if wanted.is_shared:
+    """Returns the older keys of which one has to leave before a contender's turn comes. The set is empty if its turn has come."""
+    if wanted.is_shared:  # Only a reader decodes the descriptions, because that takes long in a long queue.
         return {item.key for item in older if not contender_of(item.value, item.create_revision).is_shared}
     return {item.key for item in older[-wanted.permits :]} if len(older) >= wanted.permits else set()

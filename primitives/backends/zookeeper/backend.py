@@ -20,7 +20,6 @@ from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.silence import SILENCE_S, unless_silent
 from quorate.primitives.backends.waiter import SETTLED_MS, TAKEN_AWAY, Waiter, refuse_what_only_clusters_have
 from quorate.primitives.backends.zookeeper.queue import Position, QueueView, Removed, folder_of, look, nodes, number_of
-from quorate.primitives.backends.zookeeper.queue import in_order as in_order
 from quorate.primitives.backends.zookeeper.session import Call, Node, Session, Sessions
 from quorate.primitives.errors import LockLost
 

@@ -10,13 +10,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 from quorate.clock import Cancellable, Timing, sleep, to_ms
 from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import Unavailable
-from quorate.primitives.backends.session_pool import SessionPool
+from quorate.primitives.backends.session_pool import Dependent, SessionPool
 from quorate.primitives.backends.zookeeper.client import CLOSE_S_MAX, CONNECT_S_MAX, Operation, ThreadedClient
 
 if TYPE_CHECKING:
@@ -34,12 +34,6 @@ TRY_AGAIN_MS = 100
 """The pause before an interrupted request is repeated."""
 IN_FLIGHT_MAX = 64
 """A renewal or a release waits behind at most this many requests."""
-
-
-class Dependent(Protocol):
-    """A holder or waiter, which ends with the session."""
-
-    def cut_off(self) -> None: ...
 
 
 class Node(NamedTuple):

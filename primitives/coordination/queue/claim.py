@@ -10,8 +10,7 @@ from quorate.cluster.client.transaction import value
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, single
 from quorate.primitives.backends.keys.sessions import Session
-from quorate.primitives.backends.keys.store import Store
-from quorate.primitives.backends.keys.waiting import found_in
+from quorate.primitives.backends.keys.store import Store, found_in
 from quorate.primitives.coordination.queue.layout import CLAIM, Layout
 
 

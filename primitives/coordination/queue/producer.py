@@ -19,7 +19,7 @@ from quorate.cluster.kv_api.results import GetResult
 from quorate.errors import QuorateError, Unavailable, Uncertain
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.keys.recipe import KeyHold
-from quorate.primitives.backends.keys.waiting import change, found_in
+from quorate.primitives.backends.keys.store import change, found_in
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.coordination.line import in_line
 from quorate.primitives.coordination.queue.layout import IDS_KEPT, Layout, Overview

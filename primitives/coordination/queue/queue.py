@@ -7,10 +7,9 @@ from quorate.cluster.client import Client
 from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
-from quorate.primitives.backends.interface import Place
-from quorate.primitives.backends.keys.waiting import key_place
+from quorate.primitives.backends.interface import Place, checked_count
+from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.blocks import time_limit
-from quorate.primitives.coordination.counts import checked_count
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.coordination.queue.dead_letters import DeadLetter, DeadLetters
 from quorate.primitives.coordination.queue.job import Job

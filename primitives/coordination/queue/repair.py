@@ -12,7 +12,7 @@ from typing import NamedTuple
 from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import absent, prefix
-from quorate.primitives.backends.keys.store import Store
+from quorate.primitives.backends.keys.store import Store, read_range
 from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, POSITIONED, SEGMENT, SEGMENT_BYTES, TRIES, Layout
 
 PAGE_MIN = 3 * SEGMENT + 4
@@ -56,13 +56,8 @@ async def sweep(store: Store, layout: Layout) -> None:
     names = [entry.key[-NAME_BYTES:] for entry in entries.items]
     if not names:
         return
-    start, end, present = layout.jobs + names[0], layout.jobs + names[-1] + b"\0", set()
-    while True:
-        page = await store.range(start, end, keys_only=True)
-        present |= {item.key for item in page.items}
-        if not page.more:
-            break
-        start = page.items[-1].key + b"\0"
+    found = await read_range(store, layout.jobs + names[0], layout.jobs + names[-1] + b"\0", keys_only=True)
+    present = {item.key for item in found.items}
     if finished := [name for name in names if layout.jobs + name not in present]:
         await store.transaction([], [commands.delete(index + name) for name in finished for index in (layout.free, layout.returned)])
 

@@ -16,7 +16,7 @@ from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, Watch
 from quorate.errors import LeaseNotFound, Uncertain
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.keys.recipe import KeyHold
-from quorate.primitives.backends.keys.waiting import change, found_in
+from quorate.primitives.backends.keys.store import change, found_in
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.blocks import time_limit
 from quorate.primitives.coordination.line import in_line, in_moving_line

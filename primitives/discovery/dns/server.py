@@ -32,7 +32,7 @@ from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import program_logger
 from quorate.primitives.backends.interface import Place
-from quorate.primitives.backends.keys.waiting import key_place
+from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.discovery.directory import directory_of
 from quorate.primitives.discovery.dns.names import NEGATIVE_TTL_S, Domain, Records, ip_of
 from quorate.primitives.gossip.gossip import Gossip

@@ -29,12 +29,7 @@ class Yielding(MemoryStore):
     """As in a cluster, others get their turn before a transaction is carried out."""
 
     async def transaction(
-        self,
-        comparisons: list[Comparison],
-        then: list[Operation],
-        otherwise: list[Operation] | None = None,
-        *,
-        timeout: float | None = None,
+        self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None
     ) -> TxnResult:
         await asyncio.sleep(0)
         return await super().transaction(comparisons, then, otherwise)
@@ -44,12 +39,7 @@ class Careless(Yielding):
     """It gives a job to whoever asks, whether another has it or not."""
 
     async def transaction(
-        self,
-        comparisons: list[Comparison],
-        then: list[Operation],
-        otherwise: list[Operation] | None = None,
-        *,
-        timeout: float | None = None,
+        self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None
     ) -> TxnResult:
         kept = [each for each in comparisons if each != absent(each[1])]
         return await super().transaction(kept, then, otherwise)

@@ -1,6 +1,6 @@
 """The ZooKeeper backend orders contenders correctly when sequence numbers wrap around."""
 
-from quorate.primitives.backends.zookeeper.backend import in_order
+from quorate.primitives.backends.zookeeper.queue import in_order
 
 
 def test_nodes_are_in_order_when_their_numbers_begin_anew() -> None:
