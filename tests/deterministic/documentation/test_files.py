@@ -26,6 +26,7 @@ TESTED = {
 }
 """In which pages something runs the blocks of a language. Those in `sh` are parsed wherever they are, see test_commands."""
 UNTESTED = {
+    ("CONTRIBUTING.md", "text"): "the map, which test_references.py compares with the packages",
     ("docs/locks.md", "sql"): "for a table of the reader's",
     ("docs/locks.md", "text"): "a deadlock, as an illustration",
     ("docs/logs.md", "text"): "for logrotate and systemd",

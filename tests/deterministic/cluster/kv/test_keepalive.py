@@ -140,7 +140,7 @@ async def test_a_clock_that_jumps_ahead_ends_a_lease_early_by_that_much_and_no_m
     """The documented bound: a lease relies on the leader's clock, and a jump of it counts as time."""
     client = Client()
     keep_alives.keep_alive(client.connection, 1, LEASE)
-    served.world.clock.advance(-60_000)
+    served.world.clock.jump_ms(-60_000)
     served.world.pass_time(TTL_MS)
 
     assert [] == expiries(served), "set back, a lease lives longer"

@@ -75,7 +75,7 @@ async def test_a_core_or_machine_that_breaks_its_rules_stops_the_replica_at_once
         case "propose":
             world.replica.propose_for(answers, 1, b"a")
         case "tick":
-            world.clock.advance(100)
+            world.clock.jump_ms(100)
             await world.turn()
         case "due":
             world.applier.term = 1

@@ -32,11 +32,11 @@ def test_the_sample_reaches_every_branch_of_the_engine() -> None:
 
 @pytest.mark.parametrize(("index", "epoch"), [(3, 1), (2, 2)], ids=["an earlier epoch", "the same zxid again"])
 def test_zxids_grow_from_one_turn_to_the_next_too(index: int, epoch: int) -> None:
-    nodes = Campaign(ZAB, 0).world.nodes
-    node = nodes["n1"]
+    world = Campaign(ZAB, 0).world
+    node = world.nodes["n1"]
     node.start()
     assert node.core is not None
-    invariants = ZabInvariants(nodes)
+    invariants = ZabInvariants(world.nodes, world.committed_log)
 
     def deliver(serial: int, *zxids: tuple[int, int]) -> None:
         committed = [Entry(index, epoch, 0, Kind.COMMAND, b"") for epoch, index in zxids]
