@@ -4,6 +4,7 @@ It is the state machine of the key-value service without a log: the recipes on k
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from random import Random
@@ -162,7 +163,8 @@ class MemoryStream(Generic[T]):
     _close: Callable[[], None]
 
     def __init__(self) -> None:
-        self._items: asyncio.Queue[T] = asyncio.Queue()
+        self._items: deque[T] = deque()
+        self._has_items = asyncio.Event()
 
     async def __aenter__(self) -> Self:
         return self
@@ -174,7 +176,10 @@ class MemoryStream(Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        return await self._items.get()
+        while not self._items:
+            self._has_items.clear()
+            await self._has_items.wait()
+        return self._items.popleft()
 
 
 class MemorySubscription(MemoryStream[list[object]]):
@@ -184,7 +189,8 @@ class MemorySubscription(MemoryStream[list[object]]):
         super().__init__()
 
         def notify(*what: object) -> None:
-            self._items.put_nowait(list(what))
+            self._items.append(list(what))
+            self._has_items.set()
 
         self.reply: object = tracker.subscribe(lease, notify)
         self._close = partial(tracker.unsubscribe, lease, notify)
@@ -199,8 +205,8 @@ class MemoryWatch(MemoryStream[WatchEvent]):
         hub.advance()
 
     def deliver(self, batch: bytes) -> bool:
-        for event in decoding.decode_batch(batch).events:
-            self._items.put_nowait(event)
+        self._items += decoding.decode_batch(batch).events
+        self._has_items.set()
         return True
 
     def end(self, error: QuorateError) -> None:
