@@ -36,7 +36,7 @@ def test_zxids_grow_from_one_turn_to_the_next_too(index: int, epoch: int) -> Non
     node = world.nodes["n1"]
     node.start()
     assert node.core is not None
-    invariants = ZabInvariants(world.nodes, world.committed_log)
+    invariants = ZabInvariants(world.nodes, world.checker.committed_log)
 
     def deliver(serial: int, *zxids: tuple[int, int]) -> None:
         committed = [Entry(index, epoch, 0, Kind.COMMAND, b"") for epoch, index in zxids]
