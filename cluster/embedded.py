@@ -158,7 +158,7 @@ class EmbeddedClient(Client):
             raise OSError("the embedded node is not running; start it with `await client` or `async with client`")
         own, of_node = socket.socketpair()
         try:
-            await self._node.attach(of_node)
+            await self._node.ports.attach(of_node)
         except BaseException:
             own.close()
             of_node.close()

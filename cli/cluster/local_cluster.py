@@ -139,7 +139,8 @@ def _open_or_create(
     path: Path, nodes: int | None, engine: str | None, settings: Mapping[str, object], *, attached: bool, proxied: bool, tls: bool
 ) -> "LocalCluster":
     from quorate.cluster.local import LocalCluster, NoLocalCluster
-    from quorate.cluster.local.directory import checked_settings, merged
+    from quorate.cluster.local.directory import checked_settings
+    from quorate.inputs.values import merged
 
     wanted = checked_settings(settings)
     try:

@@ -90,10 +90,7 @@ def take_from_disk(
                 left_out[group] = left
             contents.add(group, machine)
             groups.append(GroupHeader(group, name, index, term))
-            backup.begin(groups[-1])
-            for part in machine.freeze()():
-                backup.add(part)
-            backup.end()
+            backup.write_group(groups[-1], machine.freeze()())
         backup.finish()
         journal.close()
     return TakenFromDisk(identity.node, groups, left_out, contents)

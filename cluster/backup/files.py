@@ -8,6 +8,8 @@ from errno import EEXIST
 from pathlib import Path
 from typing import BinaryIO
 
+from quorate.cluster.storage.files import RealFiles
+
 
 @contextmanager
 def new_file(path: Path) -> Iterator[BinaryIO]:
@@ -23,11 +25,7 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
     finally:
         with suppress(FileNotFoundError):
             os.unlink(partial)
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    RealFiles().sync_directory(str(path.parent))
 
 
 def _name(partial: str, path: Path) -> None:

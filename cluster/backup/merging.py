@@ -56,13 +56,10 @@ def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> di
         files[name].seek(0)
         backup = BackupReader(files[name].read, name)
         for group in backup.groups():
-            if choices[group.group].taken.file != name:
+            if choices[group.group].taken.file == name:
+                merged.write_group(group, backup.state())
+            else:
                 _skip(backup)
-                continue
-            merged.begin(group)
-            for piece in backup.state():
-                merged.add(piece)
-            merged.end()
     merged.finish()
     return choices
 

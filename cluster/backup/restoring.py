@@ -8,7 +8,7 @@ These rules keep the new cluster from being mistaken for the old one:
 """
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from zlib import crc32
@@ -62,11 +62,11 @@ def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWrite
         # The first start renumbers the state again. This pass finds a state that cannot be read while the directory is still empty.
         state = renumbered_state(backup, group, group.index, contents.add)
         if with_users or group.group != ACCESS_GROUP:
-            _write_group(restored, replace(group, term=0), state)
+            restored.write_group(replace(group, term=0), state)
     # A group that was added after the backup has issued numbers too, so it must not begin at index 0.
     added = [GroupHeader(name, config.of_group(name).machine, 0, 0) for name in sorted(missing)]
     for group in added:
-        _write_group(restored, group, GroupMachine(make_machine(group.machine)).freeze()())
+        restored.write_group(group, GroupMachine(make_machine(group.machine)).freeze()())
     restored.finish()
     machines = " ".join(f"{group.group}={group.machine}" for group in added)
     dropped = f" -{ACCESS_GROUP}" if ACCESS_GROUP in contents.groups and not with_users else ""
@@ -85,10 +85,3 @@ def _check_configured(group: GroupHeader, config: NodeConfig) -> None:
     known = config.of_group(group.group).machine
     if known != group.machine:
         raise ConfigError(f"group {group.group!r} has the machine {group.machine!r} in the backup, and {known!r} in the configuration")
-
-
-def _write_group(restored: BackupWriter, group: GroupHeader, state: Iterable[bytes]) -> None:
-    restored.begin(group)
-    for part in state:
-        restored.add(part)
-    restored.end()

@@ -10,16 +10,7 @@ from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.network import Endpoint, parse
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.status import (
-    GroupStatus,
-    MemberStatus,
-    NodeIdentity,
-    NodeStatus,
-    SnapshotInfo,
-    decode_identity,
-    decode_snapshot,
-    decode_status,
-)
+from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo, decode, decode_status
 from quorate.cluster.wire.tcp import join_address
 from quorate.errors import BadRequest, ChangeRefused, Unavailable, Uncertain
 from quorate.protocols.core import AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
@@ -63,12 +54,12 @@ class Administration:
 
     async def identity(self, node: str, deadline_ms: int) -> NodeIdentity:
         """Of the node with that name or address, even if it is not part of a cluster yet."""
-        return decode_identity(await self._ask_once(await self._reach(node, deadline_ms), "identity", (), deadline_ms))
+        return decode(NodeIdentity, await self._ask_once(await self._reach(node, deadline_ms), "identity", (), deadline_ms))
 
     async def snapshot(self, node: str | None, deadline_ms: int) -> SnapshotInfo:
         """Taken now, on that node or on the leader."""
         connection = await (self._leader.wait(deadline_ms) if node is None else self._reach(node, deadline_ms))
-        return decode_snapshot(await self._ask_once(connection, "snapshot", (self._requests.group,), deadline_ms))
+        return decode(SnapshotInfo, await self._ask_once(connection, "snapshot", (self._requests.group,), deadline_ms))
 
     async def ask(self, node: str, method: str, params: tuple[object, ...], deadline_ms: int, *, keep_connection: bool = False) -> object:
         """Any method, of the node with that name or address."""

@@ -5,9 +5,9 @@ happened. Keys and values are bytes; text is sent as UTF-8. Timeouts are in seco
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Generator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from types import TracebackType
@@ -16,10 +16,8 @@ from typing import TYPE_CHECKING
 from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.cluster.client.administration import Administration
 from quorate.cluster.client.connection import Connection
-from quorate.cluster.client.internals import Internals
 from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.lease import Lease, LeaseRequest, renew
-from quorate.cluster.client.locked_keys import repeat_while_locked
 from quorate.cluster.client.network import Network, parse
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import BackgroundTasks
@@ -52,7 +50,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
-from quorate.errors import BadRequest, TooLarge, Unavailable
+from quorate.errors import BadRequest, Overloaded, TooLarge, Unavailable
 from quorate.forks import call_in_forked_child
 from quorate.protocols.core import Change, Member, Move, Promote, Remove
 
@@ -79,6 +77,24 @@ class Shared:
     spread_reads: bool
     session_ttl_ms: int
     make_nonce: Callable[[], bytes]
+
+
+@dataclass(slots=True)
+class Internals:
+    """What the primitives share with their client. It is not public API; `internals_of(client)` returns it, and it survives a reopening."""
+
+    timing: Timing
+    """The client's clock and timers."""
+    rng: Random
+    """The client's random generator. A forked child draws different numbers than its parent."""
+    background: BackgroundTasks
+    """Tasks that are cancelled when the client closes."""
+    last_overload: Callable[[], Overloaded | None]
+    """Returns the latest refusal that the client has retried, by which a caller that stops waiting tells a busy cluster from an outage."""
+    kept: dict[object, object] = field(default_factory=dict)
+    """State that other packages attach to the client, each under its own key."""
+    at_close: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
+    """Clean-up functions that run for a limited time whenever the client closes while the cluster is reachable."""
 
 
 class Connecting:
@@ -288,7 +304,7 @@ class Client(Connecting):
         command = commands.encode(operation)
         result = await self._propose(command, deadline_ms)
         if result[1] == LOCKED:
-            result = await repeat_while_locked(self._requests, self._writes, command, result, deadline_ms)
+            result = await self._writes.repeat_while_locked(command, result, deadline_ms)
         return decode_put(result)
 
     async def get(
@@ -565,7 +581,7 @@ class Client(Connecting):
         self._reopen_if_loop_closed()
         deadline_ms, encoded = self._deadline_ms(timeout), commands.encode(command)
         result = await self._propose(encoded, deadline_ms)
-        return await repeat_while_locked(self._requests, self._writes, encoded, result, deadline_ms) if result[1] == LOCKED else result
+        return await self._writes.repeat_while_locked(encoded, result, deadline_ms) if result[1] == LOCKED else result
 
     async def _ask(self, query: Operation, consistency: Consistency, timeout: float | None) -> bytes:
         self._reopen_if_loop_closed()

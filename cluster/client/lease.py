@@ -11,7 +11,6 @@ from types import TracebackType
 
 from quorate.clock import Cancellable, sleep
 from quorate.cluster.client.connection import ConnectionLost, DeadlinePassed, NotSent
-from quorate.cluster.client.locked_keys import repeat_while_locked
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api import commands
@@ -72,7 +71,7 @@ class Lease:
         try:
             command, deadline_ms = commands.encode(commands.lease_revoke(self.id)), self._requests.timing.now_ms() + self._timeout_ms
             result = await self._writes.propose(command, deadline_ms)
-            return decode_lease_revoke(await repeat_while_locked(self._requests, self._writes, command, result, deadline_ms)).deleted
+            return decode_lease_revoke(await self._writes.repeat_while_locked(command, result, deadline_ms)).deleted
         except LeaseNotFound:
             return 0
 

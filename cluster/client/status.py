@@ -2,7 +2,8 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar, get_args, get_origin, get_type_hints
+from functools import cache
+from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from quorate.errors import ProtocolError
 
@@ -131,69 +132,41 @@ class NodeIdentity:
     """Whether the node can no longer go back to the release before its own."""
 
 
-T = TypeVar("T", NodeFact, NodeIdentity, MemberStatus, GroupStatus, NodeStatus, SnapshotInfo)
+T = TypeVar("T")
 
 
 def decode_status(body: object) -> NodeStatus:
     """The reply to `status`. ProtocolError if it is none."""
-    body = _map(body)
-    groups = {str(name): _group(group) for name, group in _map(body.get("groups", {})).items()}
-    unknown = body.get("unknown_groups", [])
-    if not isinstance(unknown, list):
-        raise ProtocolError(f"unknown_groups are a list, not {unknown!r:.100}")
-    facts = body.get("facts", [])
-    if not isinstance(facts, list):
-        raise ProtocolError(f"facts are a list, not {facts!r:.100}")
-    known = tuple(_make(NodeFact, _map(fact)) for fact in facts)
-    return _make(NodeStatus, body, groups=groups, facts=known, unknown_groups=tuple(map(str, unknown)))
+    return decode(NodeStatus, body)
 
 
-def decode_snapshot(body: object) -> SnapshotInfo:
-    """The reply to `snapshot`."""
-    return _make(SnapshotInfo, _map(body))
+def decode(kind: type[T], body: object) -> T:
+    """Reads one of this module's records from a reply. A nil counts as a missing field, and a value of another type is a ProtocolError."""
+    given = _map(body)
+    known: dict[str, Any] = {}
+    for name, container, types in _fields(kind):  # type: ignore[arg-type]  # mypy does not see that a class is hashable
+        value = given.get(name)
+        if value is None:
+            continue
+        if container is Mapping:
+            value = {str(key): decode(types[1], each) for key, each in _map(value).items()}
+        elif container is tuple:
+            if not isinstance(value, list):
+                raise ProtocolError(f"{name} are a list, not {value!r:.100}")
+            value = tuple(str(each) if types[0] is str else decode(types[0], each) for each in value)
+        elif type(value) is not types[0]:
+            raise ProtocolError(f"{name} of a status is {types[0].__name__}, not {value!r:.100}")
+        known[name] = value
+    return kind(**known)
 
 
-def decode_identity(body: object) -> NodeIdentity:
-    """The reply to `identity`."""
-    return _make(NodeIdentity, _map(body))
-
-
-def _group(body: object) -> GroupStatus:
-    body = _map(body)
-    members = body.get("members", [])
-    if not isinstance(members, list):
-        raise ProtocolError(f"members are a list, not {members!r:.100}")
-    return _make(GroupStatus, body, members=tuple(_make(MemberStatus, _map(member)) for member in members))
+@cache
+def _fields(kind: type) -> list[tuple[str, object, tuple[Any, ...]]]:
+    """Returns the name of each field, its generic type if it has one, and the types that its annotation names."""
+    return [(name, get_origin(hint), get_args(hint) or (hint,)) for name, hint in get_type_hints(kind).items()]
 
 
 def _map(body: object) -> Mapping[object, object]:
     if not isinstance(body, dict):
         raise ProtocolError(f"a status is a map, not {body!r:.100}")
     return body
-
-
-def _make(kind: type[T], body: Mapping[object, object], **made: object) -> T:
-    """The plain fields that are there, each of its own type; nil is as good as not there."""
-    known: dict[str, object] = dict(made)
-    for name, types in _PLAIN[kind].items():
-        value = body.get(name)
-        if value is None:
-            continue
-        if type(value) not in types:
-            raise ProtocolError(f"{name} of a status is {' or '.join(kind.__name__ for kind in types)}, not {value!r:.100}")
-        known[name] = value
-    return kind(**known)  # type: ignore[arg-type]  # each was checked against its field just now
-
-
-def _plain(kind: type) -> dict[str, tuple[type, ...]]:
-    """The fields of a kind that are numbers, texts or flags, with the types that each may have."""
-    found: dict[str, tuple[type, ...]] = {}
-    for name, hint in get_type_hints(kind).items():
-        types = tuple(plain for plain in (int, str, bool) if plain is hint or plain in get_args(hint))
-        if types and get_origin(hint) is not tuple and name != "groups":
-            found[name] = types
-    return found
-
-
-_KINDS = (NodeFact, MemberStatus, GroupStatus, NodeStatus, NodeIdentity, SnapshotInfo)
-_PLAIN: dict[type, dict[str, tuple[type, ...]]] = {kind: _plain(kind) for kind in _KINDS}

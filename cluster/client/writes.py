@@ -4,10 +4,12 @@ The rule: every attempt of a write carries the same session and sequence, so it 
 outcome is definite only if no attempt before the last had an uncertain end.
 """
 
+from quorate.backoff import Backoff
 from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection, DeadlinePassed
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.sessions import NoSession, Session, SessionKeeper
+from quorate.cluster.kv_api.codes import LOCKED
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
@@ -16,6 +18,8 @@ from quorate.protocols.shared.sessions import Status
 
 WINDOW_PAUSE_MS = 5
 """The pause before a full session is checked again: it is full only when one write is stuck and thousands after it are done."""
+LOCKED_BACKOFF_MS = Backoff(2, 50)
+"""The upper bounds of the delays. Each delay is drawn at random, so that the writers of one key do not retry together."""
 
 
 class Writes:
@@ -55,6 +59,16 @@ class Writes:
         write = _Write(self, self._requests, command, deadline_ms)
         write.session, write.sequence = session, sequence
         return await write.resume(write.refusal(reply), connection)
+
+    async def repeat_while_locked(self, command: bytes, result: bytes, deadline_ms: int) -> bytes:
+        """Retries a key-value command while its `result` says that a distributed transaction holds the key, which usually lasts
+        milliseconds. Returns the last refusal if the key is still locked at the deadline."""
+        pause_ms = LOCKED_BACKOFF_MS.first
+        while result[1] == LOCKED and self._now_ms() + pause_ms < deadline_ms:
+            await sleep(self._requests.timing, self._network.rng.randint(1, pause_ms))
+            pause_ms = LOCKED_BACKOFF_MS.after(pause_ms)
+            result = await self.propose(command, deadline_ms)
+        return result
 
     async def session(self, deadline_ms: int) -> Session | NoSession:
         session = await self._sessions.wait(deadline_ms)

@@ -20,7 +20,7 @@ from quorate.cluster.config.data_location import DataLocation, data_path, has_da
 from quorate.cluster.config.setting_values import Converter, WrittenFloat, read_toml, trimmed_path
 from quorate.cluster.config.settings import ENVIRONMENT_PREFIX, ConfigError, ExplicitConfig, NodeConfig, ServicesConfig
 from quorate.cluster.security.tls.credentials import VARIABLES
-from quorate.inputs.values import folded
+from quorate.inputs.values import folded, merged
 
 FOR_COMMANDS = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
 """Variables that tell the `quorate` command which cluster is meant, or that it sets for commands under a lock; no settings of a node."""
@@ -57,7 +57,7 @@ def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, serv
     written = ""
     for source in (_read_file(path), _read_environment(model), flags or {}):
         written = next((str(value) for name, value in source.items() if folded(name) == "data"), written)
-        settings = _merged(settings, converter.convert(model, source))
+        settings = merged(settings, converter.convert(model, source))
     if isinstance(settings.get("data"), str):
         with suppress(ValueError):  # The converter has reported it.
             settings["data"] = data_path(written := trimmed_path(written))
@@ -106,13 +106,6 @@ def _unquoted(value: object) -> object:
         return {name: _unquoted(each) for name, each in value.items()}
     quoted = isinstance(value, str) and not os.path.exists(value) and re.fullmatch(r"""(["'])(.+)\1""", value.strip())
     return quoted[2] if quoted else value
-
-
-def _merged(earlier: Mapping[str, Any], later: Mapping[str, object]) -> dict[str, Any]:
-    result = dict(earlier)
-    for name, value in later.items():
-        result[name] = _merged(result[name], value) if isinstance(value, dict) and isinstance(result.get(name), dict) else value
-    return result
 
 
 def unknown_variables(environment: Mapping[str, str] = os.environ) -> Iterator[str]:

@@ -20,7 +20,7 @@ from quorate.cluster.kv.needs import claim, needs, of_using_lease, redacted, res
 from quorate.cluster.kv.watches import Watcher, WatchHub
 from quorate.cluster.kv_api.commands import compact, encode
 from quorate.cluster.kv_api.decoding import error_of
-from quorate.cluster.kv_api.limits import WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
+from quorate.cluster.kv_api.limits import INTEGER_MAX, WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
 from quorate.cluster.kv_api.results import FutureRevision
 from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.replicated_log import Consistency
@@ -42,7 +42,6 @@ PROGRESS_WATCHES_MAX = 1_000
 """A group with more watches reports less often, so that it sends about this many batches per PROGRESS_S."""
 WATCHES_OF_USER_MAX = WATCHERS_MAX // 2
 """So that one user cannot take the places of all others."""
-ID_MAX = (1 << 63) - 1
 GAUGES = {
     "quorate_keys": "keys in the store",
     "quorate_leases": "leases that have not ended",
@@ -210,7 +209,7 @@ class Watching:
     def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes) -> None:
         """Replies with the first revision that the watch will see; then notifications follow."""
         start, end, from_revision, previous = _checked(request)
-        if not 0 <= watch_id <= ID_MAX:
+        if not 0 <= watch_id <= INTEGER_MAX:
             raise BadRequest(f"watch id {watch_id} is out of range")
         self._check_share(connection)
         client = self._clients.get(connection)

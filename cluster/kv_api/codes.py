@@ -60,7 +60,8 @@ COUNT_ONLY = 2
 DESCENDING = 4
 """Flag of range: the largest key first."""
 QUEUE_ENDS = 8
-"""The flag of a range in a transaction that the lock clients of older releases send: see `commands.queue_ends`."""
+"""Flag of a range in a transaction, before its writes, which the lock clients of older releases send: of the keys that have a lease and a
+value, the oldest and the newest, with their number as `total`. The answer may also be that of a plain range, as it is before version 2."""
 
 
 def version_of(command: bytes) -> int | None:

@@ -10,34 +10,10 @@ range; `prefix(p)` is the range of all keys that begin with p. Revision 0 in a q
 from collections.abc import Callable
 from enum import IntEnum
 
-from msgpack import Packer, unpackb
+from msgpack import Packer
 
-from quorate.cluster.kv_api.codes import (
-    COMPACT,
-    COUNT_ONLY,
-    DELETE,
-    DELETE_RANGE,
-    DESCENDING,
-    FINISH,
-    GET,
-    KEEP_LEASE,
-    KEYS_ONLY,
-    LEASE,
-    LEASE_EXPIRE,
-    LEASE_GRANT,
-    LEASE_GRANT_TO,
-    LEASE_REVOKE,
-    LEASES,
-    PREPARE,
-    PREPARED,
-    PREVIOUS,
-    PUT,
-    QUEUE_ENDS,
-    RANGE,
-    STATS,
-    SWAP,
-    TXN,
-)
+from quorate.cluster.kv_api import codes
+from quorate.cluster.kv_api.codes import GET, PUT
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 from quorate.errors import BadRequest
@@ -58,14 +34,6 @@ def encode(operation: object) -> bytes:
         return _pack(operation)
     except UNENCODABLE as error:
         raise unencodable(error) from None
-
-
-def decode(data: bytes) -> Operation:
-    """The Operation of some bytes, for tools that print commands. ValueError if they are none."""
-    operation = unpackb(data, use_list=False)
-    if type(operation) is not tuple or not operation or type(operation[0]) is not int:
-        raise ValueError("a command is an array that begins with its operation number")
-    return operation
 
 
 def to_bytes(text: Text) -> bytes:
@@ -107,7 +75,7 @@ def bounds(start: Text, end: Text, beginning: Text | None) -> tuple[bytes, bytes
 
 def put(key: Text, value: Text, *, lease: int = 0, keep_lease: bool = False, previous: bool = False) -> Operation:
     """Set a key. `lease` ties it to a lease, 0 to none, unless `keep_lease`. Gives a PutResult."""
-    flags = (PREVIOUS if previous else 0) | (KEEP_LEASE if keep_lease else 0)
+    flags = (codes.PREVIOUS if previous else 0) | (codes.KEEP_LEASE if keep_lease else 0)
     if lease or flags:
         return PUT, to_bytes(key), to_bytes(value), lease, flags
     return PUT, to_bytes(key), to_bytes(value)
@@ -115,13 +83,13 @@ def put(key: Text, value: Text, *, lease: int = 0, keep_lease: bool = False, pre
 
 def delete(key: Text, *, previous: bool = False) -> Operation:
     """Remove a key; an absent one is no error. Gives a DeleteResult."""
-    return (DELETE, to_bytes(key), PREVIOUS) if previous else (DELETE, to_bytes(key))
+    return (codes.DELETE, to_bytes(key), codes.PREVIOUS) if previous else (codes.DELETE, to_bytes(key))
 
 
 def delete_range(start: Text = "", end: Text = "", *, prefix: Text | None = None, limit: int = 0, previous: bool = False) -> Operation:
     """Remove the first `limit` keys of a range, or all with 0. Refused as TooLarge where that is more than
     limits.DELETED_KEYS_MAX keys. Gives a DeleteResult."""
-    return DELETE_RANGE, *bounds(start, end, prefix), limit, PREVIOUS if previous else 0
+    return codes.DELETE_RANGE, *bounds(start, end, prefix), limit, codes.PREVIOUS if previous else 0
 
 
 def get(key: Text, *, revision: int = 0) -> Operation:
@@ -141,21 +109,15 @@ def range(
     descending: bool = False,
 ) -> Operation:
     """Query: the keys of a range in order, at most `limit` (0: as many as one reply holds). Gives a RangeResult."""
-    flags = (KEYS_ONLY if keys_only else 0) | (COUNT_ONLY if count_only else 0) | (DESCENDING if descending else 0)
-    return RANGE, *bounds(start, end, prefix), limit, revision, flags
-
-
-def queue_ends(beginning: bytes) -> Operation:
-    """In a transaction, before its writes: of the keys with this prefix that have a lease and a value, the oldest and the newest, with
-    their number as `total`. The answer may also be that of a plain range, as it is before version 2. Gives a RangeResult."""
-    return RANGE, *prefix(beginning), 0, 0, QUEUE_ENDS
+    flags = (codes.KEYS_ONLY if keys_only else 0) | (codes.COUNT_ONLY if count_only else 0) | (codes.DESCENDING if descending else 0)
+    return codes.RANGE, *bounds(start, end, prefix), limit, revision, flags
 
 
 def compare_and_swap(key: Text, expected: Text | int | None, value: Text | None, *, lease: int = 0) -> Operation:
     """Set the key to `value` (None: delete it) if it is as expected: its value, its mod revision (an int), or absent (None or 0).
     Gives a SwapResult."""
     wanted = expected if expected is None or isinstance(expected, int) else to_bytes(expected)
-    return SWAP, to_bytes(key), wanted, None if value is None else to_bytes(value), lease
+    return codes.SWAP, to_bytes(key), wanted, None if value is None else to_bytes(value), lease
 
 
 # Transactions
@@ -197,7 +159,7 @@ def absent(key: Text) -> Comparison:
 def transaction(comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None) -> Operation:
     """If all comparisons hold do `then`, else `otherwise`, as one write with one revision. Both are lists of put, delete,
     delete_range, get and range at revision 0; each sees the ones before it. Gives a TxnResult."""
-    return TXN, comparisons, then, otherwise or []
+    return codes.TXN, comparisons, then, otherwise or []
 
 
 # Leases
@@ -206,33 +168,33 @@ def transaction(comparisons: list[Comparison], then: list[Operation], otherwise:
 def lease_grant(ttl_ms: int, *, id: int = 0) -> Operation:
     """Make a lease. With id 0 the log chooses one that was never used; an id of your own is at least
     limits.CHOSEN_LEASE_ID_MIN. Gives a LeaseGranted."""
-    return LEASE_GRANT, ttl_ms, id
+    return codes.LEASE_GRANT, ttl_ms, id
 
 
 def lease_grant_to(owner: bytes, ttl_ms: int, *, id: int) -> Operation:
     """What a node proposes for the `lease_grant` of the user with this tag."""
-    return LEASE_GRANT_TO, ttl_ms, id, owner
+    return codes.LEASE_GRANT_TO, ttl_ms, id, owner
 
 
 def lease_revoke(id: int) -> Operation:
     """End a lease and delete its keys in one revision. Gives a LeaseRevoked."""
-    return LEASE_REVOKE, id
+    return codes.LEASE_REVOKE, id
 
 
 def lease_expire(id: int, granted: int, term: int) -> Operation:
     """The leader of `term` found the lease that entry `granted` made overdue. Only StateMachine.due proposes it: it does
     nothing in another term, or to a later lease of the same id. Gives a LeaseRevoked."""
-    return LEASE_EXPIRE, id, granted, term
+    return codes.LEASE_EXPIRE, id, granted, term
 
 
 def lease(id: int, *, keys: bool = False) -> Operation:
     """Query: a lease's TTL and how many keys are on it, or with `keys` which. Gives a LeaseInfo."""
-    return LEASE, id, keys
+    return codes.LEASE, id, keys
 
 
 def leases(*, after: int = 0) -> Operation:
     """Query: the ids of the leases above `after`, in order, as many as one reply holds. Gives a LeaseList."""
-    return LEASES, after
+    return codes.LEASES, after
 
 
 # Branches of distributed transactions
@@ -249,18 +211,18 @@ def prepare(id: str, began: int, reads: list[Seen], ranges: list[SeenRange], wri
     """Lock what a transaction has read and will write here, if nothing that it has read has changed, until `finish`. `id` names the
     branch, `began` is when its transaction began: of two that meet, the older one goes first. KeyLocked, KeyChanged; Refused once it
     was rolled back. The result has no fields."""
-    return PREPARE, id, began, reads, ranges, writes
+    return codes.PREPARE, id, began, reads, ranges, writes
 
 
 def finish(id: str, began: int, *, commit: bool) -> Operation:
     """Carry out the decision: make the writes in one revision or drop them, and unlock. A rollback also makes a `prepare` that comes
     later fail. Gives a FinishResult, the same one each time."""
-    return FINISH, id, began, commit
+    return codes.FINISH, id, began, commit
 
 
 def prepared(*, after: str = "") -> Operation:
     """Query: the ids of the branches above `after` that are prepared, in order. Gives a PreparedList."""
-    return PREPARED, after
+    return codes.PREPARED, after
 
 
 # History and watches
@@ -268,12 +230,12 @@ def prepared(*, after: str = "") -> Operation:
 
 def compact(revision: int) -> Operation:
     """Forget the history before `revision`: reads at it still work, reads below are Compacted. Gives a CompactResult."""
-    return COMPACT, revision
+    return codes.COMPACT, revision
 
 
 def stats() -> Operation:
     """Query: sizes and revisions. Gives a Stats."""
-    return (STATS,)
+    return (codes.STATS,)
 
 
 def watch(start: bytes, end: bytes, *, from_revision: int = 0, previous: bool = False) -> Operation:

@@ -1,61 +1,22 @@
 """Turns the bytes of a key-value result into its type in results.py, or raises the error that they stand for."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from msgpack import unpackb
 
-from quorate.cluster.kv_api.codes import (
-    BAD_REQUEST,
-    CHANGED,
-    COMPACTED,
-    DELETE,
-    DELETE_RANGE,
-    FUTURE_REVISION,
-    GET,
-    LEASE_EXISTS,
-    LEASE_NOT_FOUND,
-    LIMIT_REACHED,
-    LOCKED,
-    PUT,
-    RANGE,
-    TOO_LARGE,
-)
-from quorate.cluster.kv_api.results import (
-    BranchOutcome,
-    CompactResult,
-    DeleteResult,
-    FinishResult,
-    FutureRevision,
-    GetResult,
-    KeyChanged,
-    KeyLocked,
-    KeyValue,
-    LeaseExists,
-    LeaseGranted,
-    LeaseInfo,
-    LeaseList,
-    LeaseRevoked,
-    LimitReached,
-    PreparedList,
-    PutResult,
-    RangeResult,
-    Stats,
-    SwapResult,
-    TxnResult,
-    WatchBatch,
-    WatchEvent,
-)
+from quorate.cluster.kv_api import codes, results
+from quorate.cluster.kv_api.results import DeleteResult, GetResult, KeyValue, PutResult, RangeResult, TxnResult
 from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Refused, TooLarge
 
 _ERRORS: dict[int, type[QuorateError]] = {
-    BAD_REQUEST: BadRequest,
-    TOO_LARGE: TooLarge,
-    FUTURE_REVISION: FutureRevision,
-    LEASE_NOT_FOUND: LeaseNotFound,
-    LEASE_EXISTS: LeaseExists,
-    LIMIT_REACHED: LimitReached,
-    CHANGED: KeyChanged,
+    codes.BAD_REQUEST: BadRequest,
+    codes.TOO_LARGE: TooLarge,
+    codes.FUTURE_REVISION: results.FutureRevision,
+    codes.LEASE_NOT_FOUND: LeaseNotFound,
+    codes.LEASE_EXISTS: results.LeaseExists,
+    codes.LIMIT_REACHED: results.LimitReached,
+    codes.CHANGED: results.KeyChanged,
 }
 
 
@@ -68,10 +29,10 @@ def error_of(data: bytes) -> QuorateError | None:
 def _error(status: int, message: str = "", number: int | None = None, *_: object) -> QuorateError:
     if number is None:
         return BadRequest("this is no answer about keys: the group has another state machine")
-    if status == COMPACTED:
+    if status == codes.COMPACTED:
         return Compacted(message, revision=number)
-    if status == LOCKED:
-        return KeyLocked(message, began=number)
+    if status == codes.LOCKED:
+        return results.KeyLocked(message, began=number)
     return _ERRORS.get(status, Refused)(message)
 
 
@@ -139,9 +100,9 @@ def _range(_: int, revision: int, total: int, more: bool, pairs: tuple[Pair, ...
     return RangeResult(revision, total, more, _pairs(pairs))
 
 
-def decode_swap(data: bytes) -> SwapResult:
+def decode_swap(data: bytes) -> results.SwapResult:
     _, succeeded, revision, pair, *_ = _array(data)
-    return SwapResult(succeeded, revision, _pair(pair))
+    return results.SwapResult(succeeded, revision, _pair(pair))
 
 
 def decode_transaction(data: bytes) -> TxnResult:
@@ -150,65 +111,46 @@ def decode_transaction(data: bytes) -> TxnResult:
 
 
 _NESTED: dict[int, Callable[..., PutResult | DeleteResult | GetResult | RangeResult]] = {
-    PUT: _put,
-    DELETE: _delete,
-    DELETE_RANGE: _delete,
-    GET: _get,
-    RANGE: _range,
+    codes.PUT: _put,
+    codes.DELETE: _delete,
+    codes.DELETE_RANGE: _delete,
+    codes.GET: _get,
+    codes.RANGE: _range,
 }
-
-
-def decode_lease_grant(data: bytes) -> LeaseGranted:
-    return _plain(data, LeaseGranted)
-
-
-def decode_lease_revoke(data: bytes) -> LeaseRevoked:
-    return _plain(data, LeaseRevoked)
-
-
-def decode_lease(data: bytes) -> LeaseInfo:
-    return _plain(data, LeaseInfo)
-
-
-def decode_leases(data: bytes) -> LeaseList:
-    return _plain(data, LeaseList)
 
 
 def decode_prepare(data: bytes) -> None:
     _array(data)
 
 
-def decode_finish(data: bytes) -> FinishResult:
+def decode_finish(data: bytes) -> results.FinishResult:
     outcome, revision = _array(data)[1:3]
-    return FinishResult(BranchOutcome(outcome), revision)
+    return results.FinishResult(results.BranchOutcome(outcome), revision)
 
 
-def decode_prepared(data: bytes) -> PreparedList:
-    return _plain(data, PreparedList)
+Plain = TypeVar("Plain", bound=NamedTuple)
 
 
-def decode_compact(data: bytes) -> CompactResult:
-    return _plain(data, CompactResult)
+def _decoder(kind: type[Plain]) -> Callable[[bytes], Plain]:
+    """Returns the decoder of a result whose fields stand in the order of its type."""
+    return lambda data: kind(*_array(data)[1 : len(kind._fields) + 1])
 
 
-def decode_stats(data: bytes) -> Stats:
-    return _plain(data, Stats)
+decode_lease_grant = _decoder(results.LeaseGranted)
+decode_lease_revoke = _decoder(results.LeaseRevoked)
+decode_lease = _decoder(results.LeaseInfo)
+decode_leases = _decoder(results.LeaseList)
+decode_prepared = _decoder(results.PreparedList)
+decode_compact = _decoder(results.CompactResult)
+decode_stats = _decoder(results.Stats)
 
 
-Plain = TypeVar("Plain", LeaseGranted, LeaseRevoked, LeaseInfo, LeaseList, PreparedList, CompactResult, Stats)
-
-
-def _plain(data: bytes, kind: type[Plain]) -> Plain:
-    """A result whose fields stand in the order of its type."""
-    return kind(*_array(data)[1 : len(kind._fields) + 1])
-
-
-def decode_batch(data: bytes) -> WatchBatch:
+def decode_batch(data: bytes) -> results.WatchBatch:
     """What a watch delivers; a batch is never an error."""
     revision, rows, *_ = unpackb(data, use_list=False)
-    return WatchBatch(revision, tuple(_event(*row) for row in rows))
+    return results.WatchBatch(revision, tuple(_event(*row) for row in rows))
 
 
-def _event(revision: int, key: bytes, record: Record | None, previous: Record | None, *_: object) -> WatchEvent:
+def _event(revision: int, key: bytes, record: Record | None, previous: Record | None, *_: object) -> results.WatchEvent:
     current = None if record is None else KeyValue(key, *record[:5])
-    return WatchEvent(revision, key, current, None if previous is None else KeyValue(key, *previous[:5]))
+    return results.WatchEvent(revision, key, current, None if previous is None else KeyValue(key, *previous[:5]))

@@ -29,7 +29,6 @@ from quorate.cluster.local.directory import (
     NodeRecord,
     NotReady,
     Settings,
-    merged,
     new_node,
     node_settings,
     remove_at_once,
@@ -37,7 +36,7 @@ from quorate.cluster.local.directory import (
 from quorate.cluster.local.endings import Endings
 from quorate.cluster.local.logs import readable, tail
 from quorate.cluster.local.ports import free_ports
-from quorate.cluster.local.process import identity_of, leave_to_parent, node_command, send, spawn, wait_gone
+from quorate.cluster.local.process import identity_of, leave_to_parent, node_command, reap, send, spawn, wait_gone
 from quorate.cluster.local.proxy import LocalProxy, new_proxy, ports_needed
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.contexts import TlsFiles
@@ -45,6 +44,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import QuorateError
 from quorate.forks import call_in_forked_child
 from quorate.inputs.files import expand_path
+from quorate.inputs.values import merged
 
 READY_S = 30.0
 """Three Python processes on a busy machine with two cores, and a log to read."""
@@ -66,7 +66,7 @@ class LocalCluster:
     """Real nodes in one directory. Names are n1, n2, ...; methods without a name mean every node, and those that start nodes every one that
     was not taken out of the cluster."""
 
-    def __init__(self, directory: Directory, *, attached: bool) -> None:
+    def __init__(self, directory: Directory, *, attached: bool, command: Callable[[Path], list[str]] | None = None) -> None:
         self._directory = directory
         self._attached = attached
         self._children: dict[str, subprocess.Popen[bytes]] = {}
@@ -74,7 +74,7 @@ class LocalCluster:
         self.endings = Endings(directory.log_path)
         self._wanted: set[str] = set()
         """Started here, and neither stopped nor killed here: if one of these does not run, it has failed."""
-        self._command: Callable[[Path], list[str]] = lambda config: node_command(config, attached=attached)
+        self._command = command or (lambda config: node_command(config, attached=attached))
         self._ends_with_block = True
         call_in_forked_child(self)
 
@@ -104,21 +104,14 @@ class LocalCluster:
             return ClusterRecord(f"local-{secrets.token_hex(4)}", engine, records, dict(settings or {}), proxy)
 
         place.create(make)
-        return cls._made(place, attached, command)
+        return cls(place, attached=attached, command=command)
 
     @classmethod
     def open(cls, directory: Path | str, *, attached: bool = True, command: Callable[[Path], list[str]] | None = None) -> "LocalCluster":
         """The cluster that a directory holds, running or not; NoLocalCluster if there is none."""
         place = Directory(expand_path(directory, marker="cluster.json"))
         place.read()
-        return cls._made(place, attached, command)
-
-    @classmethod
-    def _made(cls, place: Directory, attached: bool, command: Callable[[Path], list[str]] | None) -> "LocalCluster":
-        cluster = cls(place, attached=attached)
-        if command is not None:
-            cluster._command = command
-        return cluster
+        return cls(place, attached=attached, command=command)
 
     def _on_forked(self) -> None:
         """In a forked child: leaving the `with` block there must not end the nodes, which belong to the parent."""
@@ -191,12 +184,12 @@ class LocalCluster:
         self._node(name)
         with self._directory.changing() as record:
             node = record.nodes[name]
-            node.settings = dict(merged(node.settings, settings))
+            node.settings = merged(node.settings, settings)
 
     def configure_all(self, settings: Settings) -> None:
         """Settings of every node, from their next start on."""
         with self._directory.changing() as record:
-            record.settings = dict(merged(record.settings, settings))
+            record.settings = merged(record.settings, settings)
 
     def secure(self) -> None:
         """Make certificates for the nodes and for the user `admin`, and require TLS and users from the next start on."""
@@ -272,9 +265,7 @@ class LocalCluster:
         config = self._directory.config_path(name)
         head = "# Made from cluster.json at every start: changes here are lost.\n"
         config.write_text(head + tomli_w.dumps(node_settings(record, name, self.data_path(name))), "utf-8", "backslashreplace")
-        old = self._children.pop(name, None)
-        if old is not None:
-            _forget(old)
+        reap(self._children.pop(name, None))
         return spawn(self._command(config), log=self.log_path(name), directory=directory, attached=self._attached, environment=environment)
 
     def stop(self, *names: str, timeout_s: float = STOP_S) -> None:
@@ -460,9 +451,3 @@ def _make_certificates(directory: Path, nodes: Iterable[str], users: list[str]) 
 
 def _exit_reason(code: int) -> str:
     return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-
-
-def _forget(child: "subprocess.Popen[bytes]") -> None:
-    child.wait()
-    if child.stdin is not None:
-        child.stdin.close()

@@ -23,6 +23,7 @@ from quorate.cluster.local.process import Identity, is_paused, is_running, proce
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import QuorateError
+from quorate.inputs.values import merged
 
 FORMAT = 1
 NODES_MAX = 15
@@ -340,15 +341,6 @@ def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
         files = TlsFiles.in_directory(record.certificates, name)
         base = {**base, "tls": {"certificate": str(files.certificate), "key": str(files.key)}}
     return merged(merged(base, record.settings), node.settings)
-
-
-def merged(base: Settings, over: Settings) -> dict[str, Setting]:
-    """`over` overrides `base`, section by section."""
-    result = dict(base)
-    for name, value in over.items():
-        below = result.get(name)
-        result[name] = merged(below, value) if isinstance(below, Mapping) and isinstance(value, Mapping) else value
-    return result
 
 
 def remove_at_once(folder: Path) -> None:

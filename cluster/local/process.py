@@ -107,6 +107,14 @@ def wait_gone(identity: Identity, child: "subprocess.Popen[bytes] | None", deadl
         sleep_blocking(POLL_S)
 
 
+def reap(child: "subprocess.Popen[bytes] | None") -> None:
+    """Waits for a child that has ended, if there is one, and closes the pipe to it."""
+    if child is not None:
+        child.wait()
+        if child.stdin is not None:
+            child.stdin.close()
+
+
 def leave_to_parent(child: "subprocess.Popen[bytes]") -> None:
     """In a forked child: an attached node ends when no process holds the other end of its standard input, so this one must not."""
     if child.stdin is not None:

@@ -15,7 +15,7 @@ import tomli_w
 from quorate.clock import monotonic
 from quorate.cluster.local.directory import ClusterRecord, Directory, ProxyRecord, Settings
 from quorate.cluster.local.logs import tail
-from quorate.cluster.local.process import identity_of, is_running, leave_to_parent, send, spawn, wait_gone
+from quorate.cluster.local.process import identity_of, is_running, leave_to_parent, reap, send, spawn, wait_gone
 from quorate.cluster.security.tls.credentials import VARIABLES
 
 STOP_S = 5.0
@@ -112,7 +112,4 @@ class LocalProxy:
 
     def _close(self) -> None:
         child, self._child = self._child, None
-        if child is not None:
-            child.wait()
-            if child.stdin is not None:
-                child.stdin.close()
+        reap(child)

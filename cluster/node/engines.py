@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from importlib import import_module
 from random import Random
+from typing import Any
 
 from quorate.cluster.config.settings import TICK_MS, NodeConfig
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
@@ -42,19 +43,31 @@ def make_core(config: NodeConfig, initial: Configuration, rng: Random, incarnati
     return factory(config.node, initial, options, rng, incarnation, recovered.promise, recovered.snapshot, recovered.entries)
 
 
+def _log_options(config: NodeConfig) -> dict[str, Any]:
+    """Returns the options of every engine."""
+    return {
+        "heartbeat_ticks": config.timing.heartbeat_ms // TICK_MS,
+        "entry_bytes_max": ENVELOPED_BYTES_MAX,
+        "margin_bytes": config.log.keep_mib << 20,
+    }
+
+
+def _lease_options(config: NodeConfig) -> dict[str, Any]:
+    """Returns the options of every engine that elects its leader."""
+    return _log_options(config) | {
+        "election_ticks": config.timing.election_timeout_ms // TICK_MS,
+        "lease_ticks": config.timing.lease_ms // TICK_MS,
+        "commit_ticks": 1,
+    }
+
+
 def _raft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     from quorate.protocols.raft import RaftOptions, raft
 
-    timing = config.timing
     return raft, RaftOptions(
-        election_ticks=timing.election_timeout_ms // TICK_MS,
-        heartbeat_ticks=timing.heartbeat_ms // TICK_MS,
-        lease_ticks=timing.lease_ms // TICK_MS,
-        heartbeats_aligned=timing.coalesced,
+        **_lease_options(config),
+        heartbeats_aligned=config.timing.coalesced,
         starts_quickly=True,
-        commit_ticks=1,
-        entry_bytes_max=ENVELOPED_BYTES_MAX,
-        margin_bytes=config.log.keep_mib << 20,
         priority=config.priority,
         target_priority=config.target_priority,
     )
@@ -63,38 +76,26 @@ def _raft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
 def _zab(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     from quorate.protocols.zab import ZabOptions, zab
 
-    timing = config.timing
-    election_ticks, heartbeat_ticks = timing.election_timeout_ms // TICK_MS, timing.heartbeat_ms // TICK_MS
+    shared = _lease_options(config)
     return zab, ZabOptions(
-        election_ticks=election_ticks,
-        discovery_ticks=3 * election_ticks,
-        heartbeat_ticks=heartbeat_ticks,
-        lease_ticks=timing.lease_ms // TICK_MS,
+        **shared,
+        discovery_ticks=3 * shared["election_ticks"],
         notify_ticks_min=1,
-        notify_ticks_max=max(1, election_ticks // 5),
+        notify_ticks_max=max(1, shared["election_ticks"] // 5),
         # Where nothing else is said, the next ping confirms: what is sent again sooner was seldom lost.
-        retry_ticks=2 * heartbeat_ticks,
-        commit_ticks=1,
-        entry_bytes_max=ENVELOPED_BYTES_MAX,
-        margin_bytes=config.log.keep_mib << 20,
+        retry_ticks=2 * shared["heartbeat_ticks"],
     )
 
 
 def _kraft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     from quorate.protocols.kraft import KRaftOptions, kraft
 
-    timing = config.timing
-    heartbeat_ticks = timing.heartbeat_ms // TICK_MS
+    shared = _lease_options(config)
     return kraft, KRaftOptions(
-        election_ticks=timing.election_timeout_ms // TICK_MS,
-        heartbeat_ticks=heartbeat_ticks,
+        **shared,
         # A fetch that the leader would have answered one heartbeat ago is lost.
-        fetch_retry_ticks=2 * heartbeat_ticks,
-        lease_ticks=timing.lease_ms // TICK_MS,
+        fetch_retry_ticks=2 * shared["heartbeat_ticks"],
         starts_quickly=True,
-        commit_ticks=1,
-        entry_bytes_max=ENVELOPED_BYTES_MAX,
-        margin_bytes=config.log.keep_mib << 20,
         priority=config.priority,
         target_priority=config.target_priority,
     )
@@ -103,33 +104,18 @@ def _kraft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
 def _multipaxos(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     from quorate.protocols.multipaxos import MultiPaxosOptions, multipaxos
 
-    timing = config.timing
-    return multipaxos, MultiPaxosOptions(
-        election_ticks=timing.election_timeout_ms // TICK_MS,
-        heartbeat_ticks=timing.heartbeat_ms // TICK_MS,
-        lease_ticks=timing.lease_ms // TICK_MS,
-        starts_quickly=True,
-        commit_ticks=1,
-        entry_bytes_max=ENVELOPED_BYTES_MAX,
-        margin_bytes=config.log.keep_mib << 20,
-    )
+    return multipaxos, MultiPaxosOptions(**_lease_options(config), starts_quickly=True)
 
 
 def _fastpaxos(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     from quorate.protocols.fastpaxos import FastPaxosOptions, fastpaxos
 
-    timing = config.timing
-    heartbeat_ticks = timing.heartbeat_ms // TICK_MS
+    shared = _lease_options(config)
     return fastpaxos, FastPaxosOptions(
-        election_ticks=timing.election_timeout_ms // TICK_MS,
-        heartbeat_ticks=heartbeat_ticks,
-        lease_ticks=timing.lease_ms // TICK_MS,
+        **shared,
         starts_quickly=True,
-        commit_ticks=1,
-        entry_bytes_max=ENVELOPED_BYTES_MAX,
-        margin_bytes=config.log.keep_mib << 20,
         # An acceptor that missed two heartbeats counts as down.
-        live_ticks=3 * heartbeat_ticks,
+        live_ticks=3 * shared["heartbeat_ticks"],
         # Some fsyncs of a busy disk fit.
         recovery_ticks=10,
         repropose_ticks=20,
@@ -139,15 +125,12 @@ def _fastpaxos(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
 def _logship(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     from quorate.protocols.logship import LogshipOptions, logship
 
-    timing, modes = config.timing, config.logship
     return logship, LogshipOptions(
-        semisync=modes.mode == "semisync",
-        acks=modes.acks,
-        ack_timeout_ticks=modes.ack_timeout_ms // TICK_MS,
-        heartbeat_ticks=timing.heartbeat_ms // TICK_MS,
-        silence_ticks=timing.election_timeout_ms // TICK_MS,
-        entry_bytes_max=ENVELOPED_BYTES_MAX,
-        margin_bytes=config.log.keep_mib << 20,
+        **_log_options(config),
+        semisync=config.logship.mode == "semisync",
+        acks=config.logship.acks,
+        ack_timeout_ticks=config.logship.ack_timeout_ms // TICK_MS,
+        silence_ticks=config.timing.election_timeout_ms // TICK_MS,
     )
 
 

@@ -59,7 +59,7 @@ class Environment:
     timer_ticks: int = 1
     """How many ticks pass between two looks at what is due. Requests never wait for that; with peers, heartbeats and elections do."""
     has_ports: bool = True
-    """Whether the node listens to peers, clients and HTTP. Without ports it serves the clients whose sockets `Node.attach` is given."""
+    """Whether the node listens to peers, clients and HTTP. Without ports it serves the clients whose sockets `Ports.attach` is given."""
     records_activity: bool = True
     """Whether a node with ports measures its requests and keeps the dashboard's history, which needs the real clock and a timer."""
     on_hosting: Callable[[], None] = _freeze_memory

@@ -44,7 +44,7 @@ class Hosting:
         journal: Journal,
         clock: Clock,
         scheduler: TurnScheduler,
-        start: Callable[[Coroutine[object, object, None]], None],
+        start: Callable[[Coroutine[object, object, None]], object],
         groups: dict[str, Replica],
         on_members: Callable[[Configuration], None],
     ) -> None:

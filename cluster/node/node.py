@@ -5,7 +5,6 @@ Order of stop (SIGTERM, SIGINT): hand over leadership, stop the replicas, flush 
 """
 
 import asyncio
-import socket
 from collections.abc import Iterator, Mapping
 
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
@@ -16,7 +15,6 @@ from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.leader_tasks import LeaderTask
 from quorate.cluster.node.monitoring import health, status
 from quorate.cluster.node.restored import install_restored
-from quorate.cluster.node.rpc.methods import method_table
 from quorate.cluster.node.services import NoSettings, Service
 from quorate.cluster.node.wiring import WiredNode, describe_cluster
 from quorate.cluster.peers.forming import Forming
@@ -113,7 +111,7 @@ class Node(WiredNode):
             directory.close_journal(journal)
 
     async def _listen_and_host(self) -> None:
-        self.ports.methods = method_table(self, self._fault_methods)
+        self.ports.methods = self.method_table(self._fault_methods)
         if self.environment.has_ports:
             await self.ports.listen(self.opened.network, self.health, self.ready, self.samples)
             if self.environment.records_activity:
@@ -196,7 +194,3 @@ class Node(WiredNode):
             self._forming = None
             node = self.config.node
             self._detail = f"{node} was taken out of the cluster: stop it, or bring it back with `quorate member add {node}`"
-
-    async def attach(self, connected: socket.socket) -> None:
-        """Serve the client at the other end of this socket."""
-        await self.ports.attach(connected)

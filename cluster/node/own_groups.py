@@ -24,7 +24,7 @@ class OwnGroups:
         self,
         config: NodeConfig,
         directory: DataDirectory,
-        start: Callable[[Coroutine[object, object, None]], None],
+        start: Callable[[Coroutine[object, object, None]], object],
         make: Callable[[str, Configuration], Awaitable[Replica]],
         begin: Callable[[list[Replica]], None],
     ) -> None:

@@ -77,6 +77,7 @@ class NodeSecurity:
         return Credentials(authority=tls.authority, certificate=tls.certificate, key=tls.key, accepts_plain=tls.mode == "both")
 
     def reload_certificates(self) -> str:
+        """Reads the TLS files again, and returns a description of the outcome."""
         if self.tls is None:
             return 'none, tls.mode is "off"'
         if problem := self.tls.reload():

@@ -6,7 +6,7 @@ stops them, and monitoring/ reports on them.
 
 import asyncio
 import importlib.metadata
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 
@@ -22,7 +22,8 @@ from quorate.cluster.node.monitoring.activity import ActivityRecorder, Readings
 from quorate.cluster.node.monitoring.metrics import RecentSyncs
 from quorate.cluster.node.monitoring.readiness import Readiness
 from quorate.cluster.node.ports import CONNECTIONS_MAX, Ports
-from quorate.cluster.node.rpc.client import ServingNode, answering
+from quorate.cluster.node.rpc.backup import BackupService
+from quorate.cluster.node.rpc.client import ClientService, ServingNode, answering
 from quorate.cluster.node.security import NodeSecurity
 from quorate.cluster.node.services import Fact, Service, groups_of_services, installed
 from quorate.cluster.node.upgrade import Upgrade
@@ -36,7 +37,7 @@ from quorate.cluster.replicated_log import OLDER_OWN_GROUPS
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import Journal
-from quorate.cluster.wire.rpc import Outbox, ServerConnection
+from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection
 from quorate.errors import BadRequest, Unavailable
 from quorate.protocols.core import Configuration
 
@@ -99,7 +100,8 @@ class WiredNode(ServingNode):
         config, environment = self.config, self.environment
         journal.on_answered = self._outbox.flush
         scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks)
-        hosting = Hosting(config, environment, directory, journal, self.clock, scheduler, self._start_own, self.groups, on_members)
+        start = self._tasks.create_task  # Unlike with `self.start`, an error in such a task ends the node.
+        hosting = Hosting(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
         hosting.on_hosted = on_hosted
         identity = PeerIdentity(
             config.cluster,
@@ -133,6 +135,23 @@ class WiredNode(ServingNode):
         addresses, upgrade = AddressRecorder(self, network), Upgrade(self, directory, network)
         hosting.on_upgraded = upgrade.on_finished
         self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade)
+
+    def method_table(self, faults: Mapping[str, Method]) -> Mapping[str, Method]:
+        """Collects the methods of the node's parts and services. Raises BadRequest for a name in use or a method without `needs`."""
+        backups = BackupService(self, lambda group: self.config.of_group(group).machine, self.opened.directory.record_backup)
+        methods = ClientService(self).methods() | backups.methods()
+        methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
+        methods |= faults
+        for service in self.services:
+            own = service.methods()
+            if taken := methods.keys() & own.keys():
+                raise BadRequest(
+                    f"service {service.name!r}: there is a method {min(taken)!r} already; begin its name with that of the service"
+                )
+            methods |= own
+        if unguarded := [name for name, method in methods.items() if method.needs is None]:
+            raise BadRequest(f"the method {unguarded[0]!r} does not say who may call it: give its Method `needs` (docs/services.md)")
+        return methods
 
     def _activity_readings(self) -> Readings:
         access = self.security.access
@@ -195,10 +214,6 @@ class WiredNode(ServingNode):
             return self.waits_for
         return f"group {group!r} is new, and {UNFINISHED}" if self._awaits_upgrade(group) else f"no group {group!r} here"
 
-    def reload_certificates(self) -> str:
-        """Reads the TLS files again, and returns a description of the outcome."""
-        return self.security.reload_certificates()
-
     def facts(self) -> Iterator[Fact]:
         for service in self.services:
             yield from service.facts()
@@ -220,10 +235,6 @@ class WiredNode(ServingNode):
 
     def answer(self, connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
         self._tasks.create_task(answering(connection, id, work))
-
-    def _start_own(self, work: Coroutine[object, object, None]) -> None:
-        """In the node's task group; `work` must not raise."""
-        self._tasks.create_task(work)
 
     @property
     def waits_for(self) -> str:

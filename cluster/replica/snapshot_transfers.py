@@ -81,7 +81,7 @@ class SnapshotTransfers:
         self,
         store: SnapshotStore,
         transport: Transport,
-        start: Callable[[Coroutine[object, object, None]], None],
+        start: Callable[[Coroutine[object, object, None]], object],
         newest: Callable[[], Snapshot | None],
     ) -> None:
         self._store = store

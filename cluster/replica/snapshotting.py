@@ -25,7 +25,7 @@ class ReplicaSnapshots:
         self,
         store: SnapshotStore,
         transport: Transport,
-        start: Callable[[Coroutine[object, object, None]], None],
+        start: Callable[[Coroutine[object, object, None]], object],
         snapshot_bytes: int,
     ) -> None:
         self._store = store

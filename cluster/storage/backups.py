@@ -7,7 +7,7 @@ The state is what the group's state machine writes into a snapshot. The checksum
 cut, changed, moved or left out is found before any of it is used.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from struct import Struct
 from typing import TypeVar
@@ -93,6 +93,12 @@ class BackupWriter:
         ended = GroupEnd(self._size, self._hash.hexdigest())
         self._frame(GROUP_END, pack_value(ended))
         return ended
+
+    def write_group(self, group: GroupHeader, state: Iterable[bytes]) -> None:
+        self.begin(group)
+        for part in state:
+            self.add(part)
+        self.end()
 
     def finish(self) -> None:
         """That was the last group."""

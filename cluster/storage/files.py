@@ -8,6 +8,7 @@ import fcntl
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from errno import EINVAL, ENOSYS, EOPNOTSUPP, EROFS
 
 Buffer = bytes | bytearray | memoryview
@@ -111,11 +112,8 @@ def make_directory(files: Files, path: str) -> None:
 
 def read_file(files: Files, path: str) -> bytes:
     """A whole small file."""
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         return file.read(0, file.size())
-    finally:
-        file.close()
 
 
 def replace_file(files: Files, path: str, data: bytes) -> None:
@@ -123,12 +121,9 @@ def replace_file(files: Files, path: str, data: bytes) -> None:
     partial = f"{path}.partial"
     if files.exists(partial):
         files.remove(partial)
-    file = files.create(partial)
-    try:
+    with closing(files.create(partial)) as file:
         file.write((data,), 0)
         file.sync()
-    finally:
-        file.close()
     files.rename(partial, path)
     files.sync_directory(os.path.dirname(path))
 

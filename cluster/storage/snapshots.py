@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from random import Random, SystemRandom
 from struct import Struct
 from threading import Event, Thread
@@ -207,14 +208,7 @@ class SnapshotWriter:
     def finish(self) -> Snapshot:
         """Durable under its name. Waits for the disk: not in the loop's thread."""
         self._early.finish()
-        whole = Snapshot(
-            self._snapshot.id,
-            self._snapshot.index,
-            self._snapshot.term,
-            self._snapshot.configuration,
-            self._size,
-            self._hash.intdigest(),
-        )
+        whole = replace(self._snapshot, size=self._size, checksum=self._hash.intdigest())
         self._store.install(self._file, whole)
         self._finished = True
         return whole

@@ -1,7 +1,8 @@
-"""Booleans, choices and lists, from text or from the values of a parsed TOML, YAML or JSON document."""
+"""Booleans, choices, lists and nested settings, from text or from the values of a parsed TOML, YAML or JSON document."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 from quorate.text import quoted
 
@@ -37,3 +38,11 @@ def folded(word: str) -> str:
 def split_list(text: str) -> list[str]:
     """Splits a list whose items are separated by commas, semicolons, spaces or line ends."""
     return re.findall(r"[^\s,;\ufeff]+", text)
+
+
+def merged(earlier: Mapping[str, Any], later: Mapping[str, object]) -> dict[str, Any]:
+    """Combines nested settings section by section. The later value of a setting wins."""
+    result = dict(earlier)
+    for name, value in later.items():
+        result[name] = merged(result[name], value) if isinstance(value, Mapping) and isinstance(result.get(name), Mapping) else value
+    return result

@@ -14,8 +14,9 @@ import aiohttp
 from quorate.clock import NS_PER_MS
 from quorate.cluster.client.status import GroupStatus
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.directory import ClusterRecord, Settings, merged
+from quorate.cluster.local.directory import ClusterRecord, Settings
 from quorate.errors import QuorateError
+from quorate.inputs.values import merged
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.links import ProxyClient
 from quorate.testkit.chaos.observe import Observer

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import uvloop
 
-from quorate.cluster.local.directory import merged
+from quorate.inputs.values import merged
 from quorate.testkit.chaos import record
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from quorate.testkit.chaos.record import RunRecord

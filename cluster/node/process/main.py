@@ -58,7 +58,7 @@ def _reload_on_signal(node: Node, loop: asyncio.AbstractEventLoop) -> None:
     log = logs.logger().bind(node=node.name)
 
     def reload(log_file: str) -> None:
-        log.info("reloaded", signal="SIGHUP", certificates=node.reload_certificates(), log=log_file)
+        log.info("reloaded", signal="SIGHUP", certificates=node.security.reload_certificates(), log=log_file)
 
     def wait() -> None:
         while True:

@@ -10,8 +10,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.clock import BootClock
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.directory import merged
 from quorate.cluster.local.process import node_command
+from quorate.inputs.values import merged
 from quorate.testkit.chaos import scenario_files
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from quorate.testkit.chaos.run import ChaosRun, RunOptions

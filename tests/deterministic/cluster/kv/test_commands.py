@@ -9,7 +9,7 @@ from msgpack import packb
 
 from quorate.cluster.kv_api import codes, commands, decoding
 from quorate.cluster.kv_api.codes import BAD_REQUEST, refusal
-from quorate.cluster.kv_api.commands import Operation, Relation, Target, decode, encode, prefix, single
+from quorate.cluster.kv_api.commands import Operation, Relation, Target, encode, prefix, single
 from quorate.cluster.kv_api.decoding import decode_put, error_of
 from quorate.cluster.kv_api.results import (
     CompactResult,
@@ -29,6 +29,7 @@ from quorate.cluster.kv_api.results import (
     WatchEvent,
 )
 from quorate.errors import BadRequest, Refused
+from tests.support.cluster.commands import decode
 
 FROZEN: list[tuple[Operation, str]] = [
     (commands.put(b"k", b"v"), "9301c4016bc40176"),

@@ -5,12 +5,13 @@ import pytest
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import EXPIRED_KEYS_PER_CALL, EXPIRIES_PER_CALL, QUEUE_SLACK, RETRY_MS, Renewal
 from quorate.cluster.kv_api import commands, decoding
-from quorate.cluster.kv_api.commands import Operation, decode, encode
+from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASE_TTL_MS_MAX
 from quorate.cluster.kv_api.results import LeaseGranted, LeaseInfo, LeaseRevoked
 from quorate.errors import LeaseNotFound
 from tests.contracts.machine import entry, restore
 from tests.deterministic.cluster.kv.model import outcome
+from tests.support.cluster.commands import decode
 
 
 class World:

@@ -23,6 +23,7 @@ from quorate.cluster.kv_api.results import (
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Refused, TooLarge
 from tests.contracts.machine import image
 from tests.deterministic.cluster.kv.keyvalues import World, copied
+from tests.support.cluster.commands import decode
 
 COMMITTED, ROLLED_BACK, UNKNOWN = BranchOutcome
 
@@ -209,10 +210,10 @@ def test_a_refused_expiry_is_proposed_again(world: World) -> None:
     [expiry] = world.machine.due(1_000, 1)
     world.index += 1
 
-    assert world.do(commands.decode(expiry)) is KeyLocked
+    assert world.do(decode(expiry)) is KeyLocked
     world.apply(finish())
     [again] = world.machine.due(5_000, 1)
-    assert world.do(commands.decode(again)) == LeaseRevoked(6, 1)
+    assert world.do(decode(again)) == LeaseRevoked(6, 1)
 
 
 def test_prepared_branches_and_outcomes_survive_a_snapshot(world: World) -> None:

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 
 from quorate.cluster.kv import queues
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import codes, commands
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 
-ENDS = commands.transaction([], [commands.queue_ends(b"q/")])
+ENDS = commands.transaction([], [(codes.RANGE, *commands.prefix(b"q/"), 0, 0, codes.QUEUE_ENDS)])
 LISTING = commands.transaction([], [commands.range(prefix=b"q/")])
 
 

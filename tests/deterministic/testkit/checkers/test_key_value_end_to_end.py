@@ -18,6 +18,7 @@ from quorate.testkit.checkers.verdict import Answer, Verdict
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.world.application import Call
+from tests.support.cluster.commands import decode
 from tests.support.testkit.simulation_recorder import SimulationRecorder
 
 SEEDS = 12
@@ -119,7 +120,7 @@ class SwapsWithoutComparing(Service):
     """A compare-and-swap that puts whatever it was given."""
 
     def apply(self, entry: Entry) -> bytes:
-        match commands.decode(entry.data):
+        match decode(entry.data):
             case [codes.SWAP, key, _, bytes(value), *_]:
                 data = commands.encode(commands.compare_and_swap(key, self._current(key), value))
                 entry = Entry(entry.index, entry.term, entry.origin, entry.kind, data)

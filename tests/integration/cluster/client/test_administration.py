@@ -6,7 +6,7 @@ import pytest
 
 from quorate.cluster.client import connect
 from quorate.cluster.client.network import parse
-from quorate.cluster.client.status import decode_identity, decode_status
+from quorate.cluster.client.status import NodeIdentity, decode, decode_status
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, ChangeRefused, ProtocolError, QuorateError, Unavailable, Uncertain
@@ -311,7 +311,7 @@ def test_a_status_with_more_or_less_than_we_know_is_read() -> None:
         status.groups["g"].members[0].match,
         status.groups["g"].members[0].active,
     )
-    assert "n1" == decode_identity({"node": "n1"}).node
+    assert "n1" == decode(NodeIdentity, {"node": "n1"}).node
 
 
 def test_an_https_endpoint_never_means_plain_text() -> None:

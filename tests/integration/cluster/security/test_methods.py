@@ -14,6 +14,7 @@ from quorate.cluster.security.access.rights import Grant
 from quorate.cluster.security.access.secrets import password_digest
 from quorate.cluster.wire.needs import Verb
 from quorate.protocols.shared.sessions import plain
+from tests.support.cluster.commands import decode
 from tests.support.secured import may, secured
 from tests.support.waiting import PATIENCE_S
 
@@ -158,7 +159,7 @@ def changed(value, rng):
 async def test_no_odd_form_of_an_operation_reads_or_writes_a_key_beyond_the_rights(tmp_path):
     rng, served_count = Random(1), 0
     seeds = [
-        (request[0], c.decode(request[-1].removeprefix(b"\0")))
+        (request[0], decode(request[-1].removeprefix(b"\0")))
         for _, request in TABLE
         if request[:2] in (("propose", "default"), ("query", "default"))
     ]
