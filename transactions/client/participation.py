@@ -15,7 +15,7 @@ from quorate.errors import BadRequest, Refused
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.responses import PendingResponse
 from quorate.transactions.commands import Taken
-from quorate.transactions.errors import Closed, NoTransaction, RolledBack
+from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBack
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, Mode, State, pack, row_named
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
@@ -147,6 +147,9 @@ class Participation(ABC):
         self.participants = participants
         self.gid = gid
         self._status = Status.NEW
+        self.outcome = Outcome.UNDECIDED
+        self.differences: tuple[str, ...] = ()
+        """After the block, one line for each branch that did not follow the decision or is not undone yet."""
         self.until = 0.0
         """The deadline, in the event loop's time."""
         self._wanted: dict[str, ResourceManager] = {}
@@ -203,12 +206,15 @@ class Participation(ABC):
         return None
 
     def check_open(self) -> None:
+        if self._status is Status.ACTIVE:
+            return
         if self.is_closed:
             raise Closed(f"transaction {self.gid} takes no more work: its block has ended")
         if self._status is Status.LAST_STEP_DONE:
             raise BadRequest(
                 f"{self._last_step} cannot be taken back, so it has to be the last step: do this before it, or give it a `cancel`"
             )
+        raise BadRequest("nothing would commit work on this object; use the one that `async with tx.begin() as transaction` returns")
 
     def fail(self, error: BaseException) -> None:
         """Whatever becomes of the exception, the transaction is rolled back."""

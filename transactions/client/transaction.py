@@ -7,7 +7,7 @@ finished here is finished later, by any process that has declared it.
 import asyncio
 from collections.abc import Sequence
 from types import TracebackType
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.logs import program_logger
@@ -41,9 +41,6 @@ class Transaction(Participation):
 
     def __init__(self, log: CoordinatorLog, participants: Participants, *, timeout: float, phases: int) -> None:
         super().__init__(log, participants, "")
-        self.outcome = Outcome.UNDECIDED
-        self.differences: tuple[str, ...] = ()
-        """After the block, one line for each branch that did not follow the decision or is not undone yet."""
         self.phases = phases
         self._timeout = timeout
         self._timer: asyncio.Timeout
@@ -80,7 +77,7 @@ class Transaction(Participation):
             self._response = response
             self._response.blocks.append(self._end_before_response)
         if is_nested:
-            return around if isinstance(around, Transaction) else self
+            return cast(Transaction, around)  # A Joined also has `gid`, `send`, `outcome` and `differences`.
         current.set(self)
         self.log.gathering.open_count += 1
         return self
@@ -101,6 +98,13 @@ class Transaction(Participation):
         finally:
             if current.get() is self:  # a generator may be closed in another context
                 current.set(self._around)
+
+    async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
+        """Publishes a message if the transaction commits, and never otherwise. See `Coordinator.send`."""
+        if self._around is not None and self._status is Status.NESTED:
+            await self._around.send(topic, body, key=key, id=id)
+        else:
+            await super().send(topic, body, key=key, id=id)
 
     def inner_response(self) -> PendingResponse | None:
         """An `@app.middleware("http")` that begins the transaction leaves its block while the endpoint's task is still responding."""
