@@ -1,7 +1,7 @@
 """The coordinator's log as its clients use it: one method for each command. All may be repeated, so all are until the deadline."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from operator import itemgetter
 from secrets import token_hex
@@ -10,7 +10,6 @@ from msgpack import unpackb
 
 from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.client.subscription import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.shared.sessions import Status
@@ -38,6 +37,7 @@ from quorate.transactions.commands import (
 from quorate.transactions.encoding import Forgotten, R, Request, Unknown
 from quorate.transactions.errors import Closed, Outcome
 from quorate.transactions.records import GID_LENGTH, GROUP, Branch, BranchState, State, Transaction, is_gid, pack, registration
+from quorate.transactions.tasks import TaskOwner
 from quorate.units import INTEGER_MAX
 
 REPORT_S = 0.1
@@ -98,10 +98,11 @@ class Gathering:
             self.end()
 
 
-class CoordinatorLog:
+class CoordinatorLog(TaskOwner):
     """Belongs to one process that takes part, named `worker`."""
 
     def __init__(self, client: Client, make_id: Callable[[int], str] = token_hex) -> None:
+        super().__init__()
         self._client = client.group(GROUP)
         self._make_id = make_id
         self.worker = make_id(8)
@@ -112,7 +113,6 @@ class CoordinatorLog:
         """How far the coordinator's clock is ahead of this process's event loop."""
         self._reports: list[PlainReport] = []
         self._reporting: asyncio.Task[None] | None = None
-        self._background: set[asyncio.Task[object]] = set()
 
     async def open(self) -> None:
         loop = asyncio.get_running_loop()
@@ -212,16 +212,9 @@ class CoordinatorLog:
         finally:
             self._reporting = None
 
-    def spawn(self, work: Coroutine[object, object, object]) -> None:
-        """For what cannot wait for its own end; `close` does."""
-        task = asyncio.create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
-
     async def close(self) -> None:
         """Once everything that was finished is told."""
-        while self._background:
-            await asyncio.wait(self._background)
+        await self._wait_for_spawned()
         if self._reporting is not None:
             await self._reporting
 
@@ -276,16 +269,3 @@ def _decision(result: Decision | Ended | Unknown) -> tuple[Outcome, str]:
 def _duration_ms(seconds: float) -> int:
     """An infinite time is sent as the largest integer, so that the coordinator refuses it and names its limit."""
     return max(1, int(min(seconds * 1000, INTEGER_MAX)))
-
-
-async def settled(work: Coroutine[object, object, None]) -> None:
-    """Wait until `work` has ended, whatever happens to the caller; then a cancellation that came meanwhile goes on, also if `work` failed:
-    who catches that error and tries again would never end."""
-    task = asyncio.create_task(work)
-    try:
-        await wait_until_ended(task)
-    except asyncio.CancelledError as cancellation:
-        if not task.cancelled():
-            raise cancellation from task.exception()
-        raise
-    await task

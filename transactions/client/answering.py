@@ -12,6 +12,7 @@ from quorate.errors import QuorateError
 from quorate.logs import program_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, DecidingResource
+from quorate.transactions.tasks import cancel_all
 from quorate.transactions.topics.client.topics import ALIVE_S, PAUSE_S, Topics
 from quorate.transactions.topics.operations import Decide
 from quorate.transactions.topics.records import gid_of
@@ -45,10 +46,7 @@ class Answering:
                         await self._take(questions, len(offered))
                 await asyncio.sleep(PAUSE_S)
         finally:
-            tasks = [*opening, *self._answering.values()]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(*opening, *self._answering.values())
 
     async def _open(self, database: DecidingResource) -> None:
         """Retries in a task of its own, so that an unreachable database does not hold up the answers about the others."""
@@ -69,8 +67,7 @@ class Answering:
                     return
             taking.result()
         finally:
-            taking.cancel()
-            await asyncio.gather(taking, return_exceptions=True)
+            await cancel_all(taking)
 
     async def _answer_all(self, questions: Subscription) -> None:
         async for question in questions:

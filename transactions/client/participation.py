@@ -19,6 +19,7 @@ from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBa
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, Mode, State, pack, row_named
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
+from quorate.transactions.tasks import cancel_all, together
 from quorate.transactions.topics.client.branch import MessagesWork
 
 
@@ -436,8 +437,7 @@ class Participation(ABC):
         """Interrupt what is at work, and roll back what is not being prepared: that needs no decision."""
         self._close()
         if self._registering_early is not None:
-            self._registering_early.cancel()
-            await asyncio.gather(self._registering_early, return_exceptions=True)
+            await cancel_all(self._registering_early)
         self.interrupt()
         for ended in list(self._at_work.values()):
             await ended.wait()
@@ -459,14 +459,3 @@ def cannot_follow(database: str) -> BadRequest:
 def described(error: BaseException) -> str:
     """Some have no text."""
     return str(error) or type(error).__name__
-
-
-async def together(works: Sequence[Awaitable[object]]) -> None:
-    """At the same time; the first error is raised once all have ended, for a vote that is cancelled is one more branch in doubt."""
-    if len(works) < 2:  # as most transactions have it: without a task for it
-        for work in works:
-            await work
-        return
-    for result in await asyncio.gather(*works, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result

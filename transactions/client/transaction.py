@@ -12,7 +12,7 @@ from typing import TypeVar, cast
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.logs import program_logger
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.participation import Part, Participation, PartStatus, Status, cannot_follow, current, described, together
+from quorate.transactions.client.participation import Part, Participation, PartStatus, Status, cannot_follow, current, described
 from quorate.transactions.client.responses import (
     PendingResponse,
     is_ending,
@@ -23,9 +23,10 @@ from quorate.transactions.client.responses import (
 from quorate.transactions.client.verdicts import Verdict, verdict_of, wait_for_verdict
 from quorate.transactions.commands import Taken
 from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, RollingBack
-from quorate.transactions.log import CoordinatorLog, settled
+from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, DecidingResource
+from quorate.transactions.tasks import settled, together
 from quorate.transactions.topics.client.branch import MessagesWork
 
 E = TypeVar("E", bound=BaseException)

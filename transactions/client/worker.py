@@ -13,6 +13,7 @@ from quorate.transactions.client.participants import Participants
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, Mode, capability
 from quorate.transactions.resources import BranchId
+from quorate.transactions.tasks import cancel_all
 
 ALIVE_S = 1.0
 """Between two signs of life: several fit into what the leader waits (driver.SILENT_MS)."""
@@ -42,9 +43,7 @@ class Worker:
                 self.is_offering.clear()
                 await asyncio.sleep(PAUSE_S)
         finally:
-            for task in self._running.values():
-                task.cancel()
-            await asyncio.gather(*self._running.values(), return_exceptions=True)
+            await cancel_all(*self._running.values())
 
     async def _offer(self) -> None:
         async with self._log.work(self._participants.capabilities()) as orders:
@@ -56,9 +55,7 @@ class Worker:
                 for task in done:
                     task.result()
             finally:
-                taking.cancel()
-                alive.cancel()
-                await asyncio.gather(taking, alive, return_exceptions=True)
+                await cancel_all(taking, alive)
 
     async def _take(self, orders: Subscription) -> None:
         async for order in orders:

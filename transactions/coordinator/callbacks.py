@@ -23,6 +23,7 @@ from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.driver import Driver, Order, Worker
 from quorate.transactions.header import HEADER, votes_of
 from quorate.transactions.records import AS_DECIDED, Branch, Mode, Transaction
+from quorate.transactions.tasks import cancel_all
 
 BRANCH_HEADER = "Quorate-Branch"
 ACTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")
@@ -184,9 +185,7 @@ class Finishing:
         self.worker = LeadingWorker(LEADER, frozenset(f"service:{name}" for name in services), self._begin, 0)
 
     async def close(self) -> None:
-        for task in self._running.values():
-            task.cancel()
-        await asyncio.gather(*self._running.values(), return_exceptions=True)
+        await cancel_all(*self._running.values())
 
     def _begin(self, order: Order) -> None:
         """An order that is being carried out already is not begun again."""

@@ -28,6 +28,7 @@ from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import local_machine, survey
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP, State
+from quorate.transactions.tasks import wait_until_set
 
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
@@ -221,9 +222,7 @@ class TransactionsService(Service):
                             worker.send(order)
                         if due.expired:
                             await self._expire(replica, due.expired)
-                        with suppress(TimeoutError):
-                            async with asyncio.timeout(wait_ms / 1000):
-                                await decided.wait()
+                        await wait_until_set(decided, wait_ms / 1000)
                         decided.clear()
         finally:
             looking.cancel()

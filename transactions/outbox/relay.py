@@ -19,6 +19,7 @@ from quorate.logs import program_logger
 from quorate.transactions.outbox.evidence import Batch, Cause, Evidence, is_network_error
 from quorate.transactions.outbox.publisher import Destination, is_outage
 from quorate.transactions.outbox.store import Choice, Claimed, Returned, Store
+from quorate.transactions.tasks import wait_until_set
 
 IN_FLIGHT_MAX = 512
 """Claimed messages in memory: half a gigabyte, if all had the largest body."""
@@ -137,15 +138,15 @@ class Relay:
     async def _wait(self, *, is_more: bool) -> None:
         """Until another claim may find something, and there is room for it."""
         if self._failed_claims:
-            await _within(self._settings.pause_s(self._failed_claims, self._rng), self._stopping)
+            await wait_until_set(self._stopping, self._settings.pause_s(self._failed_claims, self._rng))
             return
         if not is_more and not self._silent:
-            await _within(LOOK_S, self._woken)
+            await wait_until_set(self._woken, LOOK_S)
         while self._in_flight > (0 if self._silent else IN_FLIGHT_MAX - BATCH_MAX) and not self._stopping.is_set():
             self._has_settled.clear()
             await self._has_settled.wait()
         if self._silent:
-            await _within(self._settings.pause_s(self._silent, self._rng), self._stopping)
+            await wait_until_set(self._stopping, self._settings.pause_s(self._silent, self._rng))
 
     # Publish
 
@@ -283,9 +284,3 @@ def _chains(claimed: Collection[Claimed]) -> Collection[list[Claimed]]:
 def _is_cancelled() -> bool:
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
-
-
-async def _within(seconds: float, event: asyncio.Event) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()

@@ -5,7 +5,7 @@ undecided. A tombstone stands in the row's place: rolled back, for good.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Literal, TypeVar, get_args
 
@@ -21,6 +21,7 @@ from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
 from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Mark, Tables, row
+from quorate.transactions.tasks import TaskOwner, wait_until_set
 
 Mode = Literal["xa", "local", "at"]
 T = TypeVar("T")
@@ -43,10 +44,11 @@ TOMBSTONE_S = 0.5
 """How long a rollback waits for a PREPARE that is just being made."""
 
 
-class SqlDatabase(DecidingResource, LocalResource):
+class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     """Made from an address, or from an AsyncEngine, which is left open."""
 
     def __init__(self, name: str, database: str | URL | AsyncEngine, *, mode: Mode = "xa") -> None:
+        super().__init__()
         self.connections = Connections(name, database)
         if mode not in get_args(Mode):
             raise self.connections.bad(f'mode must be "xa", "at" or "local", got {mode!r}. TCC actions use mode="local"')
@@ -66,7 +68,6 @@ class SqlDatabase(DecidingResource, LocalResource):
         """Each removes old rows of another table of ours, and says how many: REMOVED_MAX, if there may be more."""
         self._cleaning: asyncio.Task[None] | None = None
         self._closing: asyncio.Event
-        self._background: set[asyncio.Task[object]] = set()
         if mode == "xa" and not self.dialect.has_xa:
             raise self.connections.bad(f'{self.dialect.label} cannot prepare transactions: declare it with mode="local"')
 
@@ -113,9 +114,7 @@ class SqlDatabase(DecidingResource, LocalResource):
                     for remove in self.removers:
                         found = max(found, await remove(connection))
             if found < REMOVED_MAX:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(CLEANING_S):
-                        await closing.wait()
+                await wait_until_set(closing, CLEANING_S)
 
     async def close(self) -> None:
         if self._cleaning is not None:
@@ -125,8 +124,7 @@ class SqlDatabase(DecidingResource, LocalResource):
             await asyncio.wait([self._cleaning])
             self._cleaning = None
         await asyncio.gather(*(work.leave() for work in list(self.works.values())))
-        while self._background:
-            await asyncio.wait(self._background)
+        await self._wait_for_spawned()
         await self.connections.close()
 
     # Branches
@@ -282,13 +280,6 @@ class SqlDatabase(DecidingResource, LocalResource):
         if len(self._abandoned) >= ABANDONED_MAX:
             del self._abandoned[next(iter(self._abandoned))]
         self._abandoned[branch] = True
-
-    def spawn(self, work: Coroutine[object, object, T]) -> "asyncio.Task[T]":
-        """A task that is not cancelled with its caller, and that `close` waits for."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
-        return task
 
 
 async def _admit(tables: Tables, connection: AsyncConnection, branch: BranchId, operation: Operation) -> bool:

@@ -23,6 +23,7 @@ from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP as COORDINATOR
 from quorate.transactions.records import State
 from quorate.transactions.resources import TOPICS
+from quorate.transactions.tasks import wait_until_set
 from quorate.transactions.topics.broker import needs
 from quorate.transactions.topics.broker.delivery import Consumer, Delivery, Process
 from quorate.transactions.topics.broker.machine import TopicsMachine
@@ -173,9 +174,7 @@ class TopicsService(Service):
                 if due.undecided and (deciding is None or deciding.done()):  # beside: while the coordinator has no leader, messages go on
                     deciding = asyncio.create_task(self._decide(replica, due.undecided))
                 wait_ms = delivery.wait_ms()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(None if wait_ms is None else wait_ms / 1000):
-                        await work.wait()
+                await wait_until_set(work, None if wait_ms is None else wait_ms / 1000)
         finally:
             machine.listener = self._delivery = None
             self._subscriptions.clear()

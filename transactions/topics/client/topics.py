@@ -5,12 +5,12 @@ Operations that are written at the same time share an entry of the log. Each may
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing, suppress
 from itertools import count
 from typing import Any, cast
 
-from msgpack import packb, unpackb
+from msgpack import Packer, packb, unpackb
 
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.client.scheduling import wait_until_ended
@@ -21,6 +21,7 @@ from quorate.protocols.shared.sessions import Status
 from quorate.transactions.encoding import Forgotten, R, Request
 from quorate.transactions.records import State, pack
 from quorate.transactions.resources import TOPICS
+from quorate.transactions.tasks import TaskOwner
 from quorate.transactions.topics.operations import ADDING, Acknowledge, Decide, Decision, Fail, GetOutcome, Join
 from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, GONE, Failure, NewMessage
 
@@ -42,6 +43,7 @@ LEASE_S = 60.0
 LEAVE_S = 1.0
 """For answers to be written when a loop is left, before its messages go to others."""
 DELAY_S_MAX = 365 * 24 * 3600.0
+_array_header = Packer().pack_array_header
 
 
 class UndecodableBody(ValueError):
@@ -143,10 +145,11 @@ class Consuming:
             await message.again(reason="its consumer has left the loop")
 
 
-class Topics:
+class Topics(TaskOwner):
     """Belongs to one process, named `worker`."""
 
     def __init__(self, client: Client, worker: str, make_id: Callable[[int], str]) -> None:
+        super().__init__()
         self._client = client.group(TOPICS)
         self.worker = worker
         self._make_id = make_id
@@ -158,7 +161,6 @@ class Topics:
         self._answer_count = 0
         self._answering: asyncio.Task[None] | None = None
         self._numbers = count(1)
-        self._background: set[asyncio.Task[None]] = set()
         self._alive: asyncio.Task[None] | None = None
         self.is_closed = False
 
@@ -236,7 +238,7 @@ class Topics:
         return [each if isinstance(each, BaseException) else each[0] for each in alone]
 
     async def _send(self, operations: list[bytes]) -> list[Any]:
-        command = _array(len(operations)) + b"".join(operations)
+        command = _array_header(len(operations)) + b"".join(operations)
         reply = await self._client.call("topics_write", command, timeout=CALL_S, repeatable=True)
         if type(reply) is not bytes or reply[:1] != bytes((Status.DONE,)):
             raise BadRequest(f"not an answer of topics: {reply!r:.100}")
@@ -305,7 +307,7 @@ class Topics:
 
     async def messages(self, topic: str, group: str, *, window: int, lease: float) -> AsyncGenerator[Message, None]:
         consuming = Consuming(self, topic, group, next(self._numbers), lease)
-        self._say_alive()
+        self._alive = self._alive or asyncio.create_task(self._keep_alive())
         try:
             while not self.is_closed:
                 try:
@@ -356,10 +358,6 @@ class Topics:
                     await asyncio.wait([self._answering], timeout=LEAVE_S)
                 raise
 
-    def _say_alive(self) -> None:
-        if self._alive is None:
-            self._alive = asyncio.create_task(self._keep_alive())
-
     async def _keep_alive(self) -> None:
         while True:
             await asyncio.sleep(ALIVE_S)
@@ -376,19 +374,13 @@ class Topics:
 
     # Its end
 
-    def spawn(self, work: Coroutine[object, object, None]) -> None:
-        task = asyncio.create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
-
     async def close(self) -> None:
         """Once everything that was said is written, if the cluster can be reached."""
         self.is_closed = True
         if self._alive is not None:
             self._alive.cancel()
             await asyncio.wait([self._alive])
-        while self._background:
-            await asyncio.wait(self._background)
+        await self._wait_for_spawned()
         await self._flush()
 
 
@@ -402,8 +394,3 @@ def _report(topic: str, group: str, generation: int, answers: list[int | Failure
 def _may_be_repeated(result: object) -> bool:
     """Not what the machine refuses: its group was removed meanwhile. Nor what this user may no longer do."""
     return isinstance(result, QuorateError) and not isinstance(result, BadRequest | Forbidden)
-
-
-def _array(length: int) -> bytes:
-    """The header of a msgpack array."""
-    return bytes((0x90 | length,)) if length < 16 else b"\xdc" + length.to_bytes(2, "big")

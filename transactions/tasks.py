@@ -1,0 +1,66 @@
+"""Starts, awaits and cancels tasks, so that none is left running without an owner."""
+
+import asyncio
+from collections.abc import Awaitable, Coroutine, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from quorate.cluster.client.scheduling import wait_until_ended
+
+T = TypeVar("T")
+
+
+class TaskOwner:
+    """The base of an object whose background tasks must run to their end before it closes."""
+
+    def __init__(self) -> None:
+        self._background: set[asyncio.Task[object]] = set()
+
+    def spawn(self, work: Coroutine[object, object, T]) -> asyncio.Task[T]:
+        """Starts a task that is not cancelled with its caller."""
+        task = asyncio.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return task
+
+    async def _wait_for_spawned(self) -> None:
+        while self._background:
+            await asyncio.wait(self._background)
+
+
+async def cancel_all(*tasks: asyncio.Task[object]) -> None:
+    """Cancels the tasks, waits until they have ended, and discards their errors."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def wait_until_set(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Returns when the event is set or the time is over."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+
+
+async def settled(work: Coroutine[object, object, None]) -> None:
+    """Wait until `work` has ended, whatever happens to the caller; then a cancellation that came meanwhile goes on, also if `work` failed:
+    who catches that error and tries again would never end."""
+    task = asyncio.create_task(work)
+    try:
+        await wait_until_ended(task)
+    except asyncio.CancelledError as cancellation:
+        if not task.cancelled():
+            raise cancellation from task.exception()
+        raise
+    await task
+
+
+async def together(works: Sequence[Awaitable[object]]) -> None:
+    """At the same time; the first error is raised once all have ended, for a vote that is cancelled is one more branch in doubt."""
+    if len(works) < 2:  # as most transactions have it: without a task for it
+        for work in works:
+            await work
+        return
+    for result in await asyncio.gather(*works, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
