@@ -60,9 +60,9 @@ class Work(ABC):
     """What another process needs to finish the branch, such as a connection's number. Kept with the branch in the log."""
 
     @property
-    @abstractmethod
     def session(self) -> object:
-        """What the application works with: an AsyncSession for a database."""
+        """What the application works with: an AsyncSession for a database, and otherwise this object."""
+        return self
 
     @property
     def leftover(self) -> str:

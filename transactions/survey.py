@@ -1,6 +1,5 @@
 """The leader's report on unfinished transactions: who is awaited, since when, and what error the last attempt met."""
 
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from quorate.transactions.records import Branch, BranchState, State, Transaction, capability
@@ -89,20 +88,11 @@ class Survey(NamedTuple):
     @classmethod
     def from_row(cls, row: object) -> "Survey":
         """As it comes over the wire. ValueError or TypeError for anything else."""
-        now_ms, total, shown = _sequence(row)
-        return cls(
-            now_ms,
-            total,
-            tuple(
-                Unfinished(Transaction.from_row(transaction), tuple(Awaited(*each) for each in awaited)) for transaction, awaited in shown
-            ),
-        )
-
-
-def _sequence(row: object) -> Sequence[Any]:
-    if not isinstance(row, list):
-        raise TypeError(f"not a survey: {row!r:.100}")
-    return row
+        if not isinstance(row, list):
+            raise TypeError(f"not a survey: {row!r:.100}")
+        now_ms, total, shown = row
+        found = (Unfinished(Transaction.from_row(each), tuple(map(Awaited._make, awaited))) for each, awaited in shown)
+        return cls(now_ms, total, tuple(found))
 
 
 def participant(branch: Branch) -> str:

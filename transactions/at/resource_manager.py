@@ -21,7 +21,6 @@ from quorate.transactions.at.interception import attach, install
 from quorate.transactions.at.record import Step, pack
 from quorate.transactions.at.recorder import Recorder
 from quorate.transactions.at.restoring.rollback import BranchRollback
-from quorate.transactions.at.restoring.undo import Rules
 from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import Sql
 from quorate.transactions.at.undo_table import UndoTable
@@ -58,9 +57,6 @@ class CheckFree(Protocol):
 class AutomaticDatabase(SqlDatabase, UndoingResource):
     """Made from an address, or from an AsyncEngine, which is left open."""
 
-    rules = Rules()
-    """Only tests of what a rule is for set others."""
-
     def __init__(self, name: str, database: str | URL | AsyncEngine, *, only_finishes: bool = False) -> None:
         """`only_finishes`: what needs an undo table has made it."""
         super().__init__(name, database, mode="at")
@@ -73,7 +69,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
         self._forgotten: dict[BranchId, asyncio.Future[None]] = {}
         self._forgetting: asyncio.Task[None] | None = None
         if not only_finishes:
-            self.removers.append(self._remove_old)
+            self.removers.append(lambda connection: self.undo_table.remove_old(connection, unix_ms()))
         install(self.engine)
 
     async def open(self, coordinator: str) -> None:
@@ -86,9 +82,6 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
                 await undo_table.open(connection)
         self._undo = undo_table
         await super().open(coordinator)
-
-    async def _remove_old(self, connection: AsyncConnection) -> int:
-        return await self.undo_table.remove_old(connection, unix_ms())
 
     @property
     def undo_table(self) -> UndoTable:
@@ -151,7 +144,7 @@ class AutomaticDatabase(SqlDatabase, UndoingResource):
 
     async def undo(self, branch: BranchId) -> str:
         row(branch, Mark.TRY)
-        rollback = BranchRollback(self.images, self.undo_table, self.rules, branch)
+        rollback = BranchRollback(self.images, self.undo_table, branch)
         try:
             return await self._locally(rollback.run)
         except Refused as error:

@@ -6,7 +6,7 @@ A row without changes is a tombstone: the branch was rolled back before it commi
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from sqlalchemy import bindparam, text
+from sqlalchemy import text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
@@ -14,7 +14,7 @@ from quorate.errors import BadRequest
 from quorate.transactions.at.dialects.base import Images
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, verbatim
-from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Tables
+from quorate.transactions.sql.tables import Tables, remove_old_rows
 
 PARKED = -1
 """The place of a branch that an operator has to resolve: no other waits for it."""
@@ -94,11 +94,5 @@ class UndoTable:
         await connection.exec_driver_sql(f"DELETE FROM {self.name} WHERE {chosen}")
 
     async def remove_old(self, connection: AsyncConnection, now_ms: int) -> int:
-        """Tombstones, and what an operator has resolved, after as long as other rows of ours are kept. How many transactions were found:
-        REMOVED_MAX, if there may be more."""
-        select = f"SELECT DISTINCT gid FROM {self.name} WHERE gid < :first_kept LIMIT {REMOVED_MAX}"
-        found = (await connection.execute(text(select), {"first_kept": f"{now_ms - RETENTION_MS:012x}"})).scalars().all()
-        if found:
-            delete = text(f"DELETE FROM {self.name} WHERE gid IN :found").bindparams(bindparam("found", expanding=True))
-            await connection.execute(delete, {"found": found})
-        return len(found)
+        """Removes tombstones, and what an operator has resolved."""
+        return await remove_old_rows(connection, self.name, now_ms)

@@ -125,9 +125,7 @@ async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType")
     transaction = current.get()
     if transaction is None:
         return await handler(request)
-    transaction.check_open()
-    await transaction.announce()
-    request.headers[HEADER] = invite(transaction)
+    await _invite(request)
     response = await handler(request)
     try:
         take_answer(transaction, response.headers.get(HEADER), f"{request.url.origin()}", response.status)
@@ -137,7 +135,7 @@ async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType")
     return response
 
 
-async def _invite(request: "httpx.Request") -> None:
+async def _invite(request: "httpx.Request | ClientRequest") -> None:
     transaction = current.get()
     if transaction is not None:
         transaction.check_open()

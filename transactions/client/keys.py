@@ -143,10 +143,6 @@ class KeysWork(Work):
         """The timeout of one request, in seconds. A transaction may last longer than a request."""
         return min(TIMEOUT_S_MAX, max(0.001, self.until - asyncio.get_running_loop().time()))
 
-    @property
-    def session(self) -> "KeysWork":
-        return self
-
     async def prepare(self) -> None:
         await self._resource.prepare(self._branch, self)
 

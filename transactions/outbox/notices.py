@@ -38,10 +38,6 @@ class _Psycopg(Protocol):
     def notifies(self) -> AsyncIterator[object]: ...
 
 
-def can_notify(connections: Connections) -> bool:
-    return connections.dialect.label == "PostgreSQL"
-
-
 async def notify(connections: Connections, has_sent: asyncio.Event) -> None:
     """Until it is cancelled, whenever the event is set."""
     while True:

@@ -14,7 +14,7 @@ from quorate.logs import program_logger
 from quorate.transactions.client.participants import Service
 from quorate.transactions.outbox.administration import Administration, Survey
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX, OutboxMessage, encode, encode_headers
-from quorate.transactions.outbox.notices import can_notify, listen, notify
+from quorate.transactions.outbox.notices import listen, notify
 from quorate.transactions.outbox.publisher import Destination, Publish, Publisher
 from quorate.transactions.outbox.relay import Relay, RelaySettings
 from quorate.transactions.outbox.store import Store
@@ -107,7 +107,7 @@ class Outbox(Service):
             self._destination = Destination(self._publisher)  # Its semaphore belongs to one event loop too.
             self._relay = Relay(self._connections.name, self._store, self._destination, self._settings)
             self._relay.start()
-        if can_notify(self._connections):
+        if self._connections.dialect.label == "PostgreSQL":
             notices = notify(self._connections, self._has_sent) if self._relay is None else listen(self._connections, self._relay.wake)
             self._notices = asyncio.create_task(notices)
         if self._registry is not None:

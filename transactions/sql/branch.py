@@ -1,7 +1,7 @@
 """A branch in the process that works on it, from its first statement until its decision is carried out."""
 
 import asyncio
-from collections.abc import Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Protocol
 
@@ -34,6 +34,7 @@ class Owner(Protocol):
     async def prepared(self) -> list[BranchId]: ...
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> Finished: ...
     async def settle(self, branch: BranchId) -> bool: ...
+    async def commit(self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]]) -> None: ...
 
 
 class _BranchWork(Work):
@@ -188,27 +189,18 @@ class LocalWork(_BranchWork):
         await asyncio.shield(self._database.spawn(self._commit()))
 
     async def _commit(self) -> None:
-        transaction, database = self._transaction, self._database
         try:
-            async with asyncio.timeout(transaction.timeout):
-                await database.dialect.commit(transaction.send)
-        except Exception as error:
-            explained = database.connections.explained(error)
-            if database.dialect.failure(error) is not Failure.LOST:
-                await transaction.rollback()
-                if explained.message == ENDED_UNSEEN:
-                    transaction.leftover = ENDED_UNSEEN
-                raise explained from None
-            await transaction.lose()
-            try:
-                has_committed = await database.settle(self._branch)
-            except QuorateError as unknown:
-                raise Uncertain(f"the answer to COMMIT was lost, and the database cannot be asked: {unknown}") from None
-            if not has_committed:
-                raise explained from None
-        else:
-            transaction.stage = Stage.ENDED
-            await transaction.release()
+            await self._database.commit(self._transaction, self._has_committed)
+        except QuorateError as error:
+            if error.message == ENDED_UNSEEN:
+                self._transaction.leftover = ENDED_UNSEEN
+            raise
+
+    async def _has_committed(self) -> bool:
+        try:
+            return await self._database.settle(self._branch)
+        except QuorateError as unknown:
+            raise Uncertain(f"the answer to COMMIT was lost, and the database cannot be asked: {unknown}") from None
 
     async def abandon(self) -> None:
         await asyncio.shield(self._database.spawn(self._transaction.rollback()))

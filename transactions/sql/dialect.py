@@ -138,9 +138,10 @@ class Dialect(ABC):
     async def commit(self, send: Send, last: str = "") -> None:
         """A local transaction, after this statement, if there is one: both in one round trip where the driver can."""
 
-    @abstractmethod
     async def rollback(self, send: Send, branch: BranchId | None) -> str:
         """Rolls back a transaction that is not prepared. Returns a description of the changes that the server kept, if there are any."""
+        await send("ROLLBACK")
+        return ""
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
         """Run the statement `marker`, then prepare. Refused if the database has rolled back instead."""

@@ -172,10 +172,6 @@ class PostgreSQL(Dialect):
         if (tag := await send(f"{last}; COMMIT" if last else "COMMIT")) != "COMMIT":
             raise Refused(f"a statement had failed, so the transaction is rolled back ({tag})")
 
-    async def rollback(self, send: Send, branch: BranchId | None) -> str:
-        await send("ROLLBACK")
-        return ""
-
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
         # After a failed statement the answer is ROLLBACK, and no error.
         if (tag := await send(f"{marker}; PREPARE TRANSACTION '{branch}'")) != "PREPARE TRANSACTION":

@@ -89,10 +89,6 @@ class SQLite(Dialect):
             await send(last)
         await send("COMMIT")
 
-    async def rollback(self, send: Send, branch: BranchId | None) -> str:
-        await send("ROLLBACK")
-        return ""
-
     def install(self, engine: AsyncEngine) -> None:
         event.listen(engine.sync_engine, "begin", _begin)
 

@@ -106,13 +106,8 @@ class Tables:
             return await self._known(connection) or ""
         except SQLAlchemyError as error:
             await connection.rollback()
-            match self._dialect.failure(error):
-                case Failure.MISSING:
-                    return ""
-                case Failure.FORBIDDEN:
-                    raise self.missing_privileges() from None
-                case _:
-                    raise
+            self._raise_unless_missing(error)
+            return ""
 
     async def rehearse(self, connection: AsyncConnection) -> None:
         """Raises BadRequest if the user lacks a privilege that `open` or a branch needs. Changes nothing."""
@@ -133,14 +128,15 @@ class Tables:
         try:
             await self._dialect.rehearse(connection, statement)
         except SQLAlchemyError as error:
-            match self._dialect.failure(error):
-                case Failure.MISSING:
-                    return True
-                case Failure.FORBIDDEN:
-                    raise self.missing_privileges() from None
-                case _:
-                    raise
+            self._raise_unless_missing(error)
+            return True
         return False
+
+    def _raise_unless_missing(self, error: SQLAlchemyError) -> None:
+        if (failure := self._dialect.failure(error)) is Failure.FORBIDDEN:
+            raise self.missing_privileges() from None
+        if failure is not Failure.MISSING:
+            raise error
 
     def missing_privileges(self, *further: str) -> BadRequest:
         """An error with every statement that an administrator has to run, for these tables and then the `further` ones."""
@@ -199,11 +195,15 @@ class Tables:
         return str(known)
 
     async def remove_old(self, connection: AsyncConnection, now_ms: int) -> int:
-        """How many transactions were found: REMOVED_MAX, if there may be more. A gid begins with the time at which it was made."""
-        # The rows are looked up first: a DELETE over a range would wait for those of branches that are still prepared.
-        select = f"SELECT DISTINCT gid FROM {self.branches} WHERE gid < :first_kept LIMIT {REMOVED_MAX}"
-        found = (await connection.execute(text(select), {"first_kept": f"{now_ms - RETENTION_MS:012x}"})).scalars().all()
-        if found:
-            delete = text(f"DELETE FROM {self.branches} WHERE gid IN :found").bindparams(bindparam("found", expanding=True))
-            await connection.execute(delete, {"found": found})
-        return len(found)
+        return await remove_old_rows(connection, self.branches, now_ms)
+
+
+async def remove_old_rows(connection: AsyncConnection, table: str, now_ms: int) -> int:
+    """Removes rows after RETENTION_MS, by the time in their gid. Returns the number of transactions: REMOVED_MAX, if there may be more."""
+    # The rows are looked up first: a DELETE over a range would wait for those of branches that are still prepared.
+    select = f"SELECT DISTINCT gid FROM {table} WHERE gid < :first_kept LIMIT {REMOVED_MAX}"
+    found = (await connection.execute(text(select), {"first_kept": f"{now_ms - RETENTION_MS:012x}"})).scalars().all()
+    if found:
+        delete = text(f"DELETE FROM {table} WHERE gid IN :found").bindparams(bindparam("found", expanding=True))
+        await connection.execute(delete, {"found": found})
+    return len(found)

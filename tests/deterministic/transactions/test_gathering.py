@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from quorate.transactions.client.participation import together
 from quorate.transactions.log import OPEN_MIN, TURNS, WAIT_S_MAX, Gathering
+from quorate.transactions.tasks import together
 
 
 async def leaving_turns(monkeypatch: pytest.MonkeyPatch, *, open_count: int, turn_s: float) -> list[int]:

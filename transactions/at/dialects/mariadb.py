@@ -17,12 +17,12 @@ from quorate.transactions.at.catalogue import Action, Column, Place, Reference, 
 from quorate.transactions.at.dialects.base import Images
 from quorate.transactions.at.sql import Sql
 from quorate.transactions.at.syntax.statement import Kind
+from quorate.transactions.sql.mariadb import CLIENT_ERRORS
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 ZERO_TIMESTAMP = "0000-00-00 00:00:00"
 UNDO_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
 """This mode accepts every value that a table can hold. The undo verifies the values afterwards, so it does not need strict mode."""
-CLIENT_ERRORS = range(2000, 3000)
 TRANSIENT = {1021, 1030, 1037, 1038, 1041, 1047, 1053, 1114, 1180, 1197, 1205, 1206, 1213, 1290, 1317, 1412, 1792, 1836, 1927, 1969, 3024}
 """The errors for a full disk, lack of memory, a shutdown, lock waits, a read-only server, and interrupted statements."""
 WRITE_COUNTERS = "insert", "insert_select", "replace", "replace_select", "update", "update_multi", "delete", "delete_multi"

@@ -4,6 +4,7 @@ import re
 import sqlite3
 from collections import Counter
 from collections.abc import Hashable
+from dataclasses import replace
 from itertools import groupby
 from typing import Any
 
@@ -13,10 +14,9 @@ from quorate.transactions.at.sql import Sql
 from quorate.transactions.at.syntax.analysis import Analyser
 from quorate.transactions.at.syntax.statement import Kind, Modification
 from quorate.transactions.at.syntax.tokens import Tokens, Unsupported, tokenize
+from quorate.transactions.sql.sqlite import PRIMARY_CODE
 
 PERMANENT = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_MISMATCH, sqlite3.SQLITE_TOOBIG
-PRIMARY_CODE = 0xFF
-"""The low byte of an extended result code."""
 GENERATED = 2, 3
 """The values of `hidden` in table_xinfo for generated columns."""
 NO_AFFINITY = "", "BLOB", "ANY"
@@ -66,12 +66,8 @@ class SQLiteImages(Images):
         table = Table(name=name, place=("", name), sql=self.quoted("main", name), columns=columns, key=key)
         referenced = frozenset(column for reference in self.references(sql, table) for column in reference.referenced)
         parsed = [tokenize(text, self.language)[0] for text in triggers]
-        return Table(
-            name=name,
-            place=table.place,
-            sql=table.sql,
-            columns=columns,
-            key=key,
+        return replace(
+            table,
             unique=tuple(unique),
             foreign=frozenset(table.named(column for (column,) in sql.rows('SELECT "from" FROM pragma_foreign_key_list({0})', name))),
             referenced=referenced,

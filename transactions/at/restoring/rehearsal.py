@@ -5,7 +5,7 @@ from collections.abc import Collection, Hashable, Sequence
 from quorate.transactions.at.capturing.capture import Capture, Written
 from quorate.transactions.at.catalogue import Table, refused
 from quorate.transactions.at.record import Step, TableChanges
-from quorate.transactions.at.restoring.undo import Rules, undo_locked
+from quorate.transactions.at.restoring.undo import undo_locked
 from quorate.transactions.at.restoring.writer import NotRestored, attempt
 from quorate.transactions.at.syntax.statement import Kind
 
@@ -60,6 +60,6 @@ def _trial(capture: Capture, steps: Sequence[Step], keeping: Collection[Table]) 
     def reduced(table: TableChanges) -> TableChanges:
         return table._replace(changes=[change for change in table.changes if change.before or table.place not in places])
 
-    done = undo_locked(capture, [Step(settings, list(map(reduced, tables))) for settings, tables in steps], Rules(), ())
+    done = undo_locked(capture, [Step(settings, list(map(reduced, tables))) for settings, tables in steps], ())
     capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
     return done.differences[0].text if done.differences else ""

@@ -7,7 +7,7 @@ from quorate.errors import Unavailable
 from quorate.transactions.at.capturing.capture import Capture
 from quorate.transactions.at.dialects.base import Images
 from quorate.transactions.at.record import FORMAT, Step, decode, pack, steps_of, steps_of_format_1
-from quorate.transactions.at.restoring.undo import Rules, Undo, undo
+from quorate.transactions.at.restoring.undo import Undo, undo
 from quorate.transactions.at.restoring.writer import NotRestored, attempt
 from quorate.transactions.at.undo_table import PARKED, Found, UndoTable
 from quorate.transactions.resources import BranchId
@@ -16,10 +16,9 @@ from quorate.transactions.resources import BranchId
 class BranchRollback:
     """The rollback of one branch. It may be repeated, also by several processes at once."""
 
-    def __init__(self, images: Images, table: UndoTable, rules: Rules, branch: BranchId) -> None:
+    def __init__(self, images: Images, table: UndoTable, branch: BranchId) -> None:
         self._images = images
         self._table = table
-        self._rules = rules
         self._branch = branch
 
     async def run(self, connection: AsyncConnection) -> str:
@@ -31,7 +30,7 @@ class BranchRollback:
         self._check_latest([name for name, other in places.items() if other > place != PARKED])
         # A tombstone that fails as a duplicate takes a shared lock in InnoDB, with which two undos of one branch would deadlock.
         found = await table.find(connection, branch)
-        if found is None and self._rules.leaves_tombstones() and not await table.bury(connection, branch):
+        if found is None and not await table.bury(connection, branch):
             found = await table.find(connection, branch)  # The branch has committed in the meantime.
         if found is None or not found.changes:
             return ""
@@ -60,7 +59,7 @@ class BranchRollback:
 
     def _undo(self, connection: Connection, found: Found, parked: list[Found]) -> Undo:
         capture = Capture(self._images, connection)
-        return undo(capture, _steps(capture, found), self._rules, [step for each in parked for step in _steps(capture, each)])
+        return undo(capture, _steps(capture, found), [step for each in parked for step in _steps(capture, each)])
 
     async def _adjust(self, connection: AsyncConnection, earlier: BranchId, done: Undo) -> None:
         """Tells an earlier branch's record which values triggers have set during this undo."""

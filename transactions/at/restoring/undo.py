@@ -22,17 +22,7 @@ FAILED_ATTEMPTS_MAX = 5_000
 Failure = tuple[Restoration, str]
 
 
-class Rules:
-    """The safeguards that preserve other writers' changes. Tests disable one at a time."""
-
-    def compares(self) -> bool:
-        return True
-
-    def leaves_tombstones(self) -> bool:
-        return True
-
-
-def undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[Step] = ()) -> "Undo":
+def undo(capture: Capture, steps: Sequence[Step], later: Sequence[Step] = ()) -> "Undo":
     """Undoes the steps within the connection's transaction. Errors that a retry can cure propagate.
 
     `later` are the changes of later branches that were not undone."""
@@ -41,15 +31,15 @@ def undo(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[
             for recorded in step.tables:
                 if recorded.key:
                     _lock(capture, table := _current_table(capture, recorded), _stored_changes(table, recorded), recorded.written)
-    return undo_locked(capture, steps, rules, later)
+    return undo_locked(capture, steps, later)
 
 
-def undo_locked(capture: Capture, steps: Sequence[Step], rules: Rules, later: Sequence[Step]) -> "Undo":
+def undo_locked(capture: Capture, steps: Sequence[Step], later: Sequence[Step]) -> "Undo":
     """Undoes the steps after setting the savepoint `quorate_undo`."""
     capture.sql.execute("SAVEPOINT quorate_undo")
     # The statements may have relied on deferred constraints. If one fails at the end, only an immediate check shows which row causes it.
     capture.images.defer_constraints(capture.sql, deferred=True)
-    done = Undo(capture, rules, later).run(steps)
+    done = Undo(capture, later).run(steps)
     if capture.images.language != "postgres":
         return done
     try:
@@ -63,20 +53,19 @@ def undo_locked(capture: Capture, steps: Sequence[Step], rules: Rules, later: Se
         capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
         capture.catalogue.reset()
         capture.images.defer_constraints(capture.sql, deferred=False)
-        return Undo(capture, rules, later).run(steps)
+        return Undo(capture, later).run(steps)
     return done
 
 
 class Undo:
     """One pass over the steps of a record."""
 
-    def __init__(self, capture: Capture, rules: Rules, later: Sequence[Step]) -> None:
+    def __init__(self, capture: Capture, later: Sequence[Step]) -> None:
         self.differences: list[Difference] = []
         self.remaining: list[Step] = []
         """The changes that were not undone."""
         self.has_fired_triggers = False
         self._capture = capture
-        self._rules = rules
         self._stuck = {key for step in later for table in step.tables for key in _keys(table)}
         """Rows with a change that was not undone. Their earlier changes must stay too."""
         self._overridden: dict[tuple[Place, Identity], dict[str, Overridden]] = {}
@@ -172,7 +161,7 @@ class Undo:
             return changed_by_others(table, change, now)
         if now is None:
             return changed_by_others(table, change, None)
-        different = [name for name, image in after.items() if now[name] != image] if self._rules.compares() else []
+        different = _changed_columns(after, now)
         if own := [name for name in different if before is None or name in written or identity(table, before) != identity(table, after)]:
             return changed_by_others(table, change, now, own)
         if before is None:
@@ -230,6 +219,11 @@ def _key(table: TableChanges, row: Row) -> Identity:
 
 def _keys(table: TableChanges) -> Iterator[tuple[Place, Identity]]:
     return ((table.place, _key(table, row)) for change in table.changes for row in change if row)
+
+
+def _changed_columns(written: Row, now: Row) -> list[str]:
+    """Returns the columns that another writer has changed since. This safeguard keeps the undo from overwriting them."""
+    return [name for name, image in written.items() if now[name] != image]
 
 
 def _current_table(capture: Capture, recorded: TableChanges) -> Table:

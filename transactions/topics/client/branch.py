@@ -51,7 +51,7 @@ class TopicsResource(ResourceManager):
 
 
 class MessagesWork(Work):
-    """Its session is itself."""
+    """The messages of one transaction in this process."""
 
     def __init__(self, topics: Topics, branch: BranchId, timeout: float) -> None:
         self.rows: list[NewMessage] = []
@@ -60,10 +60,6 @@ class MessagesWork(Work):
         self._topics = topics
         self._branch = branch
         self._until = asyncio.get_running_loop().time() + timeout
-
-    @property
-    def session(self) -> "MessagesWork":
-        return self
 
     def add(self, topic: str, body: object, *, key: str, id: str) -> None:
         self.rows.append(self._topics.row(topic, body, key, id or f"{self._branch.gid}.{len(self.rows) + 1}"))

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from sqlalchemy.exc import DBAPIError
@@ -11,7 +12,7 @@ from quorate.errors import BadRequest, Refused
 from quorate.transactions import Outcome, RolledBack
 from quorate.transactions.administration import Administration
 from quorate.transactions.at.resource_manager import AutomaticDatabase
-from quorate.transactions.at.restoring.undo import Rules
+from quorate.transactions.at.undo_table import UndoTable
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Closed
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, change, run
@@ -134,7 +135,7 @@ async def test_a_row_that_others_have_changed_is_kept_and_parked_until_somebody_
 
 
 async def test_without_comparing_other_peoples_changes_are_lost(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AutomaticDatabase, "rules", WithoutComparing())
+    monkeypatch.setattr("quorate.transactions.at.restoring.undo._changed_columns", lambda written, now: [])
     async with shop.tx:
         await undo_after_others(shop)
 
@@ -164,16 +165,6 @@ async def test_a_row_is_locked_until_its_transaction_is_decided(shop: Shop) -> N
         await waiting
 
     assert [(2,), (2,)] == await shop.rows("SELECT n FROM item WHERE id < 3")
-
-
-class WithoutComparing(Rules):
-    def compares(self) -> bool:
-        return False
-
-
-class WithoutTombstones(Rules):
-    def leaves_tombstones(self) -> bool:
-        return False
 
 
 async def test_a_local_transaction_that_comes_after_its_rollback_fails(shop: Shop) -> None:
@@ -206,7 +197,7 @@ async def late(shop: Shop) -> object:
 
 
 async def test_without_tombstones_it_would_stay(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AutomaticDatabase, "rules", WithoutTombstones())
+    monkeypatch.setattr(UndoTable, "bury", AsyncMock(return_value=True))
 
     assert START != await late(shop)
 
