@@ -1,30 +1,33 @@
-"""`Coordinator`, the application's client of the replicated coordinator. It checks arguments and delegates to the other packages."""
+"""`Coordinator`, the application's client of the replicated coordinator. It starts what runs in the background, and delegates."""
 
+import asyncio
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from secrets import token_hex
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, ParamSpec, TypeVar, overload
 
-from quorate.cluster.client import Client
+from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions.actions.actions import Step
 from quorate.transactions.actions.functions import name_of
-from quorate.transactions.api.startup import open_client, start
+from quorate.transactions.client.answering import Answering
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import Joined
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.participation import Participation, current, current_participation
 from quorate.transactions.client.transaction import Transaction
 from quorate.transactions.client.verdicts import wait_for_verdict
+from quorate.transactions.client.worker import Worker
 from quorate.transactions.errors import Outcome
 from quorate.transactions.header import Invitation
 from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
+from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
 from quorate.transactions.topics.client.branch import TopicsResource
-from quorate.transactions.topics.client.topics import LEASE_S, WINDOW, Message
+from quorate.transactions.topics.client.topics import LEASE_S, WINDOW, Message, Topics
 from quorate.transactions.topics.operations import Send
 
 if TYPE_CHECKING:
@@ -147,13 +150,34 @@ class Coordinator:
         if self._log is not None:
             raise BadRequest("this Coordinator is entered already; use it as it is")
         async with AsyncExitStack() as running:
-            client = self._cluster = await open_client(running, self._endpoints, self._data)
-            self._log = await start(running, client, self._participants, self._messages, self._make_id)
+            client = self._cluster = await _open_client(running, self._endpoints, self._data)
+            self._log = await self._start(running, client)
             running.callback(self._leave)
             running.push_async_callback(self._participants.stop_services)  # they may use this Coordinator until they end
             await self._participants.start_services()
             self._running = running.pop_all()
         return self
+
+    async def _start(self, running: AsyncExitStack, client: Client) -> CoordinatorLog:
+        """Opens the log and the declared resources, and returns once this process offers to finish branches that others have left."""
+        log = CoordinatorLog(client, self._make_id)
+        await log.open()
+        topics = self._messages.topics = Topics(client, log.worker, self._make_id)
+        running.push_async_callback(topics.close)
+        running.push_async_callback(self._participants.close)
+        await self._participants.open_all(log.id)
+        running.push_async_callback(log.close)
+        worker = Worker(log, self._participants)
+        working = asyncio.create_task(worker.run())
+        running.push_async_callback(_cancelled, working)
+        answering = asyncio.create_task(Answering(topics, self._participants, log.id).run())
+        running.push_async_callback(_cancelled, answering)
+        try:
+            async with asyncio.timeout(CALL_S):
+                await worker.is_offering.wait()
+        except TimeoutError:
+            raise Unavailable(f"no node leads the coordinator, the group {GROUP}; `quorate status` shows which are down") from None
+        return log
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if kind is GeneratorExit:
@@ -236,3 +260,29 @@ class Coordinator:
     """For calls to other services with aiohttp, 3.12 or later: `ClientSession(middlewares=[tx.aiohttp_client])`."""
     httpx = HTTPX
     """For calls with httpx: `httpx.AsyncClient(event_hooks=tx.httpx)`."""
+
+
+async def _open_client(running: AsyncExitStack, endpoints: str | Iterable[str] | Client | None, data: str | os.PathLike[str]) -> Client:
+    """Returns a client of the cluster, or without `endpoints` of a node that it starts in this process."""
+    if isinstance(endpoints, Client):
+        return endpoints
+    if endpoints is not None:
+        return await running.enter_async_context(connect(endpoints))
+    from quorate.cluster.embedded import embedded  # The server is imported only by programs that run it.
+    from quorate.cluster.storage.errors import DirectoryInUse
+
+    try:
+        return await running.enter_async_context(embedded(data))
+    except DirectoryInUse as error:
+        # The node's advice, another directory, is wrong here: a database accepts only one coordinator.
+        raise DirectoryInUse(
+            f"{error.details['path']!s} is in use by process {error.details['pid']!s}, and an embedded coordinator serves only "
+            "one process. Several worker processes need a cluster: start one with `quorate up`, and pass its endpoints to Coordinator",
+            **error.details,
+        ) from None
+
+
+async def _cancelled(task: "asyncio.Task[None]") -> None:
+    task.cancel()
+    with suppress(asyncio.CancelledError, QuorateError):
+        await task

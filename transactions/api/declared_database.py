@@ -18,8 +18,8 @@ from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.publisher import Publish, Publisher
 from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.resources import check_name
+from quorate.transactions.sql.connections import replace_inherited_connections
 from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.inherited import replace_inherited_connections
 from quorate.transactions.sql.sessions import MAKERS, Sessions, engine_of
 
 if TYPE_CHECKING:

@@ -8,6 +8,7 @@ import asyncio
 import re
 import ssl
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import Enum
 from types import TracebackType
@@ -17,12 +18,15 @@ from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar, T
 from msgpack import packb, unpackb
 
 from quorate.backoff import Backoff
+from quorate.cluster.client import Client
+from quorate.cluster.node.services import HostingNode
 from quorate.cluster.security.tls.contexts import Reloading, TlsFiles
-from quorate.errors import QuorateError
+from quorate.cluster.security.tls.credentials import files_of
+from quorate.errors import QuorateError, Unavailable
 from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.driver import Driver, Order, Worker
 from quorate.transactions.header import HEADER, votes_of
-from quorate.transactions.records import AS_DECIDED, Branch, Mode, Transaction
+from quorate.transactions.records import AS_DECIDED, GROUP, Branch, Mode, Transaction
 from quorate.transactions.tasks import cancel_all
 
 BRANCH_HEADER = "Quorate-Branch"
@@ -206,3 +210,36 @@ class Finishing:
             self._log().finished(gid, branch.id, AS_DECIDED[order.transaction.state])
         except Exception as error:
             self._driver.on_failed(gid, branch.id, f"{type(error).__name__}: {error}")
+
+
+class Connections:
+    """A node's own clients of the coordinator's log and of the services. Each is opened on first use, and closed when the node stops."""
+
+    def __init__(self, node: HostingNode, services: Mapping[str, str]) -> None:
+        self._node = node
+        self._services = services
+        self._log: Administration | None = None
+        self._callbacks: Callbacks | None = None
+
+    def log(self) -> Administration:
+        """Unavailable while this node does not know the cluster's members."""
+        if self._log is None:
+            members = self._node.replica(GROUP).core.configuration.members
+            addresses = [member.client_address for member in members if member.client_address]
+            if not addresses:
+                raise Unavailable(f"{self._node.name} does not know the members of the cluster yet; ask again, or another node")
+            client = Client(addresses, exactly_once=False, credentials=self._node.credentials)
+            self._node.start(_held(client))
+            self._log = Administration(client)
+        return self._log
+
+    def callbacks(self) -> Callbacks:
+        if self._callbacks is None:
+            self._callbacks = Callbacks(self._services, files_of(self._node.credentials))
+            self._node.start(_held(self._callbacks))
+        return self._callbacks
+
+
+async def _held(connection: AbstractAsyncContextManager[object]) -> None:
+    async with connection:
+        await asyncio.Event().wait()

@@ -25,8 +25,7 @@ from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import decode_text
 from quorate.transactions.administration import Known
-from quorate.transactions.coordinator.callbacks import ACTION, LEADER, Steps, Votes
-from quorate.transactions.coordinator.connections import Connections
+from quorate.transactions.coordinator.callbacks import ACTION, LEADER, Connections, Steps, Votes
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import SHOWN_MAX, local_machine, survey
 from quorate.transactions.encoding import Answer

@@ -23,9 +23,8 @@ from quorate.transactions.commands import Expire, Expiry
 from quorate.transactions.coordinator.driver import Driver, Order, Worker
 from quorate.transactions.coordinator.groups import GroupWorker, finish_prepared, roll_back_unknown
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction
-from quorate.transactions.coordinator.metrics import fact, samples
 from quorate.transactions.coordinator.settings import TransactionsSettings
-from quorate.transactions.coordinator.unfinished import local_machine, survey
+from quorate.transactions.coordinator.unfinished import fact, local_machine, samples, survey
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP, State
 from quorate.transactions.tasks import wait_until_set
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from quorate.cluster.replica.replica import Replica
-    from quorate.transactions.coordinator.connections import Connections
+    from quorate.transactions.coordinator.callbacks import Connections
 
 TAKES_PART, LOOKS = (Need(Verb.WRITE, GROUP),), (Need(Verb.READ, GROUP),)
 """Any process may finish what another has left, so the rights are to all transactions."""
@@ -51,7 +50,7 @@ class TransactionsService(Service):
     name = "transactions"
     Settings = TransactionsSettings
     groups: ClassVar[tuple[str, ...]] = (GROUP,)
-    http_modules = ("quorate.transactions.coordinator.http_api", "quorate.transactions.coordinator.connections")
+    http_modules = ("quorate.transactions.coordinator.http_api",)
 
     @classmethod
     def machine(cls) -> CoordinatorMachine:
@@ -62,7 +61,7 @@ class TransactionsService(Service):
         assert isinstance(settings, TransactionsSettings), settings
         self.settings = settings
         if settings.services:  # The leader calls them with aiohttp, whose import must not block a serving node.
-            import_module("quorate.transactions.coordinator.connections")
+            import_module("quorate.transactions.coordinator.callbacks")
         self.driver: Driver | None = None
         """While this node leads."""
         self._connections: Connections | None = None
@@ -76,7 +75,7 @@ class TransactionsService(Service):
     def connections(self) -> "Connections":
         """To the leader and to the services of the configuration."""
         if self._connections is None:
-            from quorate.transactions.coordinator.connections import Connections  # a client, which few nodes need
+            from quorate.transactions.coordinator.callbacks import Connections  # a client, which few nodes need
 
             self._connections = Connections(self.node, self.settings.services)
         return self._connections

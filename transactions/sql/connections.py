@@ -1,13 +1,17 @@
 """Connections to one database, and what its errors mean to callers. Passwords appear in none."""
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from weakref import WeakSet
 
-from sqlalchemy.engine import URL
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import event
+from sqlalchemy.engine import URL, Engine
+from sqlalchemy.exc import DBAPIError, DisconnectionError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, StaticPool
 
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
 from quorate.transactions.resources import BranchId, check_name
@@ -21,6 +25,12 @@ CONNECT_S = 5.0
 """For a connection outside any transaction's own time."""
 CONTROL_S = 30.0
 """For all that is done on one: a database that stands still would hold it for ever."""
+OWNER = "quorate_owner"
+"""The key in a connection's `info` for the process id and the event loop that opened it."""
+
+_of_parent: list[object] = []
+"""Connections inherited from the parent process, at most one pool's worth for each engine. Finalizing one would close it for the parent."""
+_watched: WeakSet[Engine] = WeakSet()
 
 
 class Connections:
@@ -127,3 +137,38 @@ class Connections:
         line = first_line(error)
         password = self.engine.url.password
         return line.replace(str(password), "***") if password else line
+
+
+def replace_inherited_connections(engine: AsyncEngine) -> None:
+    """Makes the pool replace connections of another process or of a closed event loop. A second call for the same engine changes nothing.
+
+    An application that uses its engine while it is imported, for example with `asyncio.run` under `gunicorn --preload`, leaves such
+    connections in the pool. Workers that shared one would mix their statements on its socket. Source: SQLAlchemy's manual, "Using
+    Connection Pools with Multiprocessing or os.fork()"."""
+    if isinstance(engine.pool, StaticPool):
+        return  # The only connection may hold an in-memory database.
+    if engine.sync_engine in _watched:
+        return
+    _watched.add(engine.sync_engine)
+    declared_by = _current_owner()  # It stands for the owner of the connections that are in the pool already.
+
+    @event.listens_for(engine.sync_engine, "connect")
+    def on_connect(connection: object, entry: ConnectionPoolEntry) -> None:
+        entry.info[OWNER] = _current_owner()
+
+    @event.listens_for(engine.sync_engine, "checkout")
+    def on_checkout(connection: object, entry: ConnectionPoolEntry, proxy: PoolProxiedConnection) -> None:
+        pid, loop = entry.info.get(OWNER, declared_by)
+        if pid != os.getpid():
+            _of_parent.append(connection)
+        elif loop is not None and not loop.is_closed():
+            return
+        entry.dbapi_connection = proxy.dbapi_connection = None  # type: ignore[misc]  # The pool must not try to close it.
+        raise DisconnectionError("this connection was opened by another process or event loop")
+
+
+def _current_owner() -> tuple[int, asyncio.AbstractEventLoop | None]:
+    try:
+        return os.getpid(), asyncio.get_running_loop()
+    except RuntimeError:
+        return os.getpid(), None

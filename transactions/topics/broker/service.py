@@ -5,8 +5,9 @@ and questions about transactions that nobody has decided.
 """
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, ClassVar
 
 from msgpack import packb, unpackb
@@ -27,7 +28,6 @@ from quorate.transactions.tasks import wait_until_set
 from quorate.transactions.topics.broker import needs
 from quorate.transactions.topics.broker.delivery import Consumer, Delivery, Process
 from quorate.transactions.topics.broker.machine import TopicsMachine
-from quorate.transactions.topics.broker.metrics import samples
 from quorate.transactions.topics.operations import AnyOperation, Decide
 from quorate.transactions.topics.records import Held, Message, gid_of
 
@@ -40,6 +40,18 @@ GROUP = TOPICS
 CALL_S = 5.0
 WINDOW_MAX = 10_000
 """Messages that a consumer may have and not have answered."""
+SHOWN_MAX = 200
+"""Topics of which the metrics tell."""
+GAUGES = {
+    "quorate_topics_bytes": "memory that all topics take, of 256 MiB",
+    "quorate_topics_held_transactions": "transactions whose messages wait for the decision",
+    "quorate_topics_oldest_held_seconds": "age of the oldest messages that wait for the decision of their transaction",
+    "quorate_topics_messages": "messages that are kept, by topic",
+    "quorate_topics_backlog": "messages that a group has not done",
+    "quorate_topics_dead_letters": "messages that a group could not consume, and that wait for an operator",
+}
+PUBLISHED = "quorate_topics_published"
+PUBLISHED_HELP = "messages published since this node started"
 
 
 class TopicsService(Service):
@@ -76,7 +88,7 @@ class TopicsService(Service):
     def samples(self) -> Iterable[Sample]:
         for replica in self.node.replicas:
             if replica.group == GROUP and isinstance(replica.machine, TopicsMachine):
-                yield from samples(replica.machine, self.node.unix_ms())
+                yield from _samples(replica.machine, self.node.unix_ms())
 
     # What clients call
 
@@ -209,3 +221,23 @@ class TopicsService(Service):
                 if isinstance(result, Decision) and result.state != State.ACTIVE:
                     found.append(Decide(held.id, result.state == State.COMMITTED))
         return found
+
+
+def _samples(machine: TopicsMachine, unix_ms: int) -> Iterator[Sample]:
+    """Every node has the same metrics, except for its own count of published messages."""
+    yield _gauge("bytes", machine.bytes)
+    yield _gauge("held_transactions", len(machine.held))
+    oldest = next(iter(machine.held.values()), None)
+    yield _gauge("oldest_held_seconds", max(0, unix_ms - oldest.held_ms) / 1000 if oldest is not None else 0)
+    for topic in islice(machine.topics.values(), SHOWN_MAX):
+        yield _gauge("messages", len(topic.messages), {"topic": topic.name})
+        for name, group in topic.groups.items():
+            labels = {"topic": topic.name, "consumers": name}
+            yield _gauge("backlog", group.backlog(topic.next), labels)
+            yield _gauge("dead_letters", len(group.dead), labels)
+    yield Sample(PUBLISHED, "counter", PUBLISHED_HELP, {}, machine.published_count)
+
+
+def _gauge(name: str, value: float, labels: Mapping[str, str] | None = None) -> Sample:
+    full = f"quorate_topics_{name}"
+    return Sample(full, "gauge", GAUGES[full], labels or {}, value)

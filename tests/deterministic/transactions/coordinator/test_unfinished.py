@@ -9,8 +9,7 @@ from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions.administration import Administration
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.metrics import samples
-from quorate.transactions.coordinator.unfinished import EXAMINED_MAX, survey
+from quorate.transactions.coordinator.unfinished import EXAMINED_MAX, samples, survey
 from quorate.transactions.records import Branch, BranchState, Mode, State
 from quorate.transactions.survey import Survey
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch

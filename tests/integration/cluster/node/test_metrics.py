@@ -13,8 +13,8 @@ from quorate.cluster.kv.keyvalue_rpc import GAUGES
 from quorate.cluster.node.monitoring.metrics import METRICS, OLD_NAMES, PREFIX, of_group, of_log, samples
 from quorate.cluster.storage.commit import Counters
 from quorate.protocols.core import Progress
-from quorate.transactions.coordinator import metrics as transactions
-from quorate.transactions.topics.broker import metrics as topics
+from quorate.transactions.coordinator import unfinished as transactions
+from quorate.transactions.topics.broker import service as topics
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.cluster.node.world import World
 from tests.support.paths import ROOT
