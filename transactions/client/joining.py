@@ -6,7 +6,6 @@ of this process.
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from types import TracebackType
 
 from quorate.errors import BadRequest
@@ -18,7 +17,7 @@ from quorate.transactions.errors import NotJoined, RolledBack
 from quorate.transactions.header import Invitation, parse_header, voted_branches
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch
-from quorate.transactions.tasks import settled
+from quorate.transactions.tasks import has_loop, settled
 
 
 class Joined(Participation):
@@ -45,9 +44,7 @@ class Joined(Participation):
         self.fail(error or RolledBack("its request ended without an answer"))
         if kind is not GeneratorExit:
             await settled(self.abandon())
-            return
-        with suppress(RuntimeError):  # the event loop has gone: nothing can be done any more
-            asyncio.get_running_loop()
+        elif has_loop():  # Without an event loop nothing can be done any more.
             self.log.spawn(self.abandon())
 
     async def write_branches(self, branches: list[Branch]) -> None:

@@ -26,7 +26,7 @@ from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, Rol
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, DecidingResource
-from quorate.transactions.tasks import settled, together
+from quorate.transactions.tasks import has_loop, settled, together
 from quorate.transactions.topics.client.branch import MessagesWork
 
 E = TypeVar("E", bound=BaseException)
@@ -84,7 +84,7 @@ class Transaction(Participation):
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if kind is GeneratorExit and not _has_loop():
+        if kind is GeneratorExit and not has_loop():
             return  # the event loop has gone without ending this task: nothing can be awaited
         try:
             if self._response is not None and self._end_before_response not in self._response.blocks:  # The response has ended it.
@@ -351,11 +351,3 @@ class Transaction(Participation):
         elif self._is_in_log:
             self.log.finished(self.gid, branch.id, state, note)
         return True
-
-
-def _has_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True

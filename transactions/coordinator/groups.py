@@ -100,9 +100,13 @@ async def roll_back_unknown(node: HostingNode, log: "Replica", machine: Coordina
         unknown = {gid for gid in waiting if not machine.knows(gid)}
         rows = [Expiry(gid) for gid in sorted(unknown & seen)[:ASKED_MAX]]
         seen = unknown
-        if rows:
-            with suppress(QuorateError):  # they are found again
-                await log.propose(stamped(node.unix_ms(), packb(Expire(rows).row)), timeout=CALL_S)
+        await expire(node, log, rows)
+
+
+async def expire(node: HostingNode, log: "Replica", expired: list[Expiry]) -> None:
+    if expired:
+        with suppress(QuorateError):  # They are due again at the next look, here or at the next leader.
+            await log.propose(stamped(node.unix_ms(), packb(Expire(expired).row)), timeout=CALL_S)
 
 
 def _published(machine: TopicsMachine, id: str, *, commit: bool) -> BranchState | None:

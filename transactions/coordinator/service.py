@@ -6,7 +6,7 @@ they are to carry out, and by it the leader knows whether they live.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, ClassVar
 
@@ -17,11 +17,10 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import Fact, HostingNode, Service
 from quorate.cluster.wire.needs import OPERATOR, Need, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
-from quorate.errors import QuorateError, Unavailable
+from quorate.errors import Unavailable
 from quorate.protocols.shared import sessions
-from quorate.transactions.commands import Expire, Expiry
 from quorate.transactions.coordinator.driver import Driver, Order, Worker
-from quorate.transactions.coordinator.groups import GroupWorker, finish_prepared, roll_back_unknown
+from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import fact, local_machine, samples, survey
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
 
 TAKES_PART, LOOKS = (Need(Verb.WRITE, GROUP),), (Need(Verb.READ, GROUP),)
 """Any process may finish what another has left, so the rights are to all transactions."""
-PROPOSE_S = 5.0
 WAITING_MAX = 10_000
 """Requests that wait for decisions; further ones are answered at once, and asked again."""
 WAIT_MS_MAX = 60_000
@@ -219,8 +217,7 @@ class TransactionsService(Service):
                         due = driver.look(self.node.clock.now_ms(), self.node.unix_ms())
                         for worker, order in due.orders:
                             worker.send(order)
-                        if due.expired:
-                            await self._expire(replica, due.expired)
+                        await expire(self.node, replica, due.expired)
                         await wait_until_set(decided, wait_ms / 1000)
                         decided.clear()
         finally:
@@ -243,8 +240,3 @@ class TransactionsService(Service):
             yield
         finally:
             await finishing.close()
-
-    async def _expire(self, replica: "Replica", expired: list[Expiry]) -> None:
-        command = packb(Expire(expired).row)
-        with suppress(QuorateError):  # they are due again at the next look, here or at the next leader
-            await replica.propose(stamped(self.node.unix_ms(), command), timeout=PROPOSE_S)

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
 
 from sqlalchemy import text
-from sqlalchemy.engine import URL, Connection
+from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -59,10 +59,8 @@ class Dialect(ABC):
     has_one_writer = False
     """Whether everybody else who writes waits for an open transaction."""
     table_options = ""
-
-    def engine_options(self, url: URL) -> Mapping[str, int]:
-        """Of engines that are made here."""
-        return {"pool_size": CONNECTIONS_MAX, "max_overflow": 0}
+    engine_options: Mapping[str, int] = {"pool_size": CONNECTIONS_MAX, "max_overflow": 0}
+    """The arguments of an engine that is made from a URL."""
 
     @abstractmethod
     def sender(self, driver: str, connection: object) -> Send:
@@ -113,9 +111,9 @@ class Dialect(ABC):
     async def schema(self, connection: AsyncConnection) -> str:
         """Where our tables are, quoted, as it stands before a table's name."""
 
-    @abstractmethod
     async def check_xa(self, connection: AsyncConnection) -> None:
         """BadRequest says why branches cannot be prepared here, and how to mend it."""
+        raise NotImplementedError(self.label)
 
     @abstractmethod
     async def rehearse(self, connection: AsyncConnection, statement: str) -> None:

@@ -5,14 +5,13 @@ lost. So its own transactions are switched off, and each begins with BEGIN IMMED
 """
 
 import sqlite3
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable
 from typing import Protocol, cast
 
 from sqlalchemy import event
-from sqlalchemy.engine import URL, Connection
+from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from quorate.errors import BadRequest
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, Send, verbatim
 from quorate.transactions.sql.statements import standard_ending
@@ -42,9 +41,7 @@ class SQLite(Dialect):
     drivers = {"aiosqlite": "aiosqlite"}
     has_xa = False
     has_one_writer = True
-
-    def engine_options(self, url: URL) -> Mapping[str, int]:
-        return {}
+    engine_options = {}
 
     def sender(self, driver: str, connection: object) -> Send:
         aiosqlite = cast(_Aiosqlite, connection)
@@ -74,9 +71,6 @@ class SQLite(Dialect):
 
     async def schema(self, connection: AsyncConnection) -> str:
         return "main."
-
-    async def check_xa(self, connection: AsyncConnection) -> None:
-        raise BadRequest("SQLite cannot prepare transactions")
 
     async def rehearse(self, connection: AsyncConnection, statement: str) -> None:
         await verbatim(connection, f"EXPLAIN {statement}")

@@ -57,7 +57,7 @@ def make_engine(database: object) -> AsyncEngine:
             return _postgresql_engine(url, driver)
         if dialect is MARIADB:
             return _mysql_engine(url, driver)
-        return create_async_engine(url, **dialect.engine_options(url))
+        return create_async_engine(url, **dialect.engine_options)
     except (ImportError, NoSuchModuleError):
         raise BadRequest(f'its driver is missing: pip install "{dialect.drivers[driver]}"') from None
     except (ArgumentError, ValueError) as error:
@@ -150,7 +150,7 @@ def _postgresql_engine(url: URL, driver: str) -> AsyncEngine:
     if url.query.get("sslmode", "prefer") not in SSL_MODES:
         raise BadRequest(f"sslmode must be one of {', '.join(SSL_MODES)}, got {url.query['sslmode']!r}")
     url, arguments = _asyncpg_arguments(url) if driver == "asyncpg" else (url, {})
-    engine = create_async_engine(url, connect_args=arguments, **POSTGRESQL.engine_options(url))
+    engine = create_async_engine(url, connect_args=arguments, **POSTGRESQL.engine_options)
     _adapt_to_pooler(engine, _is_true(taken["pgbouncer"]) if "pgbouncer" in taken else None)
     return engine
 
@@ -207,7 +207,7 @@ def _mysql_engine(url: URL, driver: str) -> AsyncEngine:
     url, taken = _take(url, *spelled)
     tls = {spelled[name]: value for name, value in taken.items()}
     mode = _mysql_ssl_mode(tls)
-    engine = create_async_engine(url, **MARIADB.engine_options(url))
+    engine = create_async_engine(url, **MARIADB.engine_options)
     if mode in (None, "PREFERRED"):
         _negotiate_tls(engine, _tls_context("REQUIRED", tls), is_preferred=mode is not None)
     elif mode != "DISABLED":

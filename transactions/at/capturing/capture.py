@@ -42,7 +42,8 @@ class Capture:
         """The number of the application's writing statements that have run."""
 
     def write(self, table: Table, text: str, *, row_count: int = 0, deletes: bool = False) -> Result:
-        """Runs the application's statement. `row_count` is used if the driver does not report the number of written rows."""
+        """Runs the application's statement under the audit. `row_count` is used if the driver does not report the written rows."""
+        self.audit.start([table])
         result = self.sql.execute(text + table.comment)
         self.write_count += 1
         count = result.rowcount if result.rowcount >= 0 else row_count

@@ -41,7 +41,6 @@ def insert(capture: Capture, statement: Insert) -> Captured:
 
 
 def _run_returning(capture: Capture, statement: Insert, table: Table, text: str) -> tuple[Result, list[Row]]:
-    capture.audit.start([table])
     count = len(table.imaged)
     result = capture.write(table, statement.returning_also(labelled(capture.rows.expressions(table, table.imaged)), text))
     after = [capture.rows.decoded(table, table.imaged, row[-count:]) for row in result.rows]
@@ -71,7 +70,6 @@ def _upsert_in_postgresql(capture: Capture, statement: Insert, table: Table) -> 
     images = rows.expressions(table, names, statement.target.qualifier)
     copy = f"set_config('quorate.before', to_json(ARRAY[{', '.join(images)}])::text, true) IS NOT NULL"
     returned = [*images, "current_setting('quorate.before', true)", "set_config('quorate.before', '', true)"]
-    capture.audit.start([table])
     result = capture.write(
         table,
         f"{statement.head} WHERE CASE WHEN ({statement.tail or 'true'}) THEN {copy} ELSE false END "
@@ -119,7 +117,6 @@ def _insert_in_mariadb(capture: Capture, statement: Insert, table: Table) -> tup
     text = _copying_old_rows(capture, statement, table) if statement.assignments else statement.text
     if not capture.sql.connection.dialect.insert_returning:
         new_rows = NewRows(capture, statement, table)
-        capture.audit.start([table])
         result = capture.write(table, text)
         copies = _copied_rows(capture, table) if statement.assignments else []
         return result, new_rows.changes(result, copies)
@@ -209,7 +206,6 @@ def _replace(capture: Capture, statement: Insert, table: Table) -> Captured | No
     reached = dependents(capture.catalogue, rows, [Affected(table, before, None)])
     if table in reached:
         raise refused(table.name, "REPLACE would change other rows of the same table through a foreign key")
-    capture.audit.start([table])
     result = capture.write(table, statement.text)
     after = rows.select(table, condition, capture.images.locks)
     new: set[Identity] = {identity(table, row) for row in after}

@@ -76,7 +76,6 @@ def modify(capture: Capture, statement: Modification) -> Captured:
 
 def _delete_returning(capture: Capture, statement: Modification, target: Target) -> Captured:
     table, rows = target.table, capture.rows
-    capture.audit.start([table])
     result = capture.write(
         table, statement.returning_also(labelled(rows.expressions(table, table.stored, target.source.qualifier))), deletes=True
     )
@@ -96,7 +95,6 @@ def _update_returning(capture: Capture, statement: Modification, source: Source,
         f"{statement.head} FROM quorate_before WHERE ({', '.join(key)}) = ({', '.join(labels[len(names) :])}) "
         f"RETURNING {statement.returning and f'{statement.returning}, '}{', '.join(labels[: len(names)] + images)}"
     )
-    capture.audit.start([table])
     result = capture.write(table, text)
     count = len(names)
     changes = [Change(rows.decoded(table, names, row[-2 * count :]), rows.decoded(table, names, row[-count:])) for row in result.rows]
@@ -127,7 +125,6 @@ def _joined_update_returning(
         f"{head[:index]} {rows.column(spare)} = CASE WHEN {copy} THEN {rows.column(spare, source.qualifier)} END, {head[index:]} "
         f"{statement.where and f'WHERE {statement.where}'} {statement.tail}"
     )
-    capture.audit.start([table])
     result = capture.write(table, statement.returning_also(labelled(["current_setting('quorate.updated')", *images]), text))
     count = len(names)
     changes = [

@@ -20,6 +20,7 @@ from quorate.transactions.at.catalogue import Place, Table
 from quorate.transactions.at.record import Change
 from quorate.transactions.at.restoring.differences import row_name, shown
 from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
+from quorate.transactions.sql.dialect import first_line
 
 NOW_TOLERANCE_S = 24 * 3600
 """A time without a zone may be local time anywhere."""
@@ -45,16 +46,10 @@ def attempt(capture: Capture) -> Iterator[None]:
         capture.audit.stop()
         sql.execute("ROLLBACK TO SAVEPOINT quorate_attempt")
         sql.execute("RELEASE SAVEPOINT quorate_attempt")
-        raise NotRestored(_message_of(error)) from None
+        raise NotRestored(first_line(error.__cause__ or error)) from None
     finally:
         sql.values = []
     sql.execute("RELEASE SAVEPOINT quorate_attempt")
-
-
-def _message_of(error: Any) -> str:
-    """Returns the first line of a driver's error, without the error number."""
-    error = error.__cause__ or error
-    return str(error.args[1] if len(error.args) == 2 else error).strip().partition("\n")[0] or type(error).__name__
 
 
 class Restoration(NamedTuple):

@@ -11,15 +11,12 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 
 from quorate.backoff import Backoff
+from quorate.transactions.coordinator.driver import LOST_MS, SILENT_MS
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.broker.topic import Group, Topic
 from quorate.transactions.topics.operations import Fail
 from quorate.transactions.topics.records import GONE, Failure, Held, Message
 
-SILENT_MS = 5_000
-"""A process that has not been heard for so long is taken for dead. Processes say every second that they live."""
-LOST_MS = 1_500
-"""The same once its connection was closed: it has so long to come back, as it does when only the network or a node failed."""
 AHEAD_MAX = 50_000
 """How far a group is given messages beyond the oldest that is not done."""
 FAILED_MAX = 10_000

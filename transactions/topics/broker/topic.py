@@ -4,7 +4,9 @@ The rules: a group's position only moves forward, unless an operator replays; wh
 the topic, or in the group as one to be delivered again, or as a dead letter.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable
+from copy import copy
 
 from quorate.backoff import Backoff
 from quorate.transactions.topics.records import FAILURES_MAX, Failed, Failure, Message, NewMessage
@@ -101,10 +103,8 @@ class Topic:
         return self.bytes * self.consumed_count // max(1, len(self.messages))
 
     def copy(self) -> "Topic":
-        other = Topic(self.name, self.first)
-        other.messages, other.next, other.bytes = self.messages.copy(), self.next, self.bytes
-        other.groups = {name: group.copy() for name, group in self.groups.items()}
-        other.kept_ms, other.kept_count, other.kept_bytes = self.kept_ms, self.kept_count, self.kept_bytes
+        other = copy(self)
+        other.messages, other.groups = self.messages.copy(), {name: group.copy() for name, group in self.groups.items()}
         return other
 
     def publish(self, now_ms: int, id: str, key: str, body: bytes) -> int:
@@ -176,14 +176,7 @@ class Topic:
 
     def find(self, published_ms: int) -> int:
         """The first message of that time or later. Times rise with sequence numbers, but for a change of leader."""
-        low, high = self.first, self.next
-        while low < high:
-            middle = (low + high) // 2
-            if self.messages[middle].published_ms < published_ms:
-                low = middle + 1
-            else:
-                high = middle
-        return low
+        return self.first + bisect_left(range(self.first, self.next), published_ms, key=lambda each: self.messages[each].published_ms)
 
 
 def _removed(letters: dict[int, Failed], sequences: Iterable[int]) -> int:

@@ -29,7 +29,7 @@ CALL_S = 5.0
 PAUSE_S = 0.2
 """Before a subscription is begun anew."""
 ALIVE_S = 1.0
-"""Between two signs of life: several fit into what the leader waits (delivery.SILENT_MS)."""
+"""Between two signs of life: several fit into what the leader waits (driver.SILENT_MS)."""
 COMMAND_BYTES = 1 << 20
 """Of operations that share an entry; one may be larger."""
 COMMAND_OPERATIONS = 500
