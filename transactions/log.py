@@ -1,7 +1,7 @@
 """The coordinator's log as its clients use it: one method for each command. All may be repeated, so all are until the deadline."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from operator import itemgetter
 from secrets import token_hex
@@ -10,6 +10,7 @@ from msgpack import unpackb
 
 from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client
+from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.cluster.client.subscription import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.shared.sessions import Status
@@ -269,3 +270,16 @@ def _decision(result: Decision | Ended | Unknown) -> tuple[Outcome, str]:
 def _duration_ms(seconds: float) -> int:
     """An infinite time is sent as the largest integer, so that the coordinator refuses it and names its limit."""
     return max(1, int(min(seconds * 1000, INTEGER_MAX)))
+
+
+async def settled(work: Coroutine[object, object, None]) -> None:
+    """Wait until `work` has ended, whatever happens to the caller; then a cancellation that came meanwhile goes on, also if `work` failed:
+    who catches that error and tries again would never end."""
+    task = asyncio.create_task(work)
+    try:
+        await wait_until_ended(task)
+    except asyncio.CancelledError as cancellation:
+        if not task.cancelled():
+            raise cancellation from task.exception()
+        raise
+    await task

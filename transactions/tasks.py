@@ -5,8 +5,6 @@ from collections.abc import Awaitable, Coroutine, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from quorate.cluster.client.scheduling import wait_until_ended
-
 T = TypeVar("T")
 
 
@@ -40,19 +38,6 @@ async def wait_until_set(event: asyncio.Event, timeout_s: float | None) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
-
-
-async def settled(work: Coroutine[object, object, None]) -> None:
-    """Wait until `work` has ended, whatever happens to the caller; then a cancellation that came meanwhile goes on, also if `work` failed:
-    who catches that error and tries again would never end."""
-    task = asyncio.create_task(work)
-    try:
-        await wait_until_ended(task)
-    except asyncio.CancelledError as cancellation:
-        if not task.cancelled():
-            raise cancellation from task.exception()
-        raise
-    await task
 
 
 async def together(works: Sequence[Awaitable[object]]) -> None:

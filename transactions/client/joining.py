@@ -15,9 +15,9 @@ from quorate.transactions.client.participation import Participation, Status, cur
 from quorate.transactions.commands import Taken
 from quorate.transactions.errors import NotJoined, RolledBack
 from quorate.transactions.header import Invitation, parse_header, voted_branches
-from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.log import CoordinatorLog, settled
 from quorate.transactions.records import Branch
-from quorate.transactions.tasks import has_loop, settled
+from quorate.transactions.tasks import has_loop
 
 
 class Joined(Participation):

@@ -16,7 +16,7 @@ from types import FrameType
 
 from quorate.logs import program_logger
 from quorate.transactions.errors import RolledBack
-from quorate.transactions.tasks import settled
+from quorate.transactions.log import settled
 
 End = Callable[[BaseException | None], Awaitable[None]]
 """Ends one block as if it had been left, with the given exception or with none."""

@@ -23,10 +23,10 @@ from quorate.transactions.client.responses import (
 from quorate.transactions.client.verdicts import Verdict, verdict_of, wait_for_verdict
 from quorate.transactions.commands import Taken
 from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, RollingBack
-from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.log import CoordinatorLog, settled
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, DecidingResource
-from quorate.transactions.tasks import has_loop, settled, together
+from quorate.transactions.tasks import has_loop, together
 from quorate.transactions.topics.client.branch import MessagesWork
 
 E = TypeVar("E", bound=BaseException)
