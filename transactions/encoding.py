@@ -64,8 +64,10 @@ class Record:
 
     @classmethod
     def from_row(cls, row: list[Any]) -> Self:
-        """Builds a result from [tag, *fields]. A result that contains enums or records overrides this method to convert them."""
-        return cls(*row[1:])
+        """Builds a result from [tag, *fields], and ignores fields that a later release appends.
+
+        A result that contains enums or records overrides this method to convert them."""
+        return cls(*row[1 : 1 + len(cls.types)])
 
 
 class Answer(IntEnum):

@@ -13,9 +13,9 @@ from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, Kind, StateMachine
 from quorate.protocols.shared.sessions import Status
 from quorate.transactions.administration import Administration
-from quorate.transactions.commands import Expire, Expiry, ListUnfinished
+from quorate.transactions.commands import Expire, Expiry, ListUnfinished, Register, Registered
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import stamped
+from quorate.transactions.encoding import Answer, stamped
 from quorate.transactions.errors import Closed
 from quorate.transactions.records import Branch, BranchState, Mode, row_key
 from quorate.transactions.topics.broker.machine import TopicsMachine
@@ -123,3 +123,9 @@ async def test_requests_results_and_snapshots_have_the_bytes_of_earlier_releases
     sections = Path(__file__).with_name("encoding.txt").read_text().split("\n\n")
 
     assert sections[section_index].splitlines() == await scenario()
+
+
+def test_a_field_that_a_later_release_appends_to_a_plain_result_is_ignored() -> None:
+    result = Register(FIRST, []).result([Answer.OK, 20, 10, "later"])
+
+    assert (Registered, 20, 10) == (type(result), result.deadline_ms, result.began_ms)
