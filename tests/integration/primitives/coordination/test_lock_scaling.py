@@ -35,6 +35,9 @@ class TestNode(KeyScalingContract):
             async with running(config := alone(tmp_path)), AsyncExitStack() as clients:
 
                 async def place():
-                    return place_of(await clients.enter_async_context(connect(config.client_address, timeout=PATIENCE_S)))
+                    made = place_of(await clients.enter_async_context(connect(config.client_address, timeout=PATIENCE_S)))
+                    # A long hold costs two more requests, and on a busy machine only the large crowd would hold for that long.
+                    made.settled_ms = int(PATIENCE_S * 1000)
+                    return made
 
                 yield SimpleNamespace(place=place, cost=meter_of(total))
