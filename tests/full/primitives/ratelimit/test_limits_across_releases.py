@@ -19,7 +19,7 @@ KEYS = ("ada", "x" * 300)
 OLDER_CLIENT = f"""
 import asyncio, json, sys
 from quorate import SharedLimiter, connect
-from quorate.primitives.ratelimit import shared
+from quorate.primitives.limiting import shared
 
 assert not hasattr(shared, "Contact"), shared.__file__
 
