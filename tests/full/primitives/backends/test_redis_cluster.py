@@ -68,7 +68,9 @@ async def test_names_with_braces_are_locks_of_their_own(world: RedisClusterWorld
         await hold.release()
 
 
-async def test_a_crowd_needs_one_connection_for_each_primary_and_one_more(world: RedisClusterWorld, name: str) -> None:
+async def test_a_crowd_needs_one_connection_for_each_primary_and_one_more(world: RedisClusterWorld, name: str, monkeypatch) -> None:
+    # The relays count every connection ever made, and on a busy machine one can be idle for long enough to be closed.
+    monkeypatch.setattr("quorate.primitives.backends.redis.pipeline.IDLE_MS_MIN", 10_000)
     place = await world.place(max_connections=1)
 
     async def turn(number: int) -> None:
