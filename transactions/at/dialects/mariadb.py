@@ -5,6 +5,7 @@ An ordinary user cannot see triggers, so every table is treated as if it had som
 """
 
 import re
+from asyncio import CancelledError
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -242,10 +243,16 @@ class MariaDBImages(Images):
         [previous] = sql.rows(f"SELECT {', '.join(f'@@{name}' for name in wanted)}")
         change = "SET " + ", ".join(f"{name} = {{{index}}}" for index, name in enumerate(wanted))
         sql.rows(change, *wanted.values())
+        ignored: tuple[type[Exception], ...] = ()
         try:
             yield
+        except CancelledError:
+            # The driver has given up the connection, and the error of the next statement must not replace the cancellation.
+            ignored = (sql.connection.dialect.loaded_dbapi.Error,)
+            raise
         finally:
-            sql.rows(change, *previous)
+            with suppress(*ignored):
+                sql.rows(change, *previous)
 
     def settings_of_format_1(self, recorded: str) -> Settings:
         return {"time_zone": "+00:00"}

@@ -1,13 +1,16 @@
 """What fails around the local commit: lost answers, killed processes, and undos that others have to do."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from quorate.errors import QuorateError
 from quorate.transactions import Outcome, RolledBack
+from quorate.transactions.at.dialects.mariadb import MariaDBImages
+from quorate.transactions.at.sql import Sql
 from tests.support.databases import Server
 from tests.support.relay import Lost, Relay, relay
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
@@ -71,3 +74,27 @@ async def test_a_session_after_the_deadline_changes_nothing(shop: Shop) -> None:
             if has_written:
                 break
     assert START == await shop.rows(ALL)
+
+
+@pytest.mark.parametrize("shop", ["mariadb"], indirect=True)
+async def test_a_cancellation_during_the_trial_of_the_undo_propagates(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    using = MariaDBImages.using
+
+    @contextmanager
+    def cancelled_inside(dialect: MariaDBImages, sql: Sql, settings: dict[str, str]) -> Iterator[None]:
+        with using(dialect, sql, settings):
+            asyncio.current_task().cancel()
+            sql.execute("SELECT 1")
+            yield
+
+    async def update() -> None:
+        async with shop.tx.begin(timeout=PATIENCE_S), shop.database.session() as session:
+            await run(session, UPDATE)
+
+    await shop.execute(ITEM, ITEMS)
+    async with shop.tx:
+        monkeypatch.setattr(MariaDBImages, "using", cancelled_inside)
+        await asyncio.wait([updating := asyncio.create_task(update())])
+        monkeypatch.undo()
+
+    assert (True, START) == (updating.cancelled(), await shop.rows(ALL))
