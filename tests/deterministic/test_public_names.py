@@ -1,7 +1,10 @@
 """Whoever uses the client can name every type that it takes and gives."""
 
+import ast
 import inspect
 from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
 from typing import get_args, get_type_hints
 
 import aiohttp
@@ -41,3 +44,17 @@ def test_every_type_in_a_public_signature_has_a_public_name(name: str) -> None:
             for hint in get_type_hints(signature, localns=LIBRARIES).values() if not inspect.isbuiltin(signature) else ():
                 for found in types_in(hint):
                     assert found is getattr(quorate, found.__name__, None), f"{found.__module__}.{found.__name__} in {signature}"
+
+
+@pytest.mark.parametrize(
+    "package", ["quorate", "quorate.transactions", "quorate.cluster.local", "quorate.testkit.chaos", "quorate.testkit.checkers"]
+)
+def test_every_public_name_leads_to_what_type_checkers_see(package: str) -> None:
+    module = import_module(package)
+    declared = {}
+    for node in ast.parse(Path(module.__file__).with_suffix(".pyi").read_text()).body:
+        for alias in node.names:
+            assert alias.name == alias.asname, "Type checkers export only the form `name as name`."
+            declared[alias.name] = getattr(import_module(f".{node.module}", package), alias.name)
+
+    assert declared == {name: getattr(module, name) for name in module.__all__}

@@ -1,12 +1,10 @@
 """The lazy names of the package, and Ctrl-C during a start. tests/smoke/test_imports.py lists what must not be imported."""
 
-import ast
 import os
 import signal
 import socket
 import subprocess
 import sys
-from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -29,18 +27,7 @@ def test_the_package_imports_what_stands_behind_a_name_when_it_is_used() -> None
     assert ("False True True\n", "") == (done.stdout, done.stderr)
 
 
-@pytest.mark.parametrize(
-    "package", ["quorate", "quorate.transactions", "quorate.cluster.local", "quorate.testkit.chaos", "quorate.testkit.checkers"]
-)
-def test_every_public_name_leads_to_what_type_checkers_see(package: str) -> None:
-    module = import_module(package)
-    declared = {}
-    for node in ast.parse(Path(module.__file__).with_suffix(".pyi").read_text()).body:
-        for alias in node.names:
-            assert alias.name == alias.asname, "Type checkers export only the form `name as name`."
-            declared[alias.name] = getattr(import_module(f".{node.module}", package), alias.name)
-
-    assert declared == {name: getattr(module, name) for name in module.__all__}
+def test_the_package_lists_its_public_names_and_has_no_others() -> None:
     assert set(quorate.__all__) <= set(dir(quorate))
     assert not hasattr(quorate, "Cliient")
 
