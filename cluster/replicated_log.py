@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
-from quorate.protocols.core import Change
+from quorate.protocols.core import MembershipChange
 
 DEFAULT_GROUP = "default"
 """The group that serves where no other is named, and that defines who belongs to the cluster. Its leader is "the leader"."""
@@ -56,6 +56,6 @@ class ReplicatedLog(Protocol):
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = Consistency.LINEARIZABLE) -> bytes: ...
 
-    async def reconfigure(self, change: Change, *, timeout: float) -> None: ...
+    async def reconfigure(self, change: MembershipChange, *, timeout: float) -> None: ...
 
     def leadership(self) -> AsyncIterator[Leadership]: ...

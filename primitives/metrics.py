@@ -11,7 +11,7 @@ first "/".
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
 
 from quorate.primitives.backends import waiter
-from quorate.primitives.backends.interface import Hold, Wanted
+from quorate.primitives.backends.interface import LockHandle, LockRequest
 from quorate.primitives.balancing import balancer
 from quorate.primitives.balancing.balancer import BalancerEvent
 from quorate.primitives.ratelimit import limiter
@@ -32,7 +32,7 @@ class LockMetrics:
         )
         self._losses = Counter("quorate_locks_lost", "locks that were lost while they were held", labels, registry=registry)
 
-    def waited(self, wanted: Wanted, seconds: float, hold: Hold | None) -> None:
+    def waited(self, wanted: LockRequest, seconds: float, hold: LockHandle | None) -> None:
         """`hold`: None if it was given up."""
         labels = wanted.kind, wanted.name.partition("/")[0]
         self._waits.labels(*labels).observe(seconds)

@@ -8,7 +8,7 @@ from quorate.cluster.http.caller import CALLER
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import Fact, HostingNode, Service
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.wire.needs import ANY_USER, Need
+from quorate.cluster.wire.needs import ANY_USER, Permission
 from quorate.cluster.wire.rpc import Method
 from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
 from quorate.primitives.ratelimit.owner import METHOD, OwnedLimits
@@ -35,7 +35,7 @@ class PrimitivesService(Service):
 
         return [route(self.node)]
 
-    def needs_of_route(self, method: str, path: str) -> Iterable[Need]:
+    def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
         """The page checks the right to read the keys of each lock that it shows."""
         return ANY_USER
 

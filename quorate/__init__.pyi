@@ -3,11 +3,11 @@
 from .clock import Cancellable as Cancellable, ManualClock as ManualClock, ManualTimer as ManualTimer, Timing as Timing
 from .cluster.client import (
     Client as Client,
-    Connecting as Connecting,
+    AwaitableClient as AwaitableClient,
     Lease as Lease,
     LeaseRequest as LeaseRequest,
     Subscription as Subscription,
-    Transaction as Transaction,
+    KeyValueTransaction as KeyValueTransaction,
     Watch as Watch,
     connect as connect,
     txn as txn,
@@ -58,16 +58,16 @@ from .errors import (
     Unavailable as Unavailable,
     Uncertain as Uncertain,
 )
-from .primitives.backends.interface import Contender as Contender, Hold as Hold, Place as Place, Wanted as Wanted
-from .primitives.backends.memory import Here as Here
-from .primitives.backends.redis.backend import RedisPlace as RedisPlace
-from .primitives.backends.zookeeper.backend import ZooKeeperPlace as ZooKeeperPlace
+from .primitives.backends.interface import Contender as Contender, LockHandle as LockHandle, Backend as Backend, LockRequest as LockRequest
+from .primitives.backends.memory import InMemoryBackend as InMemoryBackend
+from .primitives.backends.redis.backend import RedisBackend as RedisBackend
+from .primitives.backends.zookeeper.backend import ZooKeeperBackend as ZooKeeperBackend
 from .primitives.balancing.balancer import (
     Balancer as Balancer,
     Ejected as Ejected,
     PanicEnded as PanicEnded,
     Panicking as Panicking,
-    Pick as Pick,
+    BalancerPick as BalancerPick,
     Readmitted as Readmitted,
 )
 from .primitives.balancing.instances import Instance as Instance
@@ -78,10 +78,10 @@ from .primitives.coordination.election import (
     Election as Election,
     LeadershipEnded as LeadershipEnded,
     LeadershipStarted as LeadershipStarted,
-    Term as Term,
+    LeaderTerm as LeaderTerm,
 )
 from .primitives.coordination.locks import (
-    Admission as Admission,
+    BaseLock as BaseLock,
     Grant as Grant,
     Lock as Lock,
     ReadWriteLock as ReadWriteLock,
@@ -90,7 +90,7 @@ from .primitives.coordination.locks import (
 from .primitives.coordination.queue import DeadLetter as DeadLetter, Job as Job, Queue as Queue, QueueStats as QueueStats
 from .primitives.discovery.dns.server import DnsServer as DnsServer
 from .primitives.discovery.registration import Registration as Registration
-from .primitives.discovery.service import Service as Service
+from .primitives.discovery.service import ServiceClient as ServiceClient
 from .primitives.errors import (
     BarrierBroken as BarrierBroken,
     BreakerOpen as BreakerOpen,
@@ -105,46 +105,50 @@ from .primitives.errors import (
 from .primitives.gossip.collections import GossipCounter as GossipCounter, GossipMap as GossipMap, GossipSet as GossipSet
 from .primitives.gossip.gossip import Gossip as Gossip
 from .primitives.hashing.maglev import Maglev as Maglev
-from .primitives.hashing.rendezvous import Rendezvous as Rendezvous, jump as jump
-from .primitives.hashing.ring import Ketama as Ketama, Ring as Ring
-from .primitives.ratelimit.asgi import RateLimit as RateLimit, client_host as client_host
+from .primitives.hashing.rendezvous import Rendezvous as Rendezvous, jump_hash as jump_hash
+from .primitives.hashing.ring import Ketama as Ketama, HashRing as HashRing
+from .primitives.ratelimit.asgi import RateLimitMiddleware as RateLimitMiddleware, client_host as client_host
 from .primitives.resilience.concurrency import (
     ConcurrencyLimiter as ConcurrencyLimiter,
     LimitedRequest as LimitedRequest,
     RequestBlock as RequestBlock,
 )
 from .primitives.ratelimit.limiter import (
-    Decision as Decision,
-    Limiter as Limiter,
+    RateLimitDecision as RateLimitDecision,
+    RateLimiter as RateLimiter,
     LimitingEnded as LimitingEnded,
     LimitingStarted as LimitingStarted,
 )
 from .primitives.ratelimit.rate import Rate as Rate
 from .primitives.ratelimit.shared import (
-    LimiterCutOff as LimiterCutOff,
+    LimiterDisconnected as LimiterDisconnected,
     LimiterReconnected as LimiterReconnected,
-    SharedLimiter as SharedLimiter,
+    DistributedRateLimiter as DistributedRateLimiter,
 )
-from .primitives.resilience.breaker import Breaker as Breaker, BreakerChanged as BreakerChanged, Call as Call
+from .primitives.resilience.breaker import (
+    CircuitBreaker as CircuitBreaker,
+    CircuitBreakerStateChanged as CircuitBreakerStateChanged,
+    CircuitBreakerCall as CircuitBreakerCall,
+)
 from .primitives.resilience.bulkhead import Bulkhead as Bulkhead
 from .primitives.resilience.guard import Guard as Guard
 from .primitives.resilience.retrying import Retry as Retry, RetryBudget as RetryBudget, retry as retry
 from .primitives.resilience.throttle import Throttle as Throttle
 from .protocols.core import (
     AddLearner as AddLearner,
-    Change as Change,
+    MembershipChange as MembershipChange,
     Member as Member,
-    Move as Move,
-    Promote as Promote,
-    PromoteByHand as PromoteByHand,
-    Remove as Remove,
+    MoveMember as MoveMember,
+    PromoteLearner as PromoteLearner,
+    ForcePrimary as ForcePrimary,
+    RemoveMember as RemoveMember,
 )
 from .protocols.gossip import (
-    Changed as Changed,
-    Died as Died,
+    PeerChanged as PeerChanged,
+    PeerDied as PeerDied,
     GossipOptions as GossipOptions,
-    Joined as Joined,
-    Left as Left,
+    PeerJoined as PeerJoined,
+    PeerLeft as PeerLeft,
     NameTaken as NameTaken,
     Peer as Peer,
 )

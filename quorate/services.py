@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from quorate.cluster.http.samples import Distribution, Sample
 from quorate.cluster.node.services import HostingNode, Service
-from quorate.cluster.wire.needs import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Need, Verb, audited
+from quorate.cluster.wire.needs import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols.core import Clock, Entry, MemoryUse, StateMachine
 
@@ -28,7 +28,7 @@ __all__ = [
     "HostingNode",
     "MemoryUse",
     "Method",
-    "Need",
+    "Permission",
     "Replica",
     "Sample",
     "ServerConnection",

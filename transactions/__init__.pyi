@@ -3,8 +3,8 @@
 from .actions.actions import branch_key as branch_key
 from .api.coordinator_client import Coordinator as Coordinator
 from .api.declared_database import Database as Database
-from .client.http import Join as Join
-from .client.joining import Joined as Joined
+from .client.http import TransactionMiddleware as TransactionMiddleware
+from .client.joining import JoinedTransaction as JoinedTransaction
 from .client.keys import Keys as Keys
 from .client.transaction import Transaction as Transaction
 from .errors import (
@@ -24,4 +24,4 @@ from .outbox.outbox import Outbox as Outbox
 from .outbox.publisher import Publisher as Publisher
 from .outbox.rabbitmq import RabbitMQ as RabbitMQ
 from .outbox.redis_streams import RedisStreams as RedisStreams
-from .topics.client.topics import Message as Message
+from .topics.client.topics import TopicMessage as TopicMessage

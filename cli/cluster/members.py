@@ -236,9 +236,9 @@ def promote_by_hand(
             "promote-by-hand loses every acknowledged write that this node has not; if the primary is well, use `quorate leader transfer`; "
             "else confirm with --lose-writes"
         )
-    from quorate.protocols.core import PromoteByHand
+    from quorate.protocols.core import ForcePrimary
 
-    invocation.with_client(lambda client: client.reconfigure(PromoteByHand(name), timeout=invocation.timeout))
+    invocation.with_client(lambda client: client.reconfigure(ForcePrimary(name), timeout=invocation.timeout))
     invocation.report(
         {"name": name, "primary": True},
         f"{name} is the primary now. What it had not is lost; a former primary that comes back drops it and follows.",

@@ -59,9 +59,11 @@ def limit(
     parsed = parse_rate(rate)  # before connecting, so that a typo is reported even without a cluster
 
     async def wait(client: "Client") -> None:
-        from quorate.primitives.ratelimit.shared import SharedLimiter
+        from quorate.primitives.ratelimit.shared import DistributedRateLimiter
 
-        limiter = SharedLimiter(name, rate=parsed, on=client, mode="owner", burst=burst, timeout=invocation.timeout, fallback=False)
+        limiter = DistributedRateLimiter(
+            name, rate=parsed, on=client, mode="owner", burst=burst, timeout=invocation.timeout, fallback=False
+        )
         await limiter.wait(timeout=timeout)
 
     try:

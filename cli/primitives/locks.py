@@ -93,9 +93,9 @@ def lock(
         raise UsageError("--shared or --permits, not both: a semaphore has no shared holders")
 
     def enter(place: "KeyPlace") -> "Awaitable[Grant]":
-        from quorate.primitives.coordination.locks import Admission, Lock, ReadWriteLock, Semaphore
+        from quorate.primitives.coordination.locks import BaseLock, Lock, ReadWriteLock, Semaphore
 
-        admission: Admission = Lock(name, on=place, ttl=ttl, timeout=timeout)
+        admission: BaseLock = Lock(name, on=place, ttl=ttl, timeout=timeout)
         if permits is not None:
             admission = Semaphore(name, permits=permits, on=place, ttl=ttl, timeout=timeout)
         elif shared:

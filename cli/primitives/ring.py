@@ -10,7 +10,7 @@ from quorate.cli.options import JsonOption
 from quorate.cli.output import Column
 
 if TYPE_CHECKING:
-    from quorate.primitives.hashing.ring import Ring
+    from quorate.primitives.hashing.ring import HashRing
 
 
 def ring(
@@ -20,7 +20,7 @@ def ring(
     ketama: Annotated[bool, typer.Option("--ketama", help="Place keys as the clients of libketama do.")] = False,
     json: JsonOption = False,
 ) -> None:
-    """Say which node a key belongs to, on a hash ring. Programs that use `Ring` with the same nodes agree.
+    """Say which node a key belongs to, on a hash ring. Programs that use `HashRing` with the same nodes agree.
 
     Without a key: which part of all keys each node has. When a node is added or removed, only its own keys move.
 
@@ -29,9 +29,9 @@ def ring(
     - `quorate ring a b c --key user/42`
     - `quorate ring cache-1 cache-2=2 --key user/42 --count 2`
     """
-    from quorate.primitives.hashing.ring import Ketama, Ring
+    from quorate.primitives.hashing.ring import HashRing, Ketama
 
-    made = (Ketama if ketama else Ring)(dict(map(_weighted, nodes)))
+    made = (Ketama if ketama else HashRing)(dict(map(_weighted, nodes)))
     if not key:
         _show_shares(made, json=json)
         return
@@ -53,7 +53,7 @@ def _weighted(node: str) -> tuple[str, float]:
         raise UsageError(f"{node}: after = comes a weight, such as 2") from None
 
 
-def _show_shares(ring: "Ring", *, json: bool) -> None:
+def _show_shares(ring: "HashRing", *, json: bool) -> None:
     shares = ring.shares()
     if json:
         output.document(shares)

@@ -18,7 +18,7 @@ from quorate.clock import unix_ms
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.rights import Grant, Rights
-from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.needs import Permission, Verb
 from quorate.errors import Forbidden
 from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, read_lines
 from quorate.inputs.values import split_list
@@ -393,7 +393,7 @@ def check(
     asked = _grants(invocation, verbs, prefix, key, None, group)
     administrators, users, roles = _administer(invocation, _everything)
     rights = Rights([grant for role in users[name].roles for grant in roles[role]] if name in users else [], tag_of(name))
-    allowed = {each: name in administrators or rights.allow(Need(*each)) for each in asked}
+    allowed = {each: name in administrators or rights.allow(Permission(*each)) for each in asked}
     if invocation.json:
         output.document({"name": name, "allowed": all(allowed.values())})
     elif name not in (*users, *administrators):

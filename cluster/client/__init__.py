@@ -3,15 +3,15 @@
 from collections.abc import Iterable
 
 from quorate.cluster.client import transaction as txn
-from quorate.cluster.client.client import SESSION_TTL_S, TIMEOUT_S, Client, Connecting
+from quorate.cluster.client.client import SESSION_TTL_S, TIMEOUT_S, AwaitableClient, Client
 from quorate.cluster.client.lease import Lease, LeaseRequest
 from quorate.cluster.client.subscription import Subscription
-from quorate.cluster.client.transaction import Transaction
+from quorate.cluster.client.transaction import KeyValueTransaction
 from quorate.cluster.client.watches import Watch
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
 
-__all__ = ["Client", "Connecting", "Lease", "LeaseRequest", "Subscription", "Transaction", "Watch", "connect", "txn"]
+__all__ = ["AwaitableClient", "Client", "KeyValueTransaction", "Lease", "LeaseRequest", "Subscription", "Watch", "connect", "txn"]
 
 
 def connect(

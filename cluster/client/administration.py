@@ -13,7 +13,7 @@ from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo, decode, decode_status
 from quorate.cluster.wire.tcp import join_address
 from quorate.errors import BadRequest, ChangeRefused, Unavailable, Uncertain
-from quorate.protocols.core import AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
+from quorate.protocols.core import AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 from quorate.protocols.core.values import NUMBER_MAX
 
 CONNECT_POLL_MS = 20
@@ -71,13 +71,13 @@ class Administration:
     async def transfer(self, to: str, deadline_ms: int) -> None:
         await self._to_leader_once("transfer", (self._requests.group, to), deadline_ms)
 
-    async def reconfigure(self, change: Change, deadline_ms: int) -> None:
-        if isinstance(change, PromoteByHand):
+    async def reconfigure(self, change: MembershipChange, deadline_ms: int) -> None:
+        if isinstance(change, ForcePrimary):
             await self._promote_by_hand(change, deadline_ms)
             return
         await self._to_leader_once("reconfigure", (self._requests.group, _row(change)), deadline_ms)
 
-    async def _promote_by_hand(self, change: PromoteByHand, deadline_ms: int) -> None:
+    async def _promote_by_hand(self, change: ForcePrimary, deadline_ms: int) -> None:
         """Of the node that it names: the primary, to which other requests would go, is the node that is lost."""
         connection = await self._reach(change.name, deadline_ms)
         engine = decode_status(await self._ask_once(connection, "status", (), deadline_ms)).engine
@@ -122,7 +122,7 @@ class Administration:
         new = await self._with_storage(new, deadline_ms)
         if new.storage == old.storage:
             raise ChangeRefused(f"{name} still has the disk that it votes with ({old.storage}): there is nothing to replace")
-        await self.reconfigure(Remove(name), deadline_ms)
+        await self.reconfigure(RemoveMember(name), deadline_ms)
         await self.reconfigure(AddLearner(new), deadline_ms)
         return new
 
@@ -186,16 +186,16 @@ def _free_number(group: GroupStatus) -> int:
     return group.free_number
 
 
-def _row(change: Change) -> list[object]:
+def _row(change: MembershipChange) -> list[object]:
     """A change as it goes on the wire."""
     match change:
         case AddLearner(member):
             return ["add", member.name, member.number, member.storage, member.promote, member.peer_address, member.client_address]
-        case Promote(name):
+        case PromoteLearner(name):
             return ["promote", name]
-        case Remove(name):
+        case RemoveMember(name):
             return ["remove", name]
-        case Move(name, peer_address, client_address):
+        case MoveMember(name, peer_address, client_address):
             return ["move", name, peer_address, client_address]
-        case PromoteByHand(name):
+        case ForcePrimary(name):
             return ["promote_by_hand", name]

@@ -24,7 +24,7 @@ from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.cluster.client.sessions import SessionKeeper, nonce
 from quorate.cluster.client.status import MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo
 from quorate.cluster.client.subscription import Subscription
-from quorate.cluster.client.transaction import Transaction
+from quorate.cluster.client.transaction import KeyValueTransaction
 from quorate.cluster.client.watches import Watch, Watches
 from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api import commands, decoding
@@ -52,7 +52,7 @@ from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
 from quorate.errors import BadRequest, Overloaded, TooLarge, Unavailable
 from quorate.forks import call_in_forked_child
-from quorate.protocols.core import Change, Member, Move, Promote, Remove
+from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 
 TIMEOUT_S = 5.0
 """A healthy cluster answers in milliseconds and fails over in well under a second; a person waits five."""
@@ -97,7 +97,7 @@ class Internals:
     """Clean-up functions that run for a limited time whenever the client closes while the cluster is reachable."""
 
 
-class Connecting:
+class AwaitableClient:
     """Produces a connected client when it is awaited or entered with `async with`. Every Client is one."""
 
     def __init__(self, client: "Client") -> None:
@@ -113,7 +113,7 @@ class Connecting:
         await self._client.close()
 
 
-class Client(Connecting):
+class Client(AwaitableClient):
     """A client of a cluster, created by `connect`. Creating one needs no event loop.
 
     It connects on first use, or when it is awaited or entered, and then belongs to that event loop and process. After `close`, and in a
@@ -395,9 +395,9 @@ class Client(Connecting):
         check_size((comparisons, then, otherwise), "a transaction")
         return decoding.decode_transaction(await self._do(commands.transaction(comparisons, then, otherwise), timeout))
 
-    def txn(self, *, timeout: float | None = None) -> Transaction:
+    def txn(self, *, timeout: float | None = None) -> KeyValueTransaction:
         """A transaction built step by step: `client.txn().when(...).then(...).otherwise(...).commit()`."""
-        return Transaction(lambda comparisons, then, otherwise: self.transaction(comparisons, then, otherwise, timeout=timeout))
+        return KeyValueTransaction(lambda comparisons, then, otherwise: self.transaction(comparisons, then, otherwise, timeout=timeout))
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> CompactResult:
         """Forget the history before `revision`: reads and watches from it on still work."""
@@ -496,15 +496,15 @@ class Client(Connecting):
 
     async def promote_member(self, name: str, *, timeout: float | None = None) -> None:
         """Make a learner a voter. ChangeRefused while it has not caught up."""
-        await self._administration.reconfigure(Promote(name), self._deadline_ms(timeout))
+        await self._administration.reconfigure(PromoteLearner(name), self._deadline_ms(timeout))
 
     async def remove_member(self, name: str, *, timeout: float | None = None) -> None:
         """Take a member out."""
-        await self._administration.reconfigure(Remove(name), self._deadline_ms(timeout))
+        await self._administration.reconfigure(RemoveMember(name), self._deadline_ms(timeout))
 
     async def move_member(self, name: str, *, peer_address: str = "", client_address: str = "", timeout: float | None = None) -> None:
         """Record other addresses for a member. All groups follow the default one."""
-        await self._administration.reconfigure(Move(name, peer_address, client_address), self._deadline_ms(timeout))
+        await self._administration.reconfigure(MoveMember(name, peer_address, client_address), self._deadline_ms(timeout))
 
     async def replace_member(self, name: str, *, storage: str = "", timeout: float | None = None) -> Member:
         """Bring a member whose disk was lost back, as a learner that is promoted. Its new storage id is asked from it."""
@@ -562,7 +562,7 @@ class Client(Connecting):
         self._reopen_if_loop_closed()
         return await self._requests.query(consistency, query, self._deadline_ms(timeout), spread=self._shared.spread_reads)
 
-    async def reconfigure(self, change: Change, *, timeout: float) -> None:
+    async def reconfigure(self, change: MembershipChange, *, timeout: float) -> None:
         """One change of the membership, in effect when this returns. ChangeRefused; Uncertain if the leader was lost."""
         await self._administration.reconfigure(change, self._deadline_ms(timeout))
 

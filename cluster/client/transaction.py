@@ -36,8 +36,8 @@ from quorate.cluster.kv_api.results import TxnResult
 from quorate.errors import BadRequest
 
 __all__ = [
+    "KeyValueTransaction",
     "Subject",
-    "Transaction",
     "absent",
     "bounds",
     "create_revision",
@@ -115,7 +115,7 @@ def exists(key: Text) -> Comparison:
     return version(key).above(0)
 
 
-class Transaction:
+class KeyValueTransaction:
     """Built step by step, then committed once."""
 
     def __init__(self, commit: Callable[[list[Comparison], list[Operation], list[Operation]], Awaitable[TxnResult]]) -> None:
@@ -124,15 +124,15 @@ class Transaction:
         self._then: list[Operation] = []
         self._otherwise: list[Operation] = []
 
-    def when(self, *conditions: Comparison) -> "Transaction":
+    def when(self, *conditions: Comparison) -> "KeyValueTransaction":
         self._comparisons += conditions
         return self
 
-    def then(self, *operations: Operation) -> "Transaction":
+    def then(self, *operations: Operation) -> "KeyValueTransaction":
         self._then += operations
         return self
 
-    def otherwise(self, *operations: Operation) -> "Transaction":
+    def otherwise(self, *operations: Operation) -> "KeyValueTransaction":
         self._otherwise += operations
         return self
 

@@ -14,7 +14,7 @@ from quorate.cluster.kv_api.results import RangeResult
 from quorate.cluster.node.rpc.client import ServingNode
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
-from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.needs import Permission, Verb
 from quorate.errors import BadRequest, Forbidden, QuorateError
 
 BARRIER_S = 1.0
@@ -31,7 +31,7 @@ class KeyReader:
         if self._caller.why_keys_hidden:
             raise Forbidden(self._caller.why_keys_hidden)
         with_keys = [replica.group for replica in node.replicas if isinstance(replica.machine, KeyValueMachine)]
-        self.groups = [group for group in with_keys if self._caller.may(Need(Verb.READ, group, None))]
+        self.groups = [group for group in with_keys if self._caller.may(Permission(Verb.READ, group, None))]
         """The groups in which the caller may read any key."""
         self.group = query.get("group", b"").decode("utf-8", "replace") or next(iter(self.groups), DEFAULT_GROUP)
         self._replica = node.replica(self.group)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorate.cluster.http.caller import current_caller
 from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.wire.needs import ANY_USER, OPERATOR, Need
+from quorate.cluster.wire.needs import ANY_USER, OPERATOR, Permission
 from quorate.errors import QuorateError
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class DashboardService(Service):
             route(layout.LOGIN, self._log_in),
         ]
 
-    def needs_of_route(self, method: str, path: str) -> Iterable[Need]:
+    def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
         """Each page checks its further rights itself, so that a refusal is a page that leads to those that the user may see."""
         return ANY_USER
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from quorate.cluster.security.access.audit import Request
 from quorate.cluster.security.access.control import AccessControl
-from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.needs import Permission, Verb
 from quorate.errors import Forbidden
 
 
@@ -26,7 +26,7 @@ class HttpCaller:
     is_navigation: bool = False
     """True if a browser will display the answer as a page."""
 
-    def check(self, needs: Iterable[Need]) -> None:
+    def check(self, needs: Iterable[Permission]) -> None:
         """Raises Forbidden unless the caller has all these rights."""
         needs = list(needs)
         if self.why_keys_hidden and any(need.verb is Verb.READ for need in needs):
@@ -34,7 +34,7 @@ class HttpCaller:
         if self.access is not None:
             self.access.judge(self.request, needs)
 
-    def may(self, need: Need) -> bool:
+    def may(self, need: Permission) -> bool:
         if self.why_keys_hidden and need.verb is Verb.READ:
             return False
         if self.access is None or not self.access.is_required:
@@ -44,7 +44,7 @@ class HttpCaller:
 
     def readable(self, group: str) -> list[tuple[bytes, bytes]]:
         """Returns the disjoint ranges [start, end) that the caller may read, in order. An empty end is no bound."""
-        if self.may(Need(Verb.READ, group)):
+        if self.may(Permission(Verb.READ, group)):
             return [(b"", b"")]
         principal = self.access.principal(self.request.user) if self.access is not None and not self.why_keys_hidden else None
         return [] if principal is None else principal.rights.ranges(Verb.READ, group)

@@ -17,7 +17,7 @@ from quorate.cluster.security.access.audit import Request
 from quorate.cluster.security.access.control import AccessControl, Login
 from quorate.cluster.security.tls.names import certificate_of, covers
 from quorate.cluster.security.tls.node import NodeTls
-from quorate.cluster.wire.needs import OPERATOR, Need
+from quorate.cluster.wire.needs import OPERATOR, Permission
 from quorate.errors import Forbidden
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class HttpGuard:
     """Names and addresses of this cluster's nodes."""
     tls: NodeTls | None = None
     access: AccessControl | None = None
-    needs: Callable[[str, str], Iterable[Need]] = lambda method, path: OPERATOR
+    needs: Callable[[str, str], Iterable[Permission]] = lambda method, path: OPERATOR
     """Of a route, by its path as it was declared."""
     show_keys: Literal["auto", "always", "never"] = "auto"
     client_hosts: Callable[[], Collection[str]] = tuple

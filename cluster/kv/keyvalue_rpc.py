@@ -24,7 +24,7 @@ from quorate.cluster.kv_api.limits import INTEGER_MAX, WATCHERS_MAX, Refusal, ch
 from quorate.cluster.kv_api.results import FutureRevision
 from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.needs import ANY_USER, Need, Verb
+from quorate.cluster.wire.needs import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, Method, ServerConnection
 from quorate.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError, Unavailable, to_wire
 from quorate.protocols.core import HearsPrimary
@@ -70,15 +70,17 @@ class KeyValueService(Service):
     def methods(self) -> Mapping[str, Method]:
         return {
             "keep_alive": Method(self._keep_alive, (str, int), lambda group, id: of_using_lease(self.node.replica(group), id)),
-            "watch": Method(self._watch, (str, int, bytes), lambda group, _, request: (Need(Verb.READ, group, *_checked(request)[:2]),)),
+            "watch": Method(
+                self._watch, (str, int, bytes), lambda group, _, request: (Permission(Verb.READ, group, *_checked(request)[:2]),)
+            ),
             "unwatch": Method(self._unwatch, (str, int), ANY_USER),
             "watch_progress": Method(self._watch_progress, (str, int), ANY_USER),
         }
 
-    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Need]:
+    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Permission]:
         return needs(replica, command)
 
-    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
+    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
         return needs(replica, query)
 
     written_key = staticmethod(written_key)

@@ -16,7 +16,7 @@ from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.store import pack
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX, MALFORMED, TXN_OPERATIONS_MAX
-from quorate.cluster.wire.needs import Need, NeedOfLease, Verb, audited
+from quorate.cluster.wire.needs import NeedOfLease, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Caller
 from quorate.errors import LeaseNotFound, Overloaded, TooLarge
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:  # see quorate.cluster.node.services
     from quorate.cluster.replica.replica import Replica
 
 READ, WRITE = Verb.READ, Verb.WRITE
-TAKES_PART = Need(WRITE, "_transactions")
+TAKES_PART = Permission(WRITE, "_transactions")
 """In distributed transactions. Who may write the coordinator's log decides about every branch anyway."""
 LEASES_OF_USER_MAX = LEASES_MAX // 2
 """So that one user cannot take the places of all others."""
@@ -38,13 +38,13 @@ _LOCKED = codes.refusal(codes.LOCKED, "")[:2]
 _THE_KEY, _IS_LOCKED = "the key ", " is locked by "
 
 
-def needs(replica: "Replica", encoded: bytes) -> Iterable[Need]:
+def needs(replica: "Replica", encoded: bytes) -> Iterable[Permission]:
     """Of a command or a query."""
     group = replica.group
     try:
         return list(_of_operation(replica, unpackb(encoded)))
     except MALFORMED:
-        return Need(READ, group), Need(WRITE, group)
+        return Permission(READ, group), Permission(WRITE, group)
 
 
 def written_key(command: bytes) -> bytes | None:
@@ -104,41 +104,41 @@ def redacted(group: str, result: bytes, caller: Caller) -> bytes:
     return result if caller.may_read(group, *bounds) else codes.refusal(status, f"a key{_IS_LOCKED}{rest}", began)
 
 
-def of_using_lease(replica: "Replica", id: int) -> Iterator[Need]:
+def of_using_lease(replica: "Replica", id: int) -> Iterator[Permission]:
     """To keep it alive, or tie a key to it. One from before there were users is for whoever may write all its keys."""
     lease = _lease(replica, id)
     if lease is not None and lease.owner:
-        yield Need(Verb.ADMINISTER, owner=lease.owner)
+        yield Permission(Verb.ADMINISTER, owner=lease.owner)
     elif lease is not None:
         yield from _of_keys_on(lease, WRITE, replica.group)
 
 
-def _of_operation(replica: "Replica", operation: object) -> Iterator[Need]:
+def _of_operation(replica: "Replica", operation: object) -> Iterator[Permission]:
     """ValueError or TypeError if one of its rows is malformed."""
     group = replica.group
     match operation:
         case [codes.TXN, list(comparisons), list(then), list(otherwise)]:
             _check_count(comparisons, then, otherwise)
             if not (comparisons or then or otherwise):
-                yield Need(READ, group, None)
+                yield Permission(READ, group, None)
             for _, key, _, _ in comparisons:
-                yield Need.of_key(READ, group, key)
+                yield Permission.of_key(READ, group, key)
             for step in then + otherwise:
                 yield from _of_step(replica, step)
         case [codes.SWAP, bytes(key), _, _, int(lease)]:
             yield from _of_writing(group, commands.single(key), codes.PREVIOUS)
             yield from of_using_lease(replica, lease)
         case [codes.LEASE_GRANT, *_]:
-            yield Need(WRITE, group, None)
+            yield Permission(WRITE, group, None)
         case [codes.LEASE_GRANT_TO, *_]:
-            yield Need(Verb.ADMINISTER)
+            yield Permission(Verb.ADMINISTER)
         case [codes.LEASE_REVOKE | codes.LEASE_EXPIRE | codes.LEASE as number, int(id), *_]:
             yield from _of_keys_on(_lease(replica, id), READ if number == codes.LEASE else WRITE, group)
         case [codes.PREPARE, _, _, list(reads), list(ranges), list(writes)]:
             _check_count(reads, ranges, writes)
             yield TAKES_PART
             for key, _ in reads:
-                yield Need.of_key(READ, group, key)
+                yield Permission.of_key(READ, group, key)
             for start, end, _, _ in ranges:
                 yield from _of_step(replica, [codes.RANGE, start, end])
             for key, value, lease in writes:
@@ -148,23 +148,23 @@ def _of_operation(replica: "Replica", operation: object) -> Iterator[Need]:
         case [codes.COMPACT, revision]:
             yield from audited(f"compact group {group} up to revision {revision!r:.20}")
         case [codes.LEASES, _]:
-            yield Need(READ, group)
+            yield Permission(READ, group)
         case [codes.STATS]:
-            yield Need(READ, group, None)
+            yield Permission(READ, group, None)
         case _:
             yield from _of_step(replica, operation)
 
 
-def _of_step(replica: "Replica", step: object) -> Iterator[Need]:
+def _of_step(replica: "Replica", step: object) -> Iterator[Permission]:
     """Of what may stand alone or in a transaction."""
     group = replica.group
     match step:
         case [codes.GET, bytes(key), *_]:
-            yield Need.of_key(READ, group, key)
+            yield Permission.of_key(READ, group, key)
         case [codes.RANGE, bytes(start), bytes(end), *_]:
-            yield Need(READ, group, start, end)
+            yield Permission(READ, group, start, end)
         case [codes.PUT, bytes(key), _] | [codes.DELETE, bytes(key)]:
-            yield Need.of_key(WRITE, group, key)
+            yield Permission.of_key(WRITE, group, key)
         case [codes.PUT, bytes(key), _, int(lease), int(flags)]:
             yield from _of_writing(group, commands.single(key), flags)
             yield from of_using_lease(replica, lease)
@@ -174,19 +174,19 @@ def _of_step(replica: "Replica", step: object) -> Iterator[Need]:
             yield from _of_writing(group, (start, end), flags)
         case _:
             # Not raised: the other branch of a transaction may run, and its needs must count.
-            yield from (Need(READ, group), Need(WRITE, group))
+            yield from (Permission(READ, group), Permission(WRITE, group))
 
 
-def _of_writing(group: str, bounds: tuple[bytes, bytes], flags: int) -> Iterator[Need]:
-    yield Need(WRITE, group, *bounds)
+def _of_writing(group: str, bounds: tuple[bytes, bytes], flags: int) -> Iterator[Permission]:
+    yield Permission(WRITE, group, *bounds)
     if flags & codes.PREVIOUS:
-        yield Need(READ, group, *bounds)
+        yield Permission(READ, group, *bounds)
 
 
-def _of_keys_on(lease: Lease | None, verb: Verb, group: str) -> Iterable[Need]:
+def _of_keys_on(lease: Lease | None, verb: Verb, group: str) -> Iterable[Permission]:
     """Not of its owner. A lease of another user that has no key yet may get any."""
     if lease is None or not (lease.keys or lease.owner):
-        return (Need(verb, group, None),)
+        return (Permission(verb, group, None),)
     bounds = [commands.single(key) for key in lease.keys] or [(b"", b"")]
     return [NeedOfLease(verb, group, start, end, lease.owner) for start, end in bounds]
 

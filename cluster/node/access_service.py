@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, ClassVar
 from quorate.cluster.node.services import Service
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.accounts import Accounts, describe
-from quorate.cluster.wire.needs import ADMINISTRATOR, Need, Verb, audited
+from quorate.cluster.wire.needs import ADMINISTRATOR, Permission, Verb, audited
 
 if TYPE_CHECKING:  # see quorate.cluster.node.services
     from quorate.cluster.replica.replica import Replica
@@ -22,8 +22,8 @@ class AccessService(Service):
     def machine(cls) -> Accounts:
         return Accounts()
 
-    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Need]:
+    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Permission]:
         return audited(describe(command), Verb.ADMINISTER)
 
-    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
+    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
         return ADMINISTRATOR

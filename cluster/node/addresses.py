@@ -17,7 +17,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.errors import QuorateError
 from quorate.logs import logger
-from quorate.protocols.core import Move, NodeId
+from quorate.protocols.core import MoveMember, NodeId
 
 PAUSE_S = 0.2
 """Before each look at all groups: the elections of a thousand cost one, and a change that was refused is not asked again at once."""
@@ -52,14 +52,14 @@ class AddressRecorder:
             moves = {replica: [*(self._announced(default) if replica is default else _differences(replica, default))] for replica in led}
             await asyncio.gather(*(self._record(replica, its) for replica, its in moves.items() if its))
 
-    async def _record(self, replica: Replica, moves: list[Move]) -> None:
+    async def _record(self, replica: Replica, moves: list[MoveMember]) -> None:
         self._wanted.set()  # the next look shows what came of it
         with suppress(QuorateError):
             for move in moves:
                 await replica.reconfigure(move, timeout=CHANGE_S)
                 logger().info("member moved", group=replica.group, member=move.name, peer=move.peer_address, client=move.client_address)
 
-    def _announced(self, default: Replica) -> Iterator[Move]:
+    def _announced(self, default: Replica) -> Iterator[MoveMember]:
         hellos = self._network.hellos() | {self._node.name: self._network.identity.hello_to(self._node.name)}
         for member in default.core.configuration.members:
             hello = hellos.get(member.name)
@@ -67,7 +67,7 @@ class AddressRecorder:
                 continue
             if (hello.address, hello.client_address) != member.addresses:
                 with suppress(ValueError):  # none is announced, or one of "any free port"
-                    yield Move(member.name, checked_dialable(hello.address), checked_dialable(hello.client_address))
+                    yield MoveMember(member.name, checked_dialable(hello.address), checked_dialable(hello.client_address))
             elif default.serving:  # before that it may not know the newest configuration
                 self._taken[member.name] = hello.storage, hello.incarnation
 
@@ -81,8 +81,8 @@ def announces_addresses(config: NodeConfig, directory: DataDirectory) -> bool:
     return has_moved or listed is None or (listed.peer, listed.client) == advertised
 
 
-def _differences(replica: Replica, default: Replica) -> Iterator[Move]:
+def _differences(replica: Replica, default: Replica) -> Iterator[MoveMember]:
     for member in replica.core.configuration.members:
         wanted = default.core.configuration.get(member.name)
         if wanted is not None and any(new not in ("", old) for new, old in zip(wanted.addresses, member.addresses)):
-            yield Move(member.name, *wanted.addresses)
+            yield MoveMember(member.name, *wanted.addresses)

@@ -15,7 +15,7 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import ChangeRefused, QuorateError
 from quorate.logs import logger
-from quorate.protocols.core import AddLearner, Change, Configuration, Promote, Remove
+from quorate.protocols.core import AddLearner, Configuration, MembershipChange, PromoteLearner, RemoveMember
 
 COMPARE_S = 5.0
 LOOKS_PER_COMPARISON = 10
@@ -37,7 +37,7 @@ class MemberAlignment(Service):
 
     async def lead(self, replica: Replica) -> None:
         default = self.node.replica(DEFAULT_GROUP)
-        last: Change | None = None
+        last: MembershipChange | None = None
         same = unheard = 0
         while True:
             before = default.applier.configuration
@@ -83,7 +83,7 @@ async def _align(replica: Replica, default: Configuration) -> None:
             logger().info("members aligned with the default group", group=replica.group, change=repr(change))
 
 
-def next_change(members: Configuration, default: Configuration) -> Change | None:
+def next_change(members: Configuration, default: Configuration) -> MembershipChange | None:
     """The first of the changes that make `members` those of the default group; None if they are. For addresses see addresses.py."""
     assert default.members, "a barrier was passed, and nobody is a member"
     for wanted in default.members:
@@ -94,10 +94,10 @@ def next_change(members: Configuration, default: Configuration) -> Change | None
                 continue
             return AddLearner(replace(wanted, number=number, voter=False, promote=wanted.voter or wanted.promote))
         if known.storage != wanted.storage or (known.voter and not wanted.voter):
-            return Remove(known.name)  # and then it is added as it is wanted
+            return RemoveMember(known.name)  # and then it is added as it is wanted
         if wanted.voter and not known.voter and not known.promote:
-            return Promote(known.name)
-    return next((Remove(member.name) for member in members.members if default.get(member.name) is None), None)
+            return PromoteLearner(known.name)
+    return next((RemoveMember(member.name) for member in members.members if default.get(member.name) is None), None)
 
 
 def _given_numbers(members: Configuration) -> set[int]:

@@ -18,7 +18,7 @@ from quorate.clock import Clock, unix_ms
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.replicated_log import OWN_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
-from quorate.cluster.wire.needs import OPERATOR, Need, Verb
+from quorate.cluster.wire.needs import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Caller, Method, ServerConnection
 from quorate.errors import BadRequest
 from quorate.protocols.core import StateMachine
@@ -149,21 +149,21 @@ class Service:
         """Returns whether a command that adds data may exceed the storage quota a little, because removing data depends on it."""
         return False
 
-    def needs_of_route(self, method: str, path: str) -> Iterable[Need]:
+    def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
         """The rights of whoever may ask for one of its routes."""
         return OPERATOR
 
-    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Need]:
+    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Permission]:
         """The rights of whoever may propose this to its state machine. Asked before the command is in the log, and at one node alone."""
-        return Need(Verb.WRITE, replica.group), Need(Verb.READ, replica.group)
+        return Permission(Verb.WRITE, replica.group), Permission(Verb.READ, replica.group)
 
     @staticmethod
     def written_key(command: bytes) -> bytes | None:
         """An optimisation: a key, if the right to write it is all that this command needs, and there is nothing to claim."""
         return None
 
-    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
-        return (Need(Verb.READ, replica.group),)
+    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
+        return (Permission(Verb.READ, replica.group),)
 
     @staticmethod
     def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:

@@ -9,7 +9,7 @@ from quorate.cluster.replica.applying import Responder
 from quorate.cluster.replica.request_handling import RequestHandler
 from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.errors import BadRequest, QuorateError, SessionExpired, Uncertain
-from quorate.protocols.core import Change, NodeId
+from quorate.protocols.core import MembershipChange, NodeId
 from quorate.protocols.shared import sessions
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ class Replica(RequestHandler):
         """Returns when everything that was committed before the call is applied here."""
         await call_locally(timeout, lambda responder, id: self.read_for(responder, id, lambda: None, Consistency.LINEARIZABLE))
 
-    async def reconfigure(self, change: Change, *, timeout: float) -> None:
+    async def reconfigure(self, change: MembershipChange, *, timeout: float) -> None:
         await call_locally(timeout, lambda responder, id: self.reconfigure_for(responder, id, change))
 
     async def transfer(self, to: NodeId, *, timeout: float) -> None:

@@ -19,14 +19,14 @@ from quorate.errors import ChangeRefused, NotLeader, Overloaded, QuorateError, S
 from quorate.logs import logger
 from quorate.protocols.core import (
     NUMBER_MAX,
-    Change,
     Configuration,
     Core,
     Effects,
+    MembershipChange,
     Message,
     NodeId,
     Reason,
-    Refused,
+    RequestRefused,
     ShrinkingMachine,
     Snapshot,
     StateMachine,
@@ -253,7 +253,7 @@ class RequestHandler:
         (self._lease_reads if consistency == 1 else self._reads).append(read)
         self.driver.wake()
 
-    def reconfigure_for(self, responder: Responder, request_id: int, change: Change) -> None:
+    def reconfigure_for(self, responder: Responder, request_id: int, change: MembershipChange) -> None:
         self._check_working()
         token = self._changing_token(responder, request_id)
         self.driver.feed(lambda: self.core.reconfigure(change, token))
@@ -324,7 +324,7 @@ class RequestHandler:
             self._check_leadership()
             self._check_members()
 
-    def _on_refused(self, refused: Refused) -> None:
+    def _on_refused(self, refused: RequestRefused) -> None:
         error = self._error_of(refused)
         if refused.token in self._reading:
             reads = self._reading.pop(refused.token)
@@ -337,7 +337,7 @@ class RequestHandler:
         else:
             self.applier.give_up(refused.token, error)
 
-    def _error_of(self, refused: Refused) -> QuorateError:
+    def _error_of(self, refused: RequestRefused) -> QuorateError:
         match refused.reason:
             case Reason.NOT_LEADER:
                 return self.not_leader()

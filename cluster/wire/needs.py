@@ -14,7 +14,7 @@ class Verb(StrEnum):
     ADMINISTER = "administer"
 
 
-class Need(NamedTuple):
+class Permission(NamedTuple):
     """One right. To read or write, it is for the keys [start, end) of a group, where an empty `end` is no bound."""
 
     verb: Verb | None
@@ -29,8 +29,8 @@ class Need(NamedTuple):
     """What is done, where that belongs into the audit log. Never a value or a secret."""
 
     @staticmethod
-    def of_key(verb: Verb, group: str, key: bytes, *, owner: bytes = b"") -> "Need":
-        return Need(verb, group, key, key + b"\0", owner)
+    def of_key(verb: Verb, group: str, key: bytes, *, owner: bytes = b"") -> "Permission":
+        return Permission(verb, group, key, key + b"\0", owner)
 
     def __str__(self) -> str:
         if self.owner and self.verb is Verb.ADMINISTER:
@@ -40,24 +40,24 @@ class Need(NamedTuple):
         return f"{self.verb} {'any key' if self.start is None else describe_range(self.start, self.end)} in group {self.group:.64}"
 
 
-class NeedOfLease(Need):
+class NeedOfLease(Permission):
     """A right to keys that are attached to a lease. The request has not named them, so a refusal must not name them either."""
 
     __slots__ = ()
 
 
-Needs = tuple[Need, ...] | Callable[..., Iterable[Need]]
+Needs = tuple[Permission, ...] | Callable[..., Iterable[Permission]]
 """Of a method: always the same, or a function of its parameters."""
 
-ANYBODY: tuple[Need, ...] = ()
-ANY_USER = (Need(None),)
-OPERATOR = (Need(Verb.OPERATE),)
-ADMINISTRATOR = (Need(Verb.ADMINISTER),)
+ANYBODY: tuple[Permission, ...] = ()
+ANY_USER = (Permission(None),)
+OPERATOR = (Permission(Verb.OPERATE),)
+ADMINISTRATOR = (Permission(Verb.ADMINISTER),)
 
 
-def audited(action: str, verb: Verb = Verb.OPERATE) -> tuple[Need, ...]:
+def audited(action: str, verb: Verb = Verb.OPERATE) -> tuple[Permission, ...]:
     """Of a request that changes the cluster, or takes all its data."""
-    return (Need(verb, action=action),)
+    return (Permission(verb, action=action),)
 
 
 def describe_range(start: bytes, end: bytes) -> str:

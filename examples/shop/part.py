@@ -14,7 +14,7 @@ from fastapi import FastAPI, HTTPException
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.transactions import Coordinator, Join
+from quorate.transactions import Coordinator, TransactionMiddleware
 
 NAME, DATABASE, START = os.environ["NAME"], os.environ["DATABASE"], 1_000_000_000
 GOODS = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
@@ -107,7 +107,7 @@ async def running(app: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=running)
-app.add_middleware(Join, coordinator=tx)
+app.add_middleware(TransactionMiddleware, coordinator=tx)
 
 
 @app.post("/take/{way}")

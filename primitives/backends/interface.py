@@ -30,7 +30,7 @@ COUNT_MAX = (1 << 31) - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class LockRequest:
     """What a contender asks for."""
 
     kind: str
@@ -91,7 +91,7 @@ class QueueState(NamedTuple):
     """The token of the contender that was asked about if its turn has come, and otherwise 0."""
 
 
-class Hold(ABC):
+class LockHandle(ABC):
     """One entry, until it is released or lost."""
 
     def __init__(self, token: int) -> None:
@@ -123,14 +123,14 @@ class Hold(ABC):
         raise BadRequest("this place keeps no notes of those that are in")
 
 
-class Place(ABC):
+class Backend(ABC):
     """A cluster, a Redis server, a ZooKeeper ensemble, or this process."""
 
     promise = ""
     """What cannot be relied on here, for `repr` and the manual; empty if everything can."""
 
     @abstractmethod
-    async def enter(self, wanted: Wanted) -> Hold:
+    async def enter(self, wanted: LockRequest) -> LockHandle:
         """Wait for the turn. Busy once the time is over, LockLost if the place in the queue was lost."""
 
     @abstractmethod

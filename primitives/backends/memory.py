@@ -1,4 +1,4 @@
-"""`Here()`: this process as the place, for tests of programs that use locks, and for nothing that several processes share.
+"""`InMemoryBackend()`: this process as the place, for tests of programs that use locks, and for nothing that several processes share.
 
 It is the state machine of the key-value service without a log: the recipes on keys behave here as on a cluster.
 """
@@ -213,7 +213,7 @@ class MemoryWatch(MemoryStream[WatchEvent]):
         raise AssertionError(f"a watch in memory keeps up: {error}")
 
 
-class Here(KeyPlace):
+class InMemoryBackend(KeyPlace):
     """Each Here is a place of its own: share one among what is to meet. With `clock=ManualClock()` tests let time pass themselves."""
 
     promise = "in this process"

@@ -13,7 +13,7 @@ from typing import Protocol
 from quorate.clock import Timing, to_ms, unix_ms
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import program_logger
-from quorate.primitives.backends.interface import Contender, Hold, Wanted
+from quorate.primitives.backends.interface import Contender, LockHandle, LockRequest
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import Busy, LockLost
 
@@ -32,7 +32,7 @@ quoted = json.JSONEncoder().encode
 class Observer(Protocol):
     """See metrics.py."""
 
-    def waited(self, wanted: Wanted, seconds: float, hold: Hold | None) -> None: ...
+    def waited(self, wanted: LockRequest, seconds: float, hold: LockHandle | None) -> None: ...
 
 
 observer: Observer | None = None
@@ -42,7 +42,7 @@ observer: Observer | None = None
 class Waiter(ABC):
     """A contender until it is in."""
 
-    def __init__(self, wanted: Wanted, timing: Timing, process: str) -> None:
+    def __init__(self, wanted: LockRequest, timing: Timing, process: str) -> None:
         """`process` distinguishes the tasks of this process from those of others."""
         self.wanted = wanted
         self.note = ""
@@ -57,11 +57,11 @@ class Waiter(ABC):
         self._is_cut_off = False
         self._interruption = BlockCancellation(task, may_yield=False)
 
-    def enter(self) -> Awaitable[Hold]:
+    def enter(self) -> Awaitable[LockHandle]:
         """Waits for the turn, and raises Busy after the timeout. A wait that fails or is cancelled leaves nothing behind."""
         return self._enter() if observer is None else self._enter_observed(observer)
 
-    async def _enter_observed(self, observer: Observer) -> Hold:
+    async def _enter_observed(self, observer: Observer) -> LockHandle:
         began_ms, hold = self._timing.now_ms(), None
         try:
             hold = await self._enter()
@@ -69,7 +69,7 @@ class Waiter(ABC):
             observer.waited(self.wanted, (self._timing.now_ms() - began_ms) / 1000, hold)
         return hold
 
-    async def _enter(self) -> Hold:
+    async def _enter(self) -> LockHandle:
         warning = self._timing.call_later(LONG_WAIT_MS, self._log_wait)
         deadline = self._timing.call_later(to_ms(self.wanted.timeout), self._interruption.interrupt) if self.wanted.timeout else None
         try:
@@ -89,7 +89,7 @@ class Waiter(ABC):
         return hold
 
     @abstractmethod
-    async def _line_up(self) -> Hold:
+    async def _line_up(self) -> LockHandle:
         """Until the turn has come."""
 
     @abstractmethod
@@ -152,7 +152,7 @@ def contender_of(description: str | bytes, token: int) -> Contender:
         return Contender("somebody", token)
 
 
-def busy(wanted: Wanted, first: Contender | None, ahead_count: int) -> Busy:
+def busy(wanted: LockRequest, first: Contender | None, ahead_count: int) -> Busy:
     """Says who is in the way."""
     if first is None and not ahead_count:
         return Busy(f"{wanted}: there was no answer in {wanted.timeout or 0:g} s")
@@ -162,7 +162,7 @@ def busy(wanted: Wanted, first: Contender | None, ahead_count: int) -> Busy:
     return Busy(f"{wanted} is held{holder}{others}")
 
 
-def refuse_what_only_clusters_have(wanted: Wanted, place: str) -> None:
+def refuse_what_only_clusters_have(wanted: LockRequest, place: str) -> None:
     if wanted.is_shared:
         raise BadRequest(f"{wanted}: {place} has no read-write locks here; those need a Quorate cluster")
     if wanted.delay:

@@ -214,11 +214,11 @@ class Balancer:
         with STATE_LOCK:
             return list(self._instances.values())
 
-    def pick(self, key: str | None = None, *, avoid: Collection[str] = ()) -> "Pick":
+    def pick(self, key: str | None = None, *, avoid: Collection[str] = ()) -> "BalancerPick":
         """The block of one call, `async with` or `with`. Unavailable if there is no instance.
 
         `key`: what decides in the policies by key. `avoid`: addresses to take only if there is no other, such as those tried before."""
-        return Pick(self, key, avoid)
+        return BalancerPick(self, key, avoid)
 
     def add(self, instance: str | Instance) -> None:
         """One that has this address already is replaced; what is known of it is kept."""
@@ -451,7 +451,7 @@ def checked(given: str | Instance) -> Instance:
     return instance
 
 
-class Pick:
+class BalancerPick:
     """One call to an instance, which is chosen when its block begins."""
 
     __slots__ = ("_avoid", "_balancer", "_began_ns", "_has_failed", "_key", "_member")

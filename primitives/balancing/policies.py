@@ -11,7 +11,7 @@ from quorate.primitives.balancing.instances import Instance, Member
 from quorate.primitives.balancing.pools import LoadPool, Pool, RotatingPool, SummingPool, WeightedPool
 from quorate.primitives.hashing.maglev import Maglev
 from quorate.primitives.hashing.rendezvous import Rendezvous
-from quorate.primitives.hashing.ring import Ring
+from quorate.primitives.hashing.ring import HashRing
 
 PolicyName = Literal[
     "p2c", "round-robin", "random", "least-connections", "peak-ewma", "ring", "bounded-ring", "maglev", "rendezvous"
@@ -124,7 +124,7 @@ class OnRing(Policy[SummingPool]):
     by_key = True
 
     def change(self, instances: Iterable[Instance]) -> None:
-        self._ring = Ring({instance.address: instance.weight for instance in instances})
+        self._ring = HashRing({instance.address: instance.weight for instance in instances})
 
     def choose(self, pool: SummingPool, key: str, excluded: Collection[Member]) -> Member:
         return next(member for member in found_in(pool, self._ring.walk(key), excluded) if self._has_room(member))

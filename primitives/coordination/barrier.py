@@ -23,7 +23,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation, absent, prefix, single
 from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, TxnResult, WatchEvent
 from quorate.errors import Compacted, LeaseNotFound, QuorateError, Uncertain
-from quorate.primitives.backends.interface import Place, checked_count, prefix_of
+from quorate.primitives.backends.interface import Backend, checked_count, prefix_of
 from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.backends.keys.sessions import Session
 from quorate.primitives.backends.keys.store import change, found_in
@@ -48,7 +48,7 @@ class Barrier:
     others, at the beginning or at the end, raises Busy. The others then raise BarrierBroken, as they do if a party's block raises or `ttl`
     seconds after a party has died. A running block is not interrupted: it raises BarrierBroken when it ends."""
 
-    def __init__(self, name: str, *, parties: int, on: Client | Place, ttl: float = TTL_S, timeout: float | None = None) -> None:
+    def __init__(self, name: str, *, parties: int, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> None:
         parties = checked_count("parties", parties)
         if timeout is not None:
             to_ms(timeout)  # Raises BadRequest if the timeout is out of range.

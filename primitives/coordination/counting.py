@@ -12,7 +12,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, single
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, QuorateError
-from quorate.primitives.backends.interface import Place, checked_count, prefix_of
+from quorate.primitives.backends.interface import Backend, checked_count, prefix_of
 from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.backends.keys.store import change, found_in
 from quorate.primitives.blocks import time_limit
@@ -33,7 +33,7 @@ class Latch:
 
     It counts calls, not callers: a process that crashes after `count_down` and repeats its work counts twice."""
 
-    def __init__(self, name: str, *, count: int, on: Client | Place) -> None:
+    def __init__(self, name: str, *, count: int, on: Client | Backend) -> None:
         self.name = name
         self.count = checked_count("count", count)
         self._key = prefix_of("latch", name)
@@ -109,7 +109,7 @@ class Counter:
     To add is one log entry, however many do it, and to read is none. The number is kept as one key for each power of two: the key's version
     says how often that power was added. What was subtracted has keys of its own."""
 
-    def __init__(self, name: str, *, on: Client | Place) -> None:
+    def __init__(self, name: str, *, on: Client | Backend) -> None:
         self.name = name
         self._prefix = prefix_of("counter", name)
         self._place = key_place(on)

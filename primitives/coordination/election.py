@@ -21,7 +21,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import wait_until_ended
 from quorate.errors import BadRequest, Forbidden, QuorateError
 from quorate.logs import program_logger
-from quorate.primitives.backends.interface import Contender, Place, Wanted
+from quorate.primitives.backends.interface import Backend, Contender, LockRequest
 from quorate.primitives.backends.keys.backend import place_of
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.coordination.locks import TTL_S, Block, Grant
@@ -48,7 +48,7 @@ class LeadershipEnded:
     """How it was lost; empty if it was given up."""
 
 
-class Term(Grant):
+class LeaderTerm(Grant):
     """One time of leading, from winning to the end."""
 
     error = LeadershipLost
@@ -60,14 +60,14 @@ class Term(Grant):
         await self.hold.proclaim(note)
 
 
-Lead = Callable[[Term], Awaitable[None]]
+Lead = Callable[[LeaderTerm], Awaitable[None]]
 
 
 class Election:
     """`ttl`: seconds that the leadership outlives a dead leader."""
 
-    def __init__(self, name: str, *, on: Client | Place, ttl: float = TTL_S) -> None:
-        self._wanted = Wanted("election", name, ttl, timeout=None)
+    def __init__(self, name: str, *, on: Client | Backend, ttl: float = TTL_S) -> None:
+        self._wanted = LockRequest("election", name, ttl, timeout=None)
         self._place = place_of(on)
         self._events: Events[LeadershipStarted | LeadershipEnded] = Events()
         self._leading: dict[int, LeadershipStarted] = {}
@@ -96,12 +96,12 @@ class Election:
         """Of this object's candidacies. Each end follows its start: who begins to read while one leads is told of its start first."""
         return self._events.read(self._leading.values())
 
-    async def campaign(self) -> Term:
+    async def campaign(self) -> LeaderTerm:
         """Wait until this process leads, however long it takes, and `release` the term yourself. Nothing is cancelled when it is lost:
         look at `lost` and `token`."""
         while True:
             try:
-                return Term(self._wanted, await self._place.enter(self._wanted))
+                return LeaderTerm(self._wanted, await self._place.enter(self._wanted))
             except (BadRequest, Forbidden):
                 raise
             except LockLost:
@@ -110,7 +110,7 @@ class Election:
                 program_logger().warning("cannot stand for election", name=self._wanted.name, reason=str(error))
                 await asyncio.sleep(PAUSE_S)
 
-    async def _lead(self, term: Term, function: Lead) -> None:
+    async def _lead(self, term: LeaderTerm, function: Lead) -> None:
         """Runs the function and leads until the term is lost. Raises what the function raises."""
         token = term.hold.token
         self._leading[token] = LeadershipStarted(term.name, token)
@@ -142,7 +142,7 @@ class Candidacy:
         self._election = election
         self._function = function
         self._task: asyncio.Task[None] | None = None
-        self._term: Term | None = None
+        self._term: LeaderTerm | None = None
         """The current term, until its end has been reported."""
         self._failure: BaseException | None = None
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from quorate.clock import sleep
 from quorate.errors import QuorateError
-from quorate.primitives.backends.interface import Wanted, prefix_of
+from quorate.primitives.backends.interface import LockRequest, prefix_of
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.keys.recipe import KeyHold
 from quorate.primitives.backends.keys.wait_queue import describe
@@ -30,7 +30,7 @@ async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Calla
     `work` can save a log entry by adding the hold's `removal` to its last transaction and then calling the hold's `end`."""
     while True:
         try:
-            line = await place.enter(Wanted(kind, name, ttl, None, is_idle=True))
+            line = await place.enter(LockRequest(kind, name, ttl, None, is_idle=True))
         except LockLost:
             continue  # The lease expired during the wait, so this waiter starts again at the back.
         assert isinstance(line, KeyHold), line

@@ -17,7 +17,7 @@ from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.cluster.node.services import Fact, HostingNode
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.needs import Permission, Verb
 from quorate.primitives.backends.interface import PREFIX
 from quorate.primitives.coordination.survey import KINDS, Line, lines_of
 from quorate.text import visible
@@ -120,7 +120,7 @@ def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> Fact:
     how = f"{len(lines):,}{or_more} held" if lines else "none is held"
     if waiting_count := sum(len(line.waiting) for line in lines):
         how += f", {waiting_count:,}{or_more} waiting"
-        if not found.more and caller is not None and caller.may(Need(Verb.READ, DEFAULT_GROUP, start, end)):
+        if not found.more and caller is not None and caller.may(Permission(Verb.READ, DEFAULT_GROUP, start, end)):
             longest = max(lines, key=lambda line: len(line.waiting))
             how += visible(f", most for {longest.name:.200}, held by {longest.holders[0].who:.200}")
     return Fact("Locks", how, path=layout.LOCKS)

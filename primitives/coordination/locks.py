@@ -17,7 +17,7 @@ from typing import Literal
 from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest
-from quorate.primitives.backends.interface import Hold, Place, Wanted, checked_count
+from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest, checked_count
 from quorate.primitives.backends.keys.backend import place_of
 from quorate.primitives.blocks import BlockCancellation, Blocks
 from quorate.primitives.decorators import BlockProtection, protecting_block
@@ -32,7 +32,7 @@ class Grant:
 
     error: type[LockLost] = LockLost
 
-    def __init__(self, wanted: Wanted, hold: Hold) -> None:
+    def __init__(self, wanted: LockRequest, hold: LockHandle) -> None:
         self.name = wanted.name
         self.hold = hold
         self.wanted = wanted
@@ -94,12 +94,12 @@ class Block:
         return self._cancellation.end(error)
 
 
-class Admission(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  # the second base is kept for compatibility
+class BaseLock(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  # the second base is kept for compatibility
     """What is entered and left: `async with` it, from as many tasks as need be, or decorate an async function with it."""
 
     grant: type[Grant] = Grant
 
-    def __init__(self, wanted: Wanted, on: Client | Place, *, owner: Grant | None, on_loss: OnLoss) -> None:
+    def __init__(self, wanted: LockRequest, on: Client | Backend, *, owner: Grant | None, on_loss: OnLoss) -> None:
         if owner is not None and not _may_enter_again(owner.wanted, wanted):
             raise BadRequest(f"the owner holds {owner!r}, not {wanted}")
         self._wanted = wanted
@@ -137,7 +137,7 @@ class Admission(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  
             raise grant.loss() from error
 
 
-class Lock(Admission):
+class Lock(BaseLock):
     """One holder at a time, in the order in which they came.
 
     `ttl`: seconds that it outlives a dead holder. `timeout`: seconds to wait, 0 for not at all, None for as long as it takes; then Busy.
@@ -148,7 +148,7 @@ class Lock(Admission):
         self,
         name: str,
         *,
-        on: Client | Place,
+        on: Client | Backend,
         ttl: float = TTL_S,
         timeout: float | None = None,
         delay: float = 0,
@@ -157,11 +157,11 @@ class Lock(Admission):
     ) -> None:
         if delay:
             to_ms(delay)  # Otherwise a wrong delay would only be noticed after a holder has died.
-        super().__init__(Wanted("lock", name, ttl, timeout, delay=delay), on, owner=owner, on_loss=on_loss)
+        super().__init__(LockRequest("lock", name, ttl, timeout, delay=delay), on, owner=owner, on_loss=on_loss)
 
     @staticmethod
     @protecting_block
-    async def all(*names: str, on: Client | Place, ttl: float = TTL_S, timeout: float | None = None) -> AsyncIterator[tuple[Grant, ...]]:
+    async def all(*names: str, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> AsyncIterator[tuple[Grant, ...]]:
         """Several locks, taken in the same order by everybody: so no two wait for each other. `timeout` is for all together."""
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -173,7 +173,7 @@ class Lock(Admission):
             yield tuple(grants[name] for name in names)
 
 
-class Semaphore(Admission):
+class Semaphore(BaseLock):
     """Up to `permits` holders at a time. All that use it have to name the same number."""
 
     def __init__(
@@ -181,14 +181,14 @@ class Semaphore(Admission):
         name: str,
         *,
         permits: int,
-        on: Client | Place,
+        on: Client | Backend,
         ttl: float = TTL_S,
         timeout: float | None = None,
         owner: Grant | None = None,
         on_loss: OnLoss = "cancel",
     ) -> None:
         permits = checked_count("permits", permits, is_limit=True)
-        super().__init__(Wanted("semaphore", name, ttl, timeout, permits=permits), on, owner=owner, on_loss=on_loss)
+        super().__init__(LockRequest("semaphore", name, ttl, timeout, permits=permits), on, owner=owner, on_loss=on_loss)
 
 
 class ReadWriteLock:
@@ -196,17 +196,17 @@ class ReadWriteLock:
     is the Lock of that name."""
 
     def __init__(
-        self, name: str, *, on: Client | Place, ttl: float = TTL_S, timeout: float | None = None, on_loss: OnLoss = "cancel"
+        self, name: str, *, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None, on_loss: OnLoss = "cancel"
     ) -> None:
         self._name, self._on, self._ttl, self._timeout, self._on_loss = name, on, ttl, timeout, on_loss
 
-    def read(self, *, owner: Grant | None = None) -> Admission:
-        wanted = Wanted("lock", self._name, self._ttl, self._timeout, is_shared=True)
-        return Admission(wanted, self._on, owner=owner, on_loss=self._on_loss)
+    def read(self, *, owner: Grant | None = None) -> BaseLock:
+        wanted = LockRequest("lock", self._name, self._ttl, self._timeout, is_shared=True)
+        return BaseLock(wanted, self._on, owner=owner, on_loss=self._on_loss)
 
     def write(self, *, owner: Grant | None = None) -> Lock:
         return Lock(self._name, on=self._on, ttl=self._ttl, timeout=self._timeout, owner=owner, on_loss=self._on_loss)
 
 
-def _may_enter_again(held: Wanted, wanted: Wanted) -> bool:
+def _may_enter_again(held: LockRequest, wanted: LockRequest) -> bool:
     return (held.kind, held.name) == (wanted.kind, wanted.name) and (wanted.is_shared or not held.is_shared)

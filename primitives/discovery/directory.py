@@ -16,7 +16,7 @@ from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable
-from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.backends.keys.store import Store, read_range
 from quorate.primitives.backends.per_loop import is_running
@@ -255,7 +255,7 @@ class KeyDirectory(Directory):
         changed.set()
 
 
-def directory_of(on: Client | Place | Gossip, service: str = "") -> Directory:
+def directory_of(on: Client | Backend | Gossip, service: str = "") -> Directory:
     """Of one service, or of all. On a client all in this process who ask for the same share one."""
     if isinstance(on, Gossip):
         return GossipDirectory(on)

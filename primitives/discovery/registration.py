@@ -22,7 +22,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
 from quorate.logs import program_logger
-from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.backends.keys.sessions import Joined, Session
 from quorate.primitives.backends.waiter import this_process
@@ -52,7 +52,7 @@ class Registration:
         name: str,
         *,
         address: str,
-        on: Client | Place,
+        on: Client | Backend,
         tags: Sequence[str] = (),
         zone: str = "",
         weight: float = 1,

@@ -23,16 +23,16 @@ from typing import TYPE_CHECKING, TypeVar
 from quorate.clock import LoopTiming, Timing
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest
-from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.interface import Backend
 from quorate.primitives.balancing.balancer import Balancer
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.directory import Directory, Given, directory_of
 from quorate.primitives.discovery.records import Record, check_service
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.gossip.gossip import Gossip
-from quorate.primitives.ratelimit.limiter import Limiter
+from quorate.primitives.ratelimit.limiter import RateLimiter
 from quorate.primitives.ratelimit.rate import Rate
-from quorate.primitives.resilience.breaker import Breaker
+from quorate.primitives.resilience.breaker import CircuitBreaker
 from quorate.primitives.resilience.bulkhead import Bulkhead
 from quorate.primitives.resilience.guard import Guard
 from quorate.primitives.resilience.retrying import Retry, RetryBudget
@@ -54,7 +54,7 @@ NOTHING_SENT = {
 """Exceptions that say that there was no connection. By name, since none of these libraries need be there."""
 
 
-class Service:
+class ServiceClient:
     """Finds the instances, spreads calls over them, and avoids those that fail.
 
     `on`: the cluster where they are registered, a gossip, or a list of instances or addresses. `tag`: only instances that have it.
@@ -65,15 +65,15 @@ class Service:
         self,
         name: str,
         *,
-        on: Client | Place | Gossip | Iterable[str | Instance],
+        on: Client | Backend | Gossip | Iterable[str | Instance],
         tag: str | None = None,
-        rate: str | Rate | Limiter | None = None,
+        rate: str | Rate | RateLimiter | None = None,
         concurrency: int | Bulkhead | None = None,
         timeout: float | None = None,
         attempts: int = 3,
         attempt_timeout: float | None = None,
         balancer: Balancer | None = None,
-        breaker: Callable[[str], Breaker] | None = None,
+        breaker: Callable[[str], CircuitBreaker] | None = None,
         clock: Timing | None = None,
         rng: Random | None = None,
     ) -> None:
@@ -81,15 +81,15 @@ class Service:
             raise BadRequest(f"on= is a client, or a list of addresses: [{on!r}]")
         self.name = check_service(name)
         self.balancer = balancer or Balancer(name=name, clock=clock, rng=rng)
-        self._directory: Directory = directory_of(on, name) if isinstance(on, Client | Place | Gossip) else Given(name, on)
+        self._directory: Directory = directory_of(on, name) if isinstance(on, Client | Backend | Gossip) else Given(name, on)
         self._version: int | None = None
         """The version of the directory that the balancer knows."""
         self._tag = tag
-        self._make_breaker = breaker or partial(Breaker, clock=clock)
-        self._breakers: dict[str, Breaker] = {}
+        self._make_breaker = breaker or partial(CircuitBreaker, clock=clock)
+        self._breakers: dict[str, CircuitBreaker] = {}
         self._timing = clock or LoopTiming()
         self._timeout, self._attempt_timeout = timeout, attempt_timeout
-        rate = Limiter(name, rate=rate, clock=clock) if isinstance(rate, str | Rate | int | float) else rate
+        rate = RateLimiter(name, rate=rate, clock=clock) if isinstance(rate, str | Rate | int | float) else rate
         concurrency = Bulkhead(name, concurrency=concurrency) if isinstance(concurrency, int) else concurrency
         budget = RetryBudget()
 

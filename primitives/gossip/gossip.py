@@ -28,7 +28,7 @@ from quorate.primitives.gossip.collections import GossipCounter, GossipMap, Goss
 from quorate.primitives.gossip.format import decode, encode, is_reachable, tags_bytes
 from quorate.primitives.gossip.keyring import Keyring
 from quorate.primitives.gossip.sockets import Network, Sockets
-from quorate.protocols.gossip import TICK_MS, Changed, Died, Event, GossipNode, GossipOptions, Joined, Left, NameTaken, Peer
+from quorate.protocols.gossip import TICK_MS, Event, GossipNode, GossipOptions, NameTaken, Peer, PeerChanged, PeerDied, PeerJoined, PeerLeft
 from quorate.protocols.gossip.messages import NAME_BYTES_MAX, TAGS_BYTES_MAX
 
 LEAVE_S_MAX = 2.0
@@ -37,7 +37,13 @@ RELOAD_MS = 1_000
 """How often the file of keys is read."""
 WARNING_MS = 60_000
 """Between two lines in the log about refused packets: anybody can send them."""
-WORDS = {Joined: "member joined", Left: "member left", Died: "member died", Changed: "member changed", NameTaken: "name is taken"}
+WORDS = {
+    PeerJoined: "member joined",
+    PeerLeft: "member left",
+    PeerDied: "member died",
+    PeerChanged: "member changed",
+    NameTaken: "name is taken",
+}
 """For the log."""
 
 
@@ -118,7 +124,7 @@ class Gossip:
 
     def events(self) -> AsyncIterator[Event]:
         """Joined for each other member that is there, and then whatever changes."""
-        return self._events.read([Joined(claim.peer) for claim in self._started.live()])
+        return self._events.read([PeerJoined(claim.peer) for claim in self._started.live()])
 
     def retag(self, tags: Mapping[str, str]) -> None:
         """Have these tags from now on; the others are told."""

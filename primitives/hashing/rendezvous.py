@@ -82,7 +82,7 @@ def score(hashed: int, weight: float) -> float:
     return -weight / log(part)
 
 
-def jump(key: int | str, buckets: int) -> int:
+def jump_hash(key: int | str, buckets: int) -> int:
     """The number of the bucket that the key belongs to, from 0.
 
     Lamping and Veach, "A Fast, Minimal Memory, Consistent Hash Algorithm", 2014.

@@ -30,8 +30,8 @@ Table = tuple[list[str | None], int, list[int], list[str]]
 A ring replaces it as a whole, so that another thread sees the nodes before a change or after it."""
 
 
-class Ring:
-    """`Ring(["a", "b"])`, or with weights: `Ring({"a": 1, "b": 2})`. `zones`: where nodes are, for `nodes`."""
+class HashRing:
+    """`HashRing(["a", "b"])`, or with weights: `HashRing({"a": 1, "b": 2})`. `zones`: where nodes are, for `nodes`."""
 
     _hash: Callable[[bytes], int] = staticmethod(xxh64_intdigest)
     _hash_bits = 64
@@ -183,7 +183,7 @@ def float32(number: float) -> float:
     return rounded
 
 
-class Ketama(Ring):
+class Ketama(HashRing):
     """The ring of libketama: given the same "host:port" names, weights and order, it maps every key to the same server.
 
     As in libketama, a server's points depend on its share of the total weight. Adding or removing a server can therefore move a few keys

@@ -11,10 +11,10 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Network
 from math import ceil
 from typing import TYPE_CHECKING, Any
 
-from quorate.primitives.ratelimit.limiter import Decision, Limiter, refusal
+from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter, refusal
 
 if TYPE_CHECKING:
-    from quorate.primitives.ratelimit.shared import SharedLimiter
+    from quorate.primitives.ratelimit.shared import DistributedRateLimiter
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -46,7 +46,7 @@ def client_host(scope: Scope) -> str:
     return "::1" if address.is_loopback else f"{IPv6Address(address.packed[:8] + bytes(8))}/64"
 
 
-class RateLimit:
+class RateLimitMiddleware:
     """ASGI middleware that takes one unit from `limiter` for each HTTP request and each WebSocket handshake.
 
     `key` returns the rate limit key for an ASGI scope, or None to exempt the request."""
@@ -55,7 +55,7 @@ class RateLimit:
         self,
         app: Application,
         *,
-        limiter: "Limiter | SharedLimiter",
+        limiter: "RateLimiter | DistributedRateLimiter",
         key: Callable[[Scope], str | None] = client_host,
         draft_headers: bool = False,
     ) -> None:
@@ -82,14 +82,16 @@ class RateLimit:
 
         return await self._app(scope, receive, send_with_headers if headers else send)
 
-    def _headers(self, decision: Decision) -> list[tuple[bytes, bytes]]:
+    def _headers(self, decision: RateLimitDecision) -> list[tuple[bytes, bytes]]:
         rate = self._limiter.rate
         name = self._limiter.name.encode("ascii", "replace").decode().translate({ord('"'): "'", ord("\\"): "/"})
         policy = f'"{name}";q={rate.count};w={rate.period_s}'
         state = f'"{name}";r={decision.remaining};t={ceil(decision.reset)}'
         return [(b"ratelimit-policy", policy.encode()), (b"ratelimit", state.encode())]
 
-    async def _refuse(self, scope: Scope, receive: Receive, send: Send, decision: Decision, headers: list[tuple[bytes, bytes]]) -> None:
+    async def _refuse(
+        self, scope: Scope, receive: Receive, send: Send, decision: RateLimitDecision, headers: list[tuple[bytes, bytes]]
+    ) -> None:
         response = "http.response"
         if scope["type"] == "websocket":
             if (await receive())["type"] != "websocket.connect":

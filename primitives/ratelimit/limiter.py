@@ -63,7 +63,7 @@ KEY_LENGTH_MAX = 200
 """A shared limiter remembers the hash of a longer key."""
 
 
-class Decision(NamedTuple):
+class RateLimitDecision(NamedTuple):
     """The answer to one request, and what is left then."""
 
     allowed: bool
@@ -132,7 +132,7 @@ class WaitingLimiter(Protection):
         return limited
 
 
-class Limiter(WaitingLimiter):
+class RateLimiter(WaitingLimiter):
     """A rate limiter for one process, which allows `rate` for each key. Any number of threads and event loops can share it.
 
     `allow`, `take` and `require` answer immediately. `wait`, `async with limiter` and a decorated `async def` wait for their turn. A
@@ -251,7 +251,7 @@ class Limiter(WaitingLimiter):
             self._log()
         return allowed
 
-    def take(self, key: str = "", *, cost: int = 1) -> Decision:
+    def take(self, key: str = "", *, cost: int = 1) -> RateLimitDecision:
         """Like `allow`, but returns a Decision, which also says what remains and when to retry. Waiters for the key have priority."""
         if cost < 0:
             raise negative(cost)
@@ -264,7 +264,7 @@ class Limiter(WaitingLimiter):
             reset = algorithm.reset(state, now)
         if self._unlogged:
             self._log()
-        return Decision(allowed, remaining, retry_after, reset / self._second)
+        return RateLimitDecision(allowed, remaining, retry_after, reset / self._second)
 
     def require(self, key: str = "", *, cost: int = 1) -> None:
         """RateLimited unless it may happen now."""

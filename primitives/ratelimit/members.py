@@ -19,7 +19,7 @@ from quorate.primitives.backends.keys.store import change, found_in
 from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.ratelimit.algorithms import Gcra
 from quorate.primitives.ratelimit.contact import REFUSALS, Contact
-from quorate.primitives.ratelimit.limiter import Limiter
+from quorate.primitives.ratelimit.limiter import RateLimiter
 from quorate.primitives.ratelimit.rate import Rate
 
 TTL_S = 10.0
@@ -32,7 +32,7 @@ POLL_MS = 3_000
 """About as often as a lease is renewed, so polling at most doubles the requests of an idle process."""
 
 
-class Share(Limiter):
+class Share(RateLimiter):
     """One part of `parts` equal ones."""
 
     parts = 1

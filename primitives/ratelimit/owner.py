@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorate.clock import LoopTiming
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.needs import Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import ProtocolError
 from quorate.logs import logger
 from quorate.primitives.backends.interface import prefix_of
-from quorate.primitives.ratelimit.limiter import Decision, Limiter, short_key
+from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter, short_key
 from quorate.primitives.ratelimit.rate import Rate
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class OwnedLimits:
     def __init__(self, node: HostingNode) -> None:
         self._node = node
         self._timing = LoopTiming(node.clock)
-        self._limiters: OrderedDict[Definition, Limiter] = OrderedDict()
+        self._limiters: OrderedDict[Definition, RateLimiter] = OrderedDict()
         self._terms: dict[str, int] = {}
         self._key_count = 0
         self._warning_due_ms = 0
@@ -70,7 +70,7 @@ class OwnedLimits:
             raise replica.not_leader()
         replica.read_for(connection, id, decide, Consistency.LINEARIZABLE)
 
-    def _decide(self, limit: Definition, key: str, cost: int) -> Decision:
+    def _decide(self, limit: Definition, key: str, cost: int) -> RateLimitDecision:
         self._terms[limit.group] = limit.term
         self._sweep_one()
         key = short_key(key)
@@ -80,7 +80,7 @@ class OwnedLimits:
         if self._key_count >= KEYS_MAX and (limiter is None or limiter._state(key) is None):
             return self._refuse(limit, f"this node tracks {KEYS_MAX:,} keys already: spread them over groups, or shorten the period")
         if limiter is None:
-            limiter = Limiter(limit.name, rate=limit.rate, burst=limit.burst, max_keys=KEYS_MAX, clock=self._timing)
+            limiter = RateLimiter(limit.name, rate=limit.rate, burst=limit.burst, max_keys=KEYS_MAX, clock=self._timing)
             self._limiters[limit] = limiter
         before = limiter._key_count
         try:
@@ -99,25 +99,25 @@ class OwnedLimits:
             self._limiters[limit] = limiter
             self._key_count += limiter._key_count
 
-    def _refuse(self, limit: Definition, reason: str) -> Decision:
+    def _refuse(self, limit: Definition, reason: str) -> RateLimitDecision:
         """Answers with a decision and not an error, which older clients would take for an outage."""
         if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
             self._warning_due_ms = now_ms + WARNING_MS
             logger().warning("rate limit refuses new keys", name=limit.name, reason=reason)
-        return Decision(False, 0, FULL_RETRY_S, limit.rate.period_s)
+        return RateLimitDecision(False, 0, FULL_RETRY_S, limit.rate.period_s)
 
 
-def _needs(group: str, name: str, *_: object) -> tuple[Need, ...]:
+def _needs(group: str, name: str, *_: object) -> tuple[Permission, ...]:
     """As if it were kept in keys, like the limits of the other modes."""
-    return (Need.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
+    return (Permission.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
 
 
-async def ask(client: "Client", name: str, rate: Rate, burst: int, key: str, cost: int) -> Decision:
+async def ask(client: "Client", name: str, rate: Rate, burst: int, key: str, cost: int) -> RateLimitDecision:
     """The leader, whoever that is."""
     answer = await client.call(
         METHOD, client.group_name, name, rate.count, rate.period_s, burst, key, cost, repeatable=True
     )  # repeated, it is at worst counted twice
     match answer:
         case [bool(allowed), int(remaining), int() | float() | None as retry_after, int() | float() as reset]:
-            return Decision(allowed, remaining, retry_after, reset)
+            return RateLimitDecision(allowed, remaining, retry_after, reset)
     raise ProtocolError(f"the answer of a limit is [allowed, remaining, retry_after, reset], not {answer!r:.100}")

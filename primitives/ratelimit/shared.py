@@ -15,7 +15,7 @@ from quorate.cluster.client import Client
 from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge
 from quorate.forks import call_in_forked_child
 from quorate.logs import program_logger
-from quorate.primitives.backends.interface import Place, prefix_of
+from quorate.primitives.backends.interface import Backend, prefix_of
 from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.backends.keys.store import ClientStore
 from quorate.primitives.blocks import time_limit
@@ -24,7 +24,7 @@ from quorate.primitives.events import Events
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.ratelimit import limiter, owner
 from quorate.primitives.ratelimit.contact import REFUSALS, Contact, Locks
-from quorate.primitives.ratelimit.limiter import Decision, WaitingLimiter, negative, refusal, short_key
+from quorate.primitives.ratelimit.limiter import RateLimitDecision, WaitingLimiter, negative, refusal, short_key
 from quorate.primitives.ratelimit.members import Members, Share
 from quorate.primitives.ratelimit.rate import COUNT_MAX, Rate, parse_rate
 from quorate.primitives.ratelimit.uses import Uses
@@ -48,7 +48,7 @@ STRICT_COST_MAX = 500
 
 
 @dataclass(frozen=True, slots=True)
-class LimiterCutOff:
+class LimiterDisconnected:
     """The cluster has not answered: this process uses its part of the rate."""
 
     why: str
@@ -69,7 +69,7 @@ class Chunk:
     until_ms: int
 
 
-class SharedLimiter(WaitingLimiter):
+class DistributedRateLimiter(WaitingLimiter):
     """A rate limiter that allows `rate` for each key to all processes that use this name on the same cluster.
 
     `take` and `require` return as soon as the decision is known. `wait`, `async with limiter` and a decorated `async def` wait for their
@@ -85,7 +85,7 @@ class SharedLimiter(WaitingLimiter):
         name: str,
         *,
         rate: str | Rate,
-        on: Client | Place,
+        on: Client | Backend,
         mode: Mode = "quota",
         burst: int | None = None,
         groups: Sequence[str] = (),
@@ -135,7 +135,7 @@ class SharedLimiter(WaitingLimiter):
         self._warning_due_ms = 0
         self._outages: dict[Contact, int] = {}
         """The contacts that are cut off, each with the time at which to try it again."""
-        self._events: Events[LimiterCutOff | LimiterReconnected] = Events()
+        self._events: Events[LimiterDisconnected | LimiterReconnected] = Events()
         call_in_forked_child(self)
 
     def __repr__(self) -> str:
@@ -152,7 +152,7 @@ class SharedLimiter(WaitingLimiter):
             "strict": count,
         }[self.mode]
 
-    async def take(self, key: str = "", *, cost: int = 1) -> Decision:
+    async def take(self, key: str = "", *, cost: int = 1) -> RateLimitDecision:
         """Uses `cost` units of the limit for `key` if they are free, and returns the Decision. In the modes quota and strict,
         `retry_after` is when to ask again. While the cluster answers earlier requests, it waits for up to 30 s longer than `timeout`.
 
@@ -206,7 +206,7 @@ class SharedLimiter(WaitingLimiter):
                     raise refusal(self.name, self.rate, key, cost, None)
                 await sleep(self._timing, max(1, ceil(decision.retry_after * 1000)))
 
-    def events(self) -> AsyncIterator[LimiterCutOff | LimiterReconnected]:
+    def events(self) -> AsyncIterator[LimiterDisconnected | LimiterReconnected]:
         """When this process has to do without the cluster, and when that is over."""
         return self._events.read()
 
@@ -224,7 +224,7 @@ class SharedLimiter(WaitingLimiter):
     def _on_outage(self, contact: Contact, error: QuorateError) -> None:
         if not self._is_alone:
             program_logger().warning("limiter is cut off", name=self.name, reason=str(error), parts=self._share.parts)
-            self._events.tell(LimiterCutOff(str(error), self._share.parts))
+            self._events.tell(LimiterDisconnected(str(error), self._share.parts))
         self._outages[contact] = self._timing.now_ms() + AGAIN_MS
 
     def _on_answer(self, contact: Contact) -> None:
@@ -232,13 +232,13 @@ class SharedLimiter(WaitingLimiter):
             program_logger().info("limiter is reconnected", name=self.name)
             self._events.tell(LimiterReconnected())
 
-    def _refuse_for_capacity(self, error: QuorateError) -> Decision:
+    def _refuse_for_capacity(self, error: QuorateError) -> RateLimitDecision:
         if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
             self._warning_due_ms = now_ms + WARNING_MS
             program_logger().warning("limiter refuses requests that the cluster has no capacity for", name=self.name, reason=str(error))
-        return Decision(False, 0, AGAIN_MS / 1000, self.rate.period_s)
+        return RateLimitDecision(False, 0, AGAIN_MS / 1000, self.rate.period_s)
 
-    async def _ask(self, contact: Contact, group: str, key: str, cost: int) -> Decision:
+    async def _ask(self, contact: Contact, group: str, key: str, cost: int) -> RateLimitDecision:
         answer_count = contact.answer_count
         if not self._members.are_known and (self._fallback or self.mode in ("local", "quota")):  # otherwise their number is not needed
             await self._contact.attempt(self._members.join)
@@ -254,9 +254,9 @@ class SharedLimiter(WaitingLimiter):
             self._on_answer(contact)
         return decision
 
-    async def _ask_log(self, key: str, cost: int) -> Decision:
+    async def _ask_log(self, key: str, cost: int) -> RateLimitDecision:
         if cost > self.rate.count:
-            return Decision(False, 0, None, self.rate.period_s)
+            return RateLimitDecision(False, 0, None, self.rate.period_s)
         if not cost:
             return self._let_through(self._left_of(key))
         if self.mode == "strict":
@@ -267,7 +267,7 @@ class SharedLimiter(WaitingLimiter):
         async with self._taking.of(key):
             return await self._take_chunks(key, cost)
 
-    async def _take_chunks(self, key: str, cost: int) -> Decision:
+    async def _take_chunks(self, key: str, cost: int) -> RateLimitDecision:
         """One for all that ask for the key. Meanwhile others may use what is left of the last one."""
         while (left := self._use_chunk(key, cost)) is None:
             number, chunks = ceil((cost - self._left_of(key)) / self._chunk_size), ceil(self.rate.count / self._chunk_size)
@@ -304,8 +304,8 @@ class SharedLimiter(WaitingLimiter):
             del self._chunks[short_key(key)]
         return chunk.left
 
-    def _let_through(self, left: int) -> Decision:
-        return Decision(True, left, 0.0, self.rate.period_s)
+    def _let_through(self, left: int) -> RateLimitDecision:
+        return RateLimitDecision(True, left, 0.0, self.rate.period_s)
 
-    def _refused(self) -> Decision:
-        return Decision(False, 0, self._uses.batch_ms / 1000, self.rate.period_s)
+    def _refused(self) -> RateLimitDecision:
+        return RateLimitDecision(False, 0, self._uses.batch_ms / 1000, self.rate.period_s)

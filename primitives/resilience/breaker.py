@@ -46,7 +46,7 @@ LOG = logging.getLogger("quorate")
 
 
 @dataclass(frozen=True, slots=True)
-class BreakerChanged:
+class CircuitBreakerStateChanged:
     """A breaker went from one state to another."""
 
     name: str
@@ -67,7 +67,7 @@ observer: Observer | None = None
 """Told of all breakers of this process."""
 
 
-class Breaker(BlockProtection):
+class CircuitBreaker(BlockProtection):
     """Opens when half of the last 100 calls have failed, and tries again after 30 s; a decorator, or `async with breaker`.
 
     `failure_rate`, of `window` calls, or of those in `period` seconds, once there are `minimum`.
@@ -124,8 +124,8 @@ class Breaker(BlockProtection):
         self._until_ns = 0
         """Open: of the next trial. Half-open: when trials are given up on."""
         self._free_trials = 0
-        self._events: Events[BreakerChanged] = Events()
-        self._unreported = deque[BreakerChanged]()
+        self._events: Events[CircuitBreakerStateChanged] = Events()
+        self._unreported = deque[CircuitBreakerStateChanged]()
         """Changes that are logged once the state lock is released."""
         self._blocks: Blocks[Begun] = Blocks()
         self._begin("closed")
@@ -167,7 +167,7 @@ class Breaker(BlockProtection):
                 return None
         return 0.0
 
-    def events(self) -> AsyncIterator[BreakerChanged]:
+    def events(self) -> AsyncIterator[CircuitBreakerStateChanged]:
         return self._events.read()
 
     def switch(self, state: State) -> None:
@@ -185,25 +185,25 @@ class Breaker(BlockProtection):
                 self._change(state, self._reason)
         self._report()
 
-    def call(self) -> "Call":
+    def call(self) -> "CircuitBreakerCall":
         """The block of one call, `async with` or `with`. BreakerOpen if it is not to be made."""
-        return Call(self)
+        return CircuitBreakerCall(self)
 
-    def __enter__(self) -> "Breaker":
+    def __enter__(self) -> "CircuitBreaker":
         self._blocks.begin(self._begin_call())
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._end_call(self._blocks.end(), error)
 
-    async def __aenter__(self) -> "Breaker":
+    async def __aenter__(self) -> "CircuitBreaker":
         self._blocks.begin(self._begin_call())
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._end_call(self._blocks.end(), error)
 
-    def _block(self) -> "Call":
+    def _block(self) -> "CircuitBreakerCall":
         return self.call()
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
@@ -213,7 +213,7 @@ class Breaker(BlockProtection):
         async def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
             window = self._counting
             if window is None:
-                with Call(self):
+                with CircuitBreakerCall(self):
                     return await function(*args, **kwargs)
             began_ns = now() if slow_ns else 0
             try:
@@ -244,7 +244,7 @@ class Breaker(BlockProtection):
 
         return guarded
 
-    def _sync_blocks(self, function: Function) -> Callable[[], "Call"]:
+    def _sync_blocks(self, function: Function) -> Callable[[], "CircuitBreakerCall"]:
         return self.call
 
     def _begin_call(self) -> Begun:
@@ -362,7 +362,7 @@ class Breaker(BlockProtection):
         self._free_trials = self._trials
         if state == before:
             return
-        event = BreakerChanged(self.name, before, state, reason)
+        event = CircuitBreakerStateChanged(self.name, before, state, reason)
         self._events.tell(event)
         self._unreported.append(event)
 
@@ -374,12 +374,12 @@ class Breaker(BlockProtection):
                 observer.changed(self.name, event.after)
 
 
-class Call:
+class CircuitBreakerCall:
     """One call under a breaker."""
 
     __slots__ = ("_begun", "_breaker", "_failure")
 
-    def __init__(self, breaker: Breaker) -> None:
+    def __init__(self, breaker: CircuitBreaker) -> None:
         self._breaker = breaker
         self._failure: Exception | None = None
 
@@ -387,7 +387,7 @@ class Call:
         """The other side has failed though the block raises nothing: it answered with an error, such as HTTP 503."""
         self._failure = error
 
-    def __enter__(self) -> "Call":
+    def __enter__(self) -> "CircuitBreakerCall":
         self._begun = self._breaker._begin_call()
         return self
 
@@ -396,7 +396,7 @@ class Call:
             error = self._failure or error
         self._breaker._end_call(self._begun, error)
 
-    async def __aenter__(self) -> "Call":
+    async def __aenter__(self) -> "CircuitBreakerCall":
         return self.__enter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

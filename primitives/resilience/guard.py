@@ -14,9 +14,9 @@ from quorate.clock import LoopTiming, Timing
 from quorate.errors import BadRequest
 from quorate.primitives.blocks import Blocks
 from quorate.primitives.decorators import BlockProtection, Function, Kind, Protection, kind_of, name_of
-from quorate.primitives.ratelimit.limiter import Limiter
+from quorate.primitives.ratelimit.limiter import RateLimiter
 from quorate.primitives.ratelimit.rate import Rate
-from quorate.primitives.resilience.breaker import Breaker
+from quorate.primitives.resilience.breaker import CircuitBreaker
 from quorate.primitives.resilience.bulkhead import Bulkhead
 from quorate.primitives.resilience.retrying import PAUSE_S_MAX, Retry, RetryOn
 from quorate.primitives.resilience.timeouts import TimeLimit
@@ -30,7 +30,7 @@ class InTurn(Protection):
 
     _charges_on_entry = True
 
-    def __init__(self, limiter: Limiter, timeout: float | None) -> None:
+    def __init__(self, limiter: RateLimiter, timeout: float | None) -> None:
         self._limiter = limiter
         self._timeout = timeout
 
@@ -116,8 +116,8 @@ class Guard(BlockProtection):
         timeout: float | None = None,
         attempts: int | Retry | None = None,
         retry_on: RetryOn | None = None,
-        rate: str | Rate | Limiter | None = None,
-        breaker: Breaker | None = None,
+        rate: str | Rate | RateLimiter | None = None,
+        breaker: CircuitBreaker | None = None,
         concurrency: int | Bulkhead | None = None,
         attempt_timeout: float | None = None,
         fallback: Callable[..., object] | None = None,
@@ -132,7 +132,7 @@ class Guard(BlockProtection):
         elif retry_on is not None:
             raise BadRequest(f"retry_on needs a number of attempts, got attempts={attempts!r}; a Retry takes on= itself")
         if isinstance(rate, str | Rate | int | float):
-            rate = Limiter(name, rate=rate, clock=clock)
+            rate = RateLimiter(name, rate=rate, clock=clock)
         if isinstance(concurrency, int):
             concurrency = Bulkhead(name, concurrency=concurrency)
         for named in (breaker, concurrency):

@@ -10,7 +10,7 @@ from random import Random
 from typing import Protocol, TypeVar, runtime_checkable
 
 from quorate.protocols.core.messages import Message
-from quorate.protocols.core.values import Change, Configuration, Entry, NodeId, Snapshot, Token
+from quorate.protocols.core.values import Configuration, Entry, MembershipChange, NodeId, Snapshot, Token
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class Reason(Enum):
 
 
 @dataclass(slots=True)
-class Refused:
+class RequestRefused:
     """The request `token` was not carried out. `leader` is where to ask instead, where known."""
 
     token: Token
@@ -96,7 +96,7 @@ class Effects:
     reads: list[ReadReady] = field(default_factory=list)
     done: list[Token] = field(default_factory=list)
     """Transfers and reconfigurations that took effect."""
-    refused: list[Refused] = field(default_factory=list)
+    refused: list[RequestRefused] = field(default_factory=list)
     transfers: list[Transfer] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
 
@@ -170,7 +170,7 @@ class Core(Protocol):
     def read(self, token: Token, *, lease: bool = False) -> None:
         """Ask for a read barrier. `lease`: the leader may answer by its lease, refused where there is none to rely on."""
 
-    def reconfigure(self, change: Change, token: Token) -> None: ...
+    def reconfigure(self, change: MembershipChange, token: Token) -> None: ...
 
     def transfer(self, to: NodeId, token: Token) -> None: ...
 

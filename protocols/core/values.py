@@ -212,21 +212,21 @@ class AddLearner:
 
 
 @dataclass(frozen=True, slots=True)
-class Promote:
+class PromoteLearner:
     """Make a learner a voter. Refused while it has not caught up."""
 
     name: NodeId
 
 
 @dataclass(frozen=True, slots=True)
-class Remove:
+class RemoveMember:
     """Take a member out, voter or learner. A leader may remove itself: it leads until that commits."""
 
     name: NodeId
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
+class MoveMember:
     """Record other addresses for a member; an empty one stays as it is. Its disk, its number and its vote do not change."""
 
     name: NodeId
@@ -235,13 +235,13 @@ class Move:
 
 
 @dataclass(frozen=True, slots=True)
-class PromoteByHand:
+class ForcePrimary:
     """Log shipping only: make this node the primary, whatever that loses."""
 
     name: NodeId
 
 
-Change = AddLearner | Promote | Remove | Move | PromoteByHand
+MembershipChange = AddLearner | PromoteLearner | RemoveMember | MoveMember | ForcePrimary
 
 
 @dataclass(frozen=True, slots=True)

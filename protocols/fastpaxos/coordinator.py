@@ -8,7 +8,7 @@ slot"), so the round has to end; otherwise the value would wait for as long as t
 
 from dataclasses import dataclass, field
 
-from quorate.protocols.core import NO_ORIGIN, Change, Entry, InvalidMessage, Kind, NodeId, Reason, Token, proposed_again
+from quorate.protocols.core import NO_ORIGIN, Entry, InvalidMessage, Kind, MembershipChange, NodeId, Reason, Token, proposed_again
 from quorate.protocols.fastpaxos.messages import Any, Close, Closed, Values
 from quorate.protocols.fastpaxos.proposer import Proposer
 from quorate.protocols.fastpaxos.proposing import FastProposals
@@ -86,7 +86,7 @@ class Coordinator:
         self.proposals = proposals
         self.membership = membership
         self.handover = handover
-        self.waiting_changes: list[tuple[Change, Token]] = []
+        self.waiting_changes: list[tuple[MembershipChange, Token]] = []
         self.begin()
 
     def begin(self) -> None:

@@ -6,7 +6,7 @@ began; it is told to all when it is durable.
 
 from random import Random
 
-from quorate.protocols.core import FAST, Change, Configuration, Effects, Entry, Message, NodeId, Reason, Snapshot, Token
+from quorate.protocols.core import FAST, Configuration, Effects, Entry, MembershipChange, Message, NodeId, Reason, Snapshot, Token
 from quorate.protocols.fastpaxos.coordinator import CHANGES_MAX, Coordinator
 from quorate.protocols.fastpaxos.leading import FastAcceptor, FastLeading, FastReads
 from quorate.protocols.fastpaxos.messages import Any, Close, Closed, FastHeartbeatReply, FastPromised, Values, Voted
@@ -149,7 +149,7 @@ class FastPaxos(MultiPaxos):
         else:
             self.proposer.add(data, token)
 
-    def reconfigure(self, change: Change, token: Token) -> None:
+    def reconfigure(self, change: MembershipChange, token: Token) -> None:
         coordinator, role = self.coordinator, self.state.role
         if isinstance(role, Leader) and (coordinator.open or coordinator.closing is not None):
             # A change gets a slot from the leader: the fast round ends for it.

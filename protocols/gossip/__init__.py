@@ -28,7 +28,7 @@ dead only after a time in which it could have done so; the more members suspect 
 others get doubts itself first, and waits longer (suspicion.py).
 """
 
-from quorate.protocols.gossip.membership import Changed, Died, Event, GossipOptions, Joined, Left, NameTaken
+from quorate.protocols.gossip.membership import Event, GossipOptions, NameTaken, PeerChanged, PeerDied, PeerJoined, PeerLeft
 from quorate.protocols.gossip.messages import Claim, Packet, Peer, Status
 from quorate.protocols.gossip.node import TICK_MS, Effects, GossipNode, Send
 from quorate.protocols.gossip.store import Cell, Kind, Store
@@ -36,19 +36,19 @@ from quorate.protocols.gossip.store import Cell, Kind, Store
 __all__ = [
     "TICK_MS",
     "Cell",
-    "Changed",
     "Claim",
-    "Died",
     "Effects",
     "Event",
     "GossipNode",
     "GossipOptions",
-    "Joined",
     "Kind",
-    "Left",
     "NameTaken",
     "Packet",
     "Peer",
+    "PeerChanged",
+    "PeerDied",
+    "PeerJoined",
+    "PeerLeft",
     "Send",
     "Status",
     "Store",

@@ -47,26 +47,26 @@ class GossipOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class PeerJoined:
     peer: Peer
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
+class PeerLeft:
     """It said so itself."""
 
     peer: Peer
 
 
 @dataclass(frozen=True, slots=True)
-class Died:
+class PeerDied:
     """It did not answer, and has not refuted the suspicion in time. If it lives after all, it joins again."""
 
     peer: Peer
 
 
 @dataclass(frozen=True, slots=True)
-class Changed:
+class PeerChanged:
     """It has other tags or another address, or was restarted before anybody noticed that it was gone."""
 
     peer: Peer
@@ -79,7 +79,7 @@ class NameTaken:
     peer: Peer
 
 
-Event = Joined | Left | Died | Changed | NameTaken
+Event = PeerJoined | PeerLeft | PeerDied | PeerChanged | NameTaken
 
 
 class Membership:
@@ -170,11 +170,11 @@ class Membership:
             self._down_ms[claim.name] = self.now_ms
         if known is None or not known.is_live:
             if claim.is_live:
-                self._events.append(Joined(claim.peer))
+                self._events.append(PeerJoined(claim.peer))
         elif not claim.is_live:
-            self._events.append(Died(claim.peer) if claim.status is Status.DEAD else Left(claim.peer))
+            self._events.append(PeerDied(claim.peer) if claim.status is Status.DEAD else PeerLeft(claim.peer))
         elif (claim.boot, claim.address, claim.tags) != (known.boot, known.address, known.tags):
-            self._events.append(Changed(claim.peer))
+            self._events.append(PeerChanged(claim.peer))
 
     def _suspicion(self, by: str) -> Suspicion:
         options, count = self.options, self.live_count

@@ -3,17 +3,17 @@
 from random import Random
 
 from quorate.protocols.core import (
-    Change,
     Configuration,
     Effects,
     Entry,
+    ForcePrimary,
+    MembershipChange,
     Message,
     NodeId,
     PrimaryReport,
-    PromoteByHand,
     ReadReady,
     Reason,
-    Remove,
+    RemoveMember,
     Snapshot,
     Status,
     Token,
@@ -162,12 +162,12 @@ class Logship(NodeCore):
         else:
             me.reads.append(token)
 
-    def reconfigure(self, change: Change, token: Token) -> None:
+    def reconfigure(self, change: MembershipChange, token: Token) -> None:
         state, me = self.state, self.state.role
         match change:
-            case PromoteByHand(name):
+            case ForcePrimary(name):
                 self.succession.promote_by_hand(name, token)
-            case Remove(name) if isinstance(me, Primary) and name == state.node:
+            case RemoveMember(name) if isinstance(me, Primary) and name == state.node:
                 state.refuse(token, Reason.BAD_CHANGE, state.node, f"{name} is the primary, and nobody would take over; transfer first")
             case _ if isinstance(me, Primary) and me.handing is not None:
                 state.refuse(token, Reason.CHANGE_IN_FLIGHT, None, f"handing over to {me.handing.to}")

@@ -2,7 +2,7 @@
 
 from typing import Generic
 
-from quorate.protocols.core import Change, Configuration, NodeId, Reason, Token
+from quorate.protocols.core import Configuration, MembershipChange, NodeId, Reason, Token
 from quorate.protocols.shared.handover import LeadershipTransfer
 from quorate.protocols.shared.membership import Membership
 from quorate.protocols.shared.reads import Reads, Role
@@ -36,7 +36,7 @@ class LeaderBasedCore(NodeCore, Generic[Role]):
     def read(self, token: Token, *, lease: bool = False) -> None:
         self.reads.add(token, lease=lease)
 
-    def reconfigure(self, change: Change, token: Token) -> None:
+    def reconfigure(self, change: MembershipChange, token: Token) -> None:
         if self.handover.running is not None:
             self.state.refuse(token, Reason.CHANGE_IN_FLIGHT, None, f"handing over to {self.handover.running.to}")
         else:

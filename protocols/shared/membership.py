@@ -11,16 +11,16 @@ from typing import Generic, TypeVar
 from quorate.protocols.core import (
     NO_ORIGIN,
     AddLearner,
-    Change,
     Configuration,
     Entry,
     Kind,
     Member,
-    Move,
+    MembershipChange,
+    MoveMember,
     NodeId,
-    Promote,
+    PromoteLearner,
     Reason,
-    Remove,
+    RemoveMember,
     Token,
 )
 from quorate.protocols.shared.state import LeaderRole, LogState, NodeState
@@ -76,7 +76,7 @@ class Membership(ABC, Generic[Role]):
     def add_entry(self, me: Role, data: bytes) -> Entry:
         """Give a new configuration its place in the log."""
 
-    def reconfigure(self, change: Change, token: Token) -> None:
+    def reconfigure(self, change: MembershipChange, token: Token) -> None:
         state = self.state
         role = state.serving
         if role is None:
@@ -101,7 +101,7 @@ class Membership(ABC, Generic[Role]):
             return Reason.CHANGE_IN_FLIGHT, "the new leader has not committed an entry of its own term yet; try again"
         return None, ""
 
-    def _changed(self, me: Role, change: Change) -> tuple[Configuration | None, Reason | None, str]:
+    def _changed(self, me: Role, change: MembershipChange) -> tuple[Configuration | None, Reason | None, str]:
         """The configuration after `change`, or why it is refused."""
         current = self.state.configurations[-1]
         match change:
@@ -115,7 +115,7 @@ class Membership(ABC, Generic[Role]):
                 if known is not None and known.storage != member.storage:
                     self.followers.forget(me, member.name)
                 return current.with_member(replace(member, voter=False)), None, ""
-            case Promote(name):
+            case PromoteLearner(name):
                 known = current.get(name)
                 if known is None or known.voter:
                     return None, Reason.BAD_CHANGE, f"{name} is not a learner"
@@ -123,13 +123,13 @@ class Membership(ABC, Generic[Role]):
                 if lacks:
                     return None, Reason.NOT_CAUGHT_UP, lacks
                 return current.with_member(replace(known, voter=True, promote=False)), None, ""
-            case Remove(name):
+            case RemoveMember(name):
                 if current.get(name) is None:
                     return None, Reason.BAD_CHANGE, f"{name} is not a member"
                 if current.voters == {name}:
                     return None, Reason.BAD_CHANGE, f"{name} is the last voter"
                 return current.without(name), None, ""
-            case Move(name, peer, client):
+            case MoveMember(name, peer, client):
                 known = current.get(name)
                 if known is None:
                     return None, Reason.BAD_CHANGE, f"{name} is not a member"

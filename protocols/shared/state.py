@@ -18,7 +18,7 @@ from quorate.protocols.core import (
     Message,
     NodeId,
     Reason,
-    Refused,
+    RequestRefused,
     Send,
     Snapshot,
     Token,
@@ -153,7 +153,7 @@ class NodeState(ABC, Generic[Role]):
         self.out.sends_after_sync.append(Send(to, message))
 
     def refuse(self, token: Token, reason: Reason, leader: NodeId | None = None, detail: str = "") -> None:
-        self.out.refused.append(Refused(token, reason, leader, detail))
+        self.out.refused.append(RequestRefused(token, reason, leader, detail))
 
     @abstractmethod
     def note(self, kind: str, **fields: str | int | bool | None) -> None:

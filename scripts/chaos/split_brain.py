@@ -18,7 +18,7 @@ from itertools import count
 from laboratory import Laboratory, run
 
 from quorate import Client, QuorateError, connect
-from quorate.protocols.core import PromoteByHand
+from quorate.protocols.core import ForcePrimary
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.verdict import Verdict
@@ -35,7 +35,7 @@ async def split_brain(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     async with Client(lab.address(former), only_given=True) as there, Client(lab.address(promoted), only_given=True) as here:
         fault = await lab.injector.begin(parse(f"isolate {former}"), ttl_s=60)
         async with connect(lab.cluster.endpoints) as somebody:
-            await somebody.reconfigure(PromoteByHand(promoted), timeout=PATIENCE_S)
+            await somebody.reconfigure(ForcePrimary(promoted), timeout=PATIENCE_S)
         await asyncio.gather(
             write_on(lab, there, former, written[former], options.seconds),
             write_on(lab, here, promoted, written[promoted], options.seconds),

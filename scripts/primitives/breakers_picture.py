@@ -8,7 +8,7 @@ from pathlib import Path
 
 from pictures import picture
 
-from quorate import Breaker, BreakerOpen, ManualClock
+from quorate import BreakerOpen, CircuitBreaker, ManualClock
 from quorate.testkit.reports.svg import axis, box, text
 
 PAGE = Path(__file__).parents[2] / "docs" / "breakers.svg"
@@ -25,7 +25,7 @@ STATES = {"closed": "s0", "open": "quiet", "half-open": "s2"}
 def run() -> list[tuple[float, str, str]]:
     """(time, how the call ended, the state then) for each call."""
     clock = ManualClock()
-    breaker = Breaker("billing", window=20, minimum=10, trials=3, open_for=lambda time: 5 * 2 ** (time - 1), clock=clock)
+    breaker = CircuitBreaker("billing", window=20, minimum=10, trials=3, open_for=lambda time: 5 * 2 ** (time - 1), clock=clock)
     found = []
     for number in range(round(END_S / STEP_S)):
         at, ended = number * STEP_S, "answered"

@@ -15,7 +15,7 @@ from time import perf_counter
 from dns.asyncresolver import Resolver
 from dns.resolver import Cache
 
-from quorate import Client, DnsServer, Instance, Registration, Service, connect
+from quorate import Client, DnsServer, Instance, Registration, ServiceClient, connect
 from quorate.testkit.demo import temporary_cluster
 
 TTLS_S = (0, 5, 30)
@@ -65,7 +65,7 @@ async def ask_dns(server: DnsServer, name: str, delay_s: float, measured: Measur
 
 
 async def ask_service(client: Client, name: str, measured: Measured) -> None:
-    service = Service(name, on=client)
+    service = ServiceClient(name, on=client)
 
     async def reach(instance: Instance) -> None:
         host, port = instance.address.split(":")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from pictures import picture
 
-from quorate import Ring
+from quorate import HashRing
 from quorate.testkit.reports.svg import element, text
 
 PAGE = Path(__file__).parents[2] / "docs" / "hashing.svg"
@@ -36,7 +36,7 @@ def arc(centre: tuple[float, float], begin: float, end: float, node: str) -> str
     return element("path", element("title", node), d=path, class_=f"s{NODES.index(node)}")
 
 
-def ring(centre: tuple[float, float], nodes: Ring, before: Ring, words: str) -> list[str]:
+def ring(centre: tuple[float, float], nodes: HashRing, before: HashRing, words: str) -> list[str]:
     drawn = [arc(centre, *each) for each in nodes.arcs()]
     for key in KEYS:
         x, y = spot(centre, KEY, nodes.position(key))
@@ -54,7 +54,7 @@ def ring(centre: tuple[float, float], nodes: Ring, before: Ring, words: str) -> 
 
 
 def draw() -> str:
-    before, after = Ring(dict.fromkeys(NODES, WEIGHT)), Ring(dict.fromkeys(NODES, WEIGHT))
+    before, after = HashRing(dict.fromkeys(NODES, WEIGHT)), HashRing(dict.fromkeys(NODES, WEIGHT))
     after.remove("b")
     moved = sum(before.node(key) != after.node(key) for key in KEYS)
     drawn = ring((210, 150), before, before, "a key belongs to the next point clockwise")

@@ -12,7 +12,7 @@ import sys
 from bisect import bisect_left
 from typing import NamedTuple
 
-from quorate import LimiterCutOff, SharedLimiter
+from quorate import DistributedRateLimiter, LimiterDisconnected
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 
@@ -43,23 +43,23 @@ def measure(mode: str, *, kills: bool, kill_count: int = LEADERS_KILLED, seed: i
     with quiet_cluster(seed) as cluster:
         times_ns: list[int] = []
         resumes_ns = 0
-        cut_off: list[LimiterCutOff] = []
+        cut_off: list[LimiterDisconnected] = []
 
-        async def use(limiter: SharedLimiter) -> None:
+        async def use(limiter: DistributedRateLimiter) -> None:
             while True:
                 while cluster.loop.now_ns >= resumes_ns and (await limiter.take()).allowed:
                     times_ns.append(cluster.loop.now_ns)
                 await asyncio.sleep(ASK_AGAIN_S)
 
-        async def listen(limiter: SharedLimiter) -> None:
+        async def listen(limiter: DistributedRateLimiter) -> None:
             async for event in limiter.events():
-                if isinstance(event, LimiterCutOff):
+                if isinstance(event, LimiterDisconnected):
                     cut_off.append(event)
 
         limiters = []
         for number in range(PROCESSES):
             client, process = cluster.client(f"p{number}")
-            limiters.append(SharedLimiter("their-api", rate=f"{RATE}/s", on=client, mode=mode))  # type: ignore[arg-type]  # one of MODES
+            limiters.append(DistributedRateLimiter("their-api", rate=f"{RATE}/s", on=client, mode=mode))  # type: ignore[arg-type]  # one of MODES
             process.spawn(listen(limiters[-1]))
             process.spawn(use(limiters[-1]))
         cluster.run_for(2 * SECOND)

@@ -5,7 +5,7 @@ python scripts/primitives/limits_picture.py
 
 from pathlib import Path
 
-from quorate import Limiter, ManualClock
+from quorate import ManualClock, RateLimiter
 from quorate.testkit.reports.svg import axis, box, element, figure, line, text
 
 PAGE = Path(__file__).parents[2] / "docs" / "limits.svg"
@@ -36,7 +36,7 @@ text { fill: #e8edf2; } .tick { fill: #a9b5c1; } .page { fill: #10151b; } .asked
 
 def let_through(settings: dict[str, object]) -> list[int]:
     clock = ManualClock()
-    limiter = Limiter("picture", rate=f"{COUNT}/s", clock=clock, **settings)  # type: ignore[arg-type]  # as LIMITERS has them
+    limiter = RateLimiter("picture", rate=f"{COUNT}/s", clock=clock, **settings)  # type: ignore[arg-type]  # as LIMITERS has them
     passed = []
     for asked_ms in ASKED_MS:
         clock.advance((asked_ms - clock.now_ms()) / 1000)

@@ -9,7 +9,7 @@ from enum import Enum
 from random import Random
 from typing import Protocol
 
-from quorate.protocols.core import Change, NodeId
+from quorate.protocols.core import MembershipChange, NodeId
 from quorate.protocols.shared.sessions import NONCE_BYTES, Status, in_session, open_session, opened
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
 from quorate.testkit.engine_simulator.invariants.exactly_once import SAME_ANSWER
@@ -52,7 +52,7 @@ class Operation:
     """write, read, lease, change or transfer."""
     settle: Settle
     data: bytes = b""
-    change: Change | None = None
+    change: MembershipChange | None = None
     to: NodeId = ""
     token: int = 0
     floor: int = 0

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from random import Random
 
 from quorate.protocols.core import (
-    Change,
     Configuration,
     Core,
     CoreFactory,
@@ -12,10 +11,11 @@ from quorate.protocols.core import (
     Entry,
     Kind,
     Member,
+    MembershipChange,
     Message,
     NodeId,
     ReadReady,
-    Refused,
+    RequestRefused,
     Snapshot,
     Transfer,
     origin,
@@ -46,7 +46,7 @@ class Seat:
         """By this incarnation, from what it recovered on."""
         self.reads: list[ReadReady] = []
         self.done: list[int] = []
-        self.refused: list[Refused] = []
+        self.refused: list[RequestRefused] = []
         self.installed: list[Snapshot] = []
 
     @property
@@ -177,7 +177,7 @@ class Bench:
         self.settle()
         return token
 
-    def ask(self, seat: Seat, change: Change) -> int:
+    def ask(self, seat: Seat, change: MembershipChange) -> int:
         token = seat.token()
         seat.running.reconfigure(change, token)
         self.run(lambda: token in seat.done or any(refused.token == token for refused in seat.refused))

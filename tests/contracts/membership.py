@@ -3,8 +3,8 @@
 from quorate.protocols.core import (
     AddLearner,
     Member,
-    Promote,
-    Remove,
+    PromoteLearner,
+    RemoveMember,
 )
 from tests.contracts.bench import commands
 from tests.contracts.core import CoreContract
@@ -21,9 +21,9 @@ class MembershipContract(CoreContract):
         added = bench.ask(leader, AddLearner(Member("n4", 4, voter=False)))
         bench.run(lambda: commands(joining) == [b"x"])
         learner = leader.running.configuration.get("n4")
-        promoted = bench.ask(leader, Promote("n4"))
+        promoted = bench.ask(leader, PromoteLearner("n4"))
         voters = leader.running.configuration.voters
-        removed = bench.ask(leader, Remove("n4"))
+        removed = bench.ask(leader, RemoveMember("n4"))
 
         assert [added, promoted, removed] == leader.done
         assert learner is not None
@@ -36,7 +36,7 @@ class MembershipContract(CoreContract):
         leader = bench.elect()
         bench.propose(leader, b"first")
         bench.run(lambda: bool(commands(leader)))
-        tokens = [bench.ask(leader, change) for change in (Promote("nobody"), Remove("nobody"))]
+        tokens = [bench.ask(leader, change) for change in (PromoteLearner("nobody"), RemoveMember("nobody"))]
 
         assert tokens == [refused.token for refused in leader.refused]
         assert [] == leader.done

@@ -13,8 +13,8 @@ from typing import Protocol
 
 import pytest
 
-from quorate import Busy, Election, Lock, LockLost, Semaphore, Term
-from quorate.primitives.backends.interface import Hold, Place, Wanted
+from quorate import Busy, Election, LeaderTerm, Lock, LockLost, Semaphore
+from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from tests.support.waiting import PATIENCE_S, doubling, until
 
 SHORT_S = 0.5
@@ -30,10 +30,10 @@ TURN_COUNT_MAX = 2_000
 class World(Protocol):
     """A service that keeps locks, and processes that use it."""
 
-    async def place(self) -> Place:
+    async def place(self) -> Backend:
         """As another process would have it. Closed by the world."""
 
-    def cut_off(self, place: Place) -> AbstractContextManager[None]:
+    def cut_off(self, place: Backend) -> AbstractContextManager[None]:
         """Nothing passes between it and the service meanwhile, and nobody is told."""
 
 
@@ -42,11 +42,11 @@ def name() -> str:
     return f"ä/{uuid.uuid4().hex}"
 
 
-def lock(name: str, *, timeout: float | None = None, ttl: float = LONG_S) -> Wanted:
-    return Wanted("lock", name, ttl, timeout)
+def lock(name: str, *, timeout: float | None = None, ttl: float = LONG_S) -> LockRequest:
+    return LockRequest("lock", name, ttl, timeout)
 
 
-async def line_up(place: Place, wanted: Wanted) -> "asyncio.Task[Hold]":
+async def line_up(place: Backend, wanted: LockRequest) -> "asyncio.Task[LockHandle]":
     """One that waits, and is seen to."""
     before = {contender.token for contender in await place.contenders(wanted.kind, wanted.name)}
     waiting = asyncio.create_task(place.enter(wanted))
@@ -59,11 +59,11 @@ async def line_up(place: Place, wanted: Wanted) -> "asyncio.Task[Hold]":
 
 
 @asynccontextmanager
-async def leading(name: str, *, on: Place, ttl: float) -> AsyncIterator[None]:
+async def leading(name: str, *, on: Backend, ttl: float) -> AsyncIterator[None]:
     """A block that begins once its candidate has won."""
     has_won = asyncio.Event()
 
-    async def lead(term: Term) -> None:
+    async def lead(term: LeaderTerm) -> None:
         has_won.set()
 
     async with Election(name, on=on, ttl=ttl).leading(lead):
@@ -275,7 +275,7 @@ class PlaceContract:
 
     async def test_a_semaphore_lets_so_many_in(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        wanted = Wanted("semaphore", name, LONG_S, None, permits=3)
+        wanted = LockRequest("semaphore", name, LONG_S, None, permits=3)
         holds = [await asyncio.wait_for(each.enter(wanted), PATIENCE_S) for each in (place, other, place)]
         waiting = [await line_up(other, wanted), await line_up(place, wanted)]
         await (await place.enter(lock(name, timeout=0))).release()  # of another kind, of the same name
@@ -286,15 +286,15 @@ class PlaceContract:
         await holds.pop(0).release()
         holds.append(await asyncio.wait_for(waiting[1], PATIENCE_S))
         with pytest.raises(Busy):
-            await place.enter(Wanted("semaphore", name, LONG_S, 0, permits=3))
+            await place.enter(LockRequest("semaphore", name, LONG_S, 0, permits=3))
         for hold in holds:
             await hold.release()
 
     async def test_a_leader_that_is_cut_off_is_followed_by_another(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
-        terms: asyncio.Queue[Term] = asyncio.Queue()
+        terms: asyncio.Queue[LeaderTerm] = asyncio.Queue()
 
-        async def lead(term: Term) -> None:
+        async def lead(term: LeaderTerm) -> None:
             terms.put_nowait(term)
             await asyncio.Event().wait()
 

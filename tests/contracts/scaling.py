@@ -8,7 +8,7 @@ from typing import Protocol
 import pytest
 
 from quorate import Busy, Election
-from quorate.primitives.backends.interface import Hold, Place, Wanted
+from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from tests.contracts.places import LONG_S
 from tests.support.primitives.costs import Cost, assert_constant_cost
 from tests.support.waiting import until
@@ -17,32 +17,32 @@ WAITERS_PER_PROCESS = 10
 """A crowd that is spread over many processes has this many waiters in each."""
 SAMPLE_COUNT = 200
 
-Want = Callable[[str, int, int], Wanted]
+Want = Callable[[str, int, int], LockRequest]
 """Takes the name, the size of the crowd and the number of the contender. Number 0 holds the lock while the others line up."""
 
 
-def lock(name: str, count: int, number: int) -> Wanted:
-    return Wanted("lock", name, LONG_S, None)
+def lock(name: str, count: int, number: int) -> LockRequest:
+    return LockRequest("lock", name, LONG_S, None)
 
 
-def semaphore(name: str, count: int, number: int) -> Wanted:
-    return Wanted("semaphore", name, LONG_S, None, permits=3)
+def semaphore(name: str, count: int, number: int) -> LockRequest:
+    return LockRequest("semaphore", name, LONG_S, None, permits=3)
 
 
-def wide_semaphore(name: str, count: int, number: int) -> Wanted:
-    return Wanted("semaphore", name, LONG_S, None, permits=count // 2)
+def wide_semaphore(name: str, count: int, number: int) -> LockRequest:
+    return LockRequest("semaphore", name, LONG_S, None, permits=count // 2)
 
 
-def election(name: str, count: int, number: int) -> Wanted:
-    return Wanted("election", name, LONG_S, None)
+def election(name: str, count: int, number: int) -> LockRequest:
+    return LockRequest("election", name, LONG_S, None)
 
 
-def readers_and_writers(name: str, count: int, number: int) -> Wanted:
-    return Wanted("lock", name, LONG_S, None, is_shared=number % 4 != 0)
+def readers_and_writers(name: str, count: int, number: int) -> LockRequest:
+    return LockRequest("lock", name, LONG_S, None, is_shared=number % 4 != 0)
 
 
-def lock_with_delay(name: str, count: int, number: int) -> Wanted:
-    return Wanted("lock", name, LONG_S, None, delay=LONG_S)
+def lock_with_delay(name: str, count: int, number: int) -> LockRequest:
+    return LockRequest("lock", name, LONG_S, None, delay=LONG_S)
 
 
 def full(*values: object):
@@ -50,7 +50,7 @@ def full(*values: object):
 
 
 class MeteredWorld(Protocol):
-    async def place(self) -> Place:
+    async def place(self) -> Backend:
         """The backend as another process would have it."""
 
     async def cost(self) -> Cost:
@@ -62,7 +62,7 @@ class Crowd:
 
     def __init__(self, world: MeteredWorld, want: Want, name: str, count: int) -> None:
         self.world, self.want, self.name, self.count = world, want, f"{name}/{count}", count
-        self.holds: list[Hold] = []
+        self.holds: list[LockHandle] = []
         self.waiters: list[asyncio.Task[None]] = []
 
     async def line_up(self, *, is_spread: bool = False) -> None:
@@ -81,7 +81,7 @@ class Crowd:
         await until(have_joined)
         assert [] == [waiter for waiter in self.waiters if waiter.done()]
 
-    async def _take_turn(self, place: Place, number: int) -> None:
+    async def _take_turn(self, place: Backend, number: int) -> None:
         await (await place.enter(self.want(self.name, self.count, number))).release()
 
     async def finish(self) -> None:
@@ -143,7 +143,7 @@ class ScalingContract:
             began = await world.cost()
             for _ in range(SAMPLE_COUNT):
                 with pytest.raises(Busy, match="pid"):
-                    await crowd.place.enter(Wanted("lock", crowd.name, LONG_S, 0))
+                    await crowd.place.enter(LockRequest("lock", crowd.name, LONG_S, 0))
             cost = await world.cost() - began
             await crowd.finish()
             return Cost(cost.requests, cost.bytes).per(SAMPLE_COUNT)

@@ -17,8 +17,8 @@ from selectors import EpollSelector
 
 from redis.asyncio import Redis
 
-from quorate import Busy, Client, Lock, LockLost, RedisPlace, ZooKeeperPlace, connect
-from quorate.primitives.backends.interface import Place
+from quorate import Busy, Client, Lock, LockLost, RedisBackend, ZooKeeperBackend, connect
+from quorate.primitives.backends.interface import Backend
 
 TTL_S = 2.0
 HOLD_S = 0.8
@@ -29,13 +29,13 @@ IN_BLOCK, IN_RELEASE = 0, -1
 
 
 @asynccontextmanager
-async def place_at(kind: str, address: str) -> AsyncIterator[Client | Place]:
+async def place_at(kind: str, address: str) -> AsyncIterator[Client | Backend]:
     match kind:
         case "redis":
             async with Redis.from_url(f"redis://{address}") as redis:
-                yield RedisPlace(redis)
+                yield RedisBackend(redis)
         case "zookeeper":
-            async with ZooKeeperPlace(address) as place:
+            async with ZooKeeperBackend(address) as place:
                 yield place
         case _:
             async with connect(address) as client:
@@ -64,7 +64,7 @@ def tell(turn: int, event: str, token: int = 0) -> None:
     os.write(1, f"{turn} {event} {token}\n".encode())  # one write, which no other process can split
 
 
-async def hold(on: Client | Place, name: str, turn: int, selector: StoppingSelector) -> None:
+async def hold(on: Client | Backend, name: str, turn: int, selector: StoppingSelector) -> None:
     """A program that writes something in the end of its block, come what may."""
     selector.turns_left = max(turn, 0)
     try:

@@ -15,7 +15,7 @@ from quorate.transactions.actions.actions import Step
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.client.answering import Answering
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
-from quorate.transactions.client.joining import Joined
+from quorate.transactions.client.joining import JoinedTransaction
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.participation import Participation, current, current_participation
 from quorate.transactions.client.transaction import Transaction
@@ -27,7 +27,7 @@ from quorate.transactions.log import CALL_S, OUTCOMES, CoordinatorLog
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
 from quorate.transactions.topics.client.branch import TopicsResource
-from quorate.transactions.topics.client.topics import LEASE_S, WINDOW, Message, Topics
+from quorate.transactions.topics.client.topics import LEASE_S, WINDOW, TopicMessage, Topics
 from quorate.transactions.topics.operations import Send
 
 if TYPE_CHECKING:
@@ -201,10 +201,10 @@ class Coordinator:
             raise BadRequest(f"timeout must be a number of seconds, got {timeout!r:.40}")
         return Transaction(self._opened(), self._participants, timeout=timeout, phases=phases)
 
-    def join(self, header: str) -> Joined:
+    def join(self, header: str) -> JoinedTransaction:
         """Take part in a transaction that another process began: `async with tx.join(header) as joined`, and `await joined.vote()` before
         the answer. The middlewares do it for every request that has the header `Quorate-Transaction`."""
-        return Joined(self._opened(), self._participants, Invitation.parse(header), self._make_id(3))
+        return JoinedTransaction(self._opened(), self._participants, Invitation.parse(header), self._make_id(3))
 
     async def outcome(self, gid: str, *, timeout: float = CALL_S) -> Outcome:
         """Returns the outcome of a transaction, for example after InDoubt or RollingBack.
@@ -241,7 +241,7 @@ class Coordinator:
         topics = self._messages.opened()
         await topics.write(Send([topics.row(topic, body, key, id)]))
 
-    def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> AsyncGenerator[Message, None]:
+    def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> AsyncGenerator[TopicMessage, None]:
         """`async for message in tx.messages("orders", group="billing")`, for ever. Each message goes to one consumer of each group.
 
         It comes again if it is not `done` within `lease` seconds, or if this process dies. Up to `window` messages are in this process

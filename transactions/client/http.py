@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.client.joining import Joined, invite, take_answer
+from quorate.transactions.client.joining import JoinedTransaction, invite, take_answer
 from quorate.transactions.client.participation import current
 from quorate.transactions.client.responses import PendingResponse, ending
 from quorate.transactions.header import HEADER
@@ -27,10 +27,10 @@ ASGI_HEADER = HEADER.lower().encode()
 class CanJoin(Protocol):
     """What the middlewares need of a `Coordinator`."""
 
-    def join(self, header: str) -> Joined: ...
+    def join(self, header: str) -> JoinedTransaction: ...
 
 
-class Join:
+class TransactionMiddleware:
     """ASGI middleware that sends a response only once the request's work is decided: `app.add_middleware(Join, coordinator=tx)`.
 
     A request with the header `Quorate-Transaction` joins that transaction, and its response carries the vote. In any request, the `begin`
@@ -56,7 +56,7 @@ class Join:
         async with joined:
             await self._serve(scope, receive, send, joined)
 
-    async def _serve(self, scope: Message, receive: Receive, send: Send, joined: Joined | None) -> None:
+    async def _serve(self, scope: Message, receive: Receive, send: Send, joined: JoinedTransaction | None) -> None:
         failure: Exception | None = None
 
         async def send_when_decided(message: Message) -> None:

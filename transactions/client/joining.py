@@ -20,7 +20,7 @@ from quorate.transactions.records import Branch
 from quorate.transactions.tasks import has_loop
 
 
-class Joined(Participation):
+class JoinedTransaction(Participation):
     """`async with` it around the work for one request; then `vote` before the answer leaves."""
 
     def __init__(self, log: CoordinatorLog, participants: Participants, invitation: Invitation, suffix: str) -> None:
@@ -30,7 +30,7 @@ class Joined(Participation):
         self._answer = ""
         self._become(Status.ACTIVE)
 
-    async def __aenter__(self) -> "Joined":
+    async def __aenter__(self) -> "JoinedTransaction":
         self.until = asyncio.get_running_loop().time() + self._left
         self._around = current.get()
         current.set(self)

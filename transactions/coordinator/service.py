@@ -15,7 +15,7 @@ from msgpack import packb
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import Fact, HostingNode, Service
-from quorate.cluster.wire.needs import OPERATOR, Need, Verb
+from quorate.cluster.wire.needs import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import Unavailable
 from quorate.protocols.shared import sessions
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from quorate.cluster.replica.replica import Replica
     from quorate.transactions.coordinator.callbacks import Connections
 
-TAKES_PART, LOOKS = (Need(Verb.WRITE, GROUP),), (Need(Verb.READ, GROUP),)
+TAKES_PART, LOOKS = (Permission(Verb.WRITE, GROUP),), (Permission(Verb.READ, GROUP),)
 """Any process may finish what another has left, so the rights are to all transactions."""
 WAITING_MAX = 10_000
 """Requests that wait for decisions; further ones are answered at once, and asked again."""
@@ -98,7 +98,7 @@ class TransactionsService(Service):
     def hosts(self) -> Iterable[str]:
         return self.settings.hosts
 
-    def needs_of_route(self, method: str, path: str) -> Iterable[Need]:
+    def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
         """A participant needs no `operate`, with which it could take a backup of everything."""
         if method == "POST":
             return TAKES_PART

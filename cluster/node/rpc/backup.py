@@ -14,7 +14,7 @@ from quorate.clock import thread_time
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP
-from quorate.cluster.wire.needs import OPERATOR, Need, Verb, audited
+from quorate.cluster.wire.needs import OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded
 
@@ -130,5 +130,5 @@ class BackupService:
         del self._reading[connection]
 
 
-def _needs(group: str) -> tuple[Need, ...]:
+def _needs(group: str) -> tuple[Permission, ...]:
     return audited(f"backup of group {group}", Verb.ADMINISTER if group == ACCESS_GROUP else Verb.OPERATE)

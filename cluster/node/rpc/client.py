@@ -16,7 +16,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.needs import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, TooLarge, Unavailable
-from quorate.protocols.core import NUMBER_MAX, AddLearner, Change, Member, Move, Promote, PromoteByHand, Remove
+from quorate.protocols.core import NUMBER_MAX, AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 
 CONSISTENCIES = tuple(Consistency)
 STORAGE_LENGTH_MAX = 128
@@ -106,7 +106,7 @@ async def answering(connection: ServerConnection, id: int, work: Coroutine[objec
         connection.fail(id, Unavailable(f"the disk refused: {error}"))
 
 
-def decode_change(row: list[object]) -> Change:
+def decode_change(row: list[object]) -> MembershipChange:
     """["add", name, number, storage, promote, peer_address, client_address], ["promote", name], ["remove", name] ..."""
     match row:
         case ["add", str(name), int(number), str(storage), bool(promote), str(peer), str(client)]:
@@ -114,14 +114,14 @@ def decode_change(row: list[object]) -> Change:
             _check_member(member)
             return AddLearner(member)
         case ["promote", str(name)]:
-            return Promote(name)
+            return PromoteLearner(name)
         case ["remove", str(name)]:
-            return Remove(name)
+            return RemoveMember(name)
         case ["move", str(name), str(peer), str(client)]:
             _check_addresses(name, {port: at for port, at in (("peer address", peer), ("client address", client)) if at})
-            return Move(name, peer, client)
+            return MoveMember(name, peer, client)
         case ["promote_by_hand", str(name)]:
-            return PromoteByHand(name)
+            return ForcePrimary(name)
         case _:
             raise BadRequest(f"not a membership change: {row!r:.200}; known: add, promote, remove, move, promote_by_hand")
 

@@ -9,7 +9,7 @@ from quorate.cluster.replica.applying import Responder
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.owners import MARK, TAG_BYTES, owned_nonce
-from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.needs import Permission, Verb
 from quorate.cluster.wire.rpc import Caller, ServerConnection
 from quorate.errors import Overloaded, QuorateError
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions, Status
@@ -32,7 +32,7 @@ class LogNeeds:
         self._service_of = service_of
         self._hosted = cache(self._look_up)
 
-    def to_query(self, group: str, consistency: int, query: bytes) -> Iterable[Need]:
+    def to_query(self, group: str, consistency: int, query: bytes) -> Iterable[Permission]:
         replica, _, service = self._hosted(group)
         return service.needs_to_query(replica, query)
 
@@ -43,13 +43,13 @@ class LogNeeds:
     def redacting(self, group: str, connection: ServerConnection, caller: Caller) -> Responder:
         return _Redacting(connection, caller, group, self._hosted(group)[2])
 
-    def to_propose(self, group: str, envelope: bytes) -> Iterable[Need]:
+    def to_propose(self, group: str, envelope: bytes) -> Iterable[Permission]:
         replica, sessions, service = self._hosted(group)
         kind = envelope[0] if envelope else PLAIN
         if kind == PLAIN:
             return service.needs_to_propose(replica, envelope[1:])
         if kind == OPEN or len(envelope) < _NAMING.size:
-            return (Need(Verb.ADMINISTER if group == ACCESS_GROUP else None),)
+            return (Permission(Verb.ADMINISTER if group == ACCESS_GROUP else None),)
         needs = service.needs_to_propose(replica, envelope[COMMAND_OFFSET:]) if kind == IN_SESSION else ()
         session = sessions.get(_NAMING.unpack_from(envelope)[1])
         if session is None or not session.nonce.startswith(MARK):
@@ -117,5 +117,5 @@ class _Redacting:
 
 
 @lru_cache(SESSIONS_MAX)
-def _being(owner: bytes) -> Need:
-    return Need(Verb.ADMINISTER, owner=owner)
+def _being(owner: bytes) -> Permission:
+    return Permission(Verb.ADMINISTER, owner=owner)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from quorate.cluster.wire.needs import Need, NeedOfLease, Verb
+from quorate.cluster.wire.needs import NeedOfLease, Permission, Verb
 
 LISTED_MAX = 1_000
 """Kinds of refusals; the one that was not seen for longest gives way."""
@@ -42,7 +42,7 @@ class _Listed(NamedTuple):
     group: str
 
 
-def without_names(reason: str, need: Need) -> str:
+def without_names(reason: str, need: Permission) -> str:
     """Returns the reason for a refusal without the names of the keys that were needed."""
     if isinstance(need, NeedOfLease):
         keys = "the keys of this lease"
@@ -74,7 +74,7 @@ class Audit:
     def allowed(self, request: Request, what: str) -> None:
         self._line(request, "allowed", what)
 
-    def refused(self, request: Request, reason: str, *, need: Need | None = None, is_enforced: bool = True) -> None:
+    def refused(self, request: Request, reason: str, *, need: Permission | None = None, is_enforced: bool = True) -> None:
         """Refusals of one user, method, verb and group are listed as one."""
         now_ms, user = self._unix_ms(), request.user
         self.refusal_count += 1

@@ -21,7 +21,7 @@ from quorate.cluster.security.access.owners import tag_of
 from quorate.cluster.security.access.rights import Grant, Rights
 from quorate.cluster.security.access.secrets import SECRET_LENGTH_MAX, PasswordChecker, token_digest
 from quorate.cluster.security.tls.names import USER_URI, Certificate, certificate_of
-from quorate.cluster.wire.needs import ANY_USER, Need, NeedOfLease, Verb
+from quorate.cluster.wire.needs import ANY_USER, NeedOfLease, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import Forbidden, Overloaded, QuorateError, Unavailable
 
@@ -186,7 +186,7 @@ class AccessControl:
 
     # What it may do
 
-    def judge(self, request: Request, needs: Iterable[Need]) -> Principal | None:
+    def judge(self, request: Request, needs: Iterable[Permission]) -> Principal | None:
         """Its user, if the request may go on. Forbidden, Unavailable."""
         needs = list(needs)
         is_enforced = self.is_required or any(need.verb is Verb.ADMINISTER and not need.owner for need in needs)
@@ -202,7 +202,7 @@ class AccessControl:
             self.audit.allowed(request, "; ".join(done))
         return principal
 
-    def _refuse(self, request: Request, reason: str, *, need: Need | None = None, is_enforced: bool = False) -> None:
+    def _refuse(self, request: Request, reason: str, *, need: Permission | None = None, is_enforced: bool = False) -> None:
         """Forbidden, unless access is only observed."""
         is_enforced = is_enforced or self.is_required
         self.audit.refused(request, reason, need=need, is_enforced=is_enforced)
@@ -254,7 +254,7 @@ class ConnectedCaller:
             principal.count_request(control.now_ms(), name)
         return params
 
-    def _judged(self, name: str, method: Method, needs: tuple[Need, ...], params: list[object]) -> list[object]:
+    def _judged(self, name: str, method: Method, needs: tuple[Permission, ...], params: list[object]) -> list[object]:
         control, principal = self._control, self.principal
         for need in needs:
             if principal is None or not principal.rights.allow(need) or need.action or control.audits_writes:
@@ -263,7 +263,7 @@ class ConnectedCaller:
         return params if principal is None or method.claim is None else method.claim(self.owner, *params)
 
     def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
-        need = Need(Verb.READ, group, start, start + b"\0" if end is None else end)
+        need = Permission(Verb.READ, group, start, start + b"\0" if end is None else end)
         return not self._control.is_required or (self.principal is not None and self.principal.rights.allow(need))
 
     async def log_in(self, user: str, secret: str) -> str:
@@ -320,7 +320,7 @@ class ConnectedCaller:
         self._leave()
 
 
-def _reason(user: str, principal: Principal | None, need: Need) -> str:
+def _reason(user: str, principal: Principal | None, need: Permission) -> str:
     if principal is not None:
         return f"user {user} may not {need}"
     return f"there is no user {user}; an administrator adds it with `quorate user add {user}`" if user else NO_USER

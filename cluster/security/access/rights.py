@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.needs import Permission, Verb
 
 _WRITE = Verb.WRITE
 
@@ -18,7 +18,7 @@ class Grant(NamedTuple):
     end: bytes = b""
 
     def __str__(self) -> str:
-        return str(Need(*self))
+        return str(Permission(*self))
 
 
 class Rights:
@@ -38,7 +38,7 @@ class Rights:
             elif ends[-1]:
                 ends[-1] = max(ends[-1], end) if end else end
 
-    def allow(self, need: Need) -> bool:
+    def allow(self, need: Permission) -> bool:
         verb, group, start, end, owner, _ = need
         if owner == self._owner or self._allows_all or verb is None:
             return True
@@ -64,4 +64,4 @@ class Rights:
         return list(zip(*self._ranges.get((verb, group), ((), ()))))
 
     def include(self, other: "Rights") -> bool:
-        return all(self.allow(Need(*grant)) for grant in other._grants)
+        return all(self.allow(Permission(*grant)) for grant in other._grants)

@@ -8,7 +8,7 @@ from quorate.cluster.client.client import Client, internals_of
 from quorate.cluster.kv_api import commands
 from quorate.errors import BadRequest, Compacted
 from quorate.forks import call_in_forked_child
-from quorate.primitives.backends.interface import Contender, Hold, Place, Wanted, prefix_of
+from quorate.primitives.backends.interface import Backend, Contender, LockHandle, LockRequest, prefix_of
 from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
 from quorate.primitives.backends.keys.lock_delay import DelayedWaiter, MarkedEntry
@@ -18,7 +18,7 @@ from quorate.primitives.backends.keys.wait_queue import describe, first_of, queu
 from quorate.primitives.backends.waiter import SETTLED_MS
 
 
-class KeyPlace(Place):
+class KeyPlace(Backend):
     """The backend of one client, or of one Here."""
 
     def __init__(self, store: Store, *, settled_ms: int = SETTLED_MS) -> None:
@@ -38,7 +38,7 @@ class KeyPlace(Place):
     def __repr__(self) -> str:
         return repr(self.store)
 
-    async def enter(self, wanted: Wanted) -> Hold:
+    async def enter(self, wanted: LockRequest) -> LockHandle:
         if wanted.delay:
             return await DelayedWaiter(MarkedEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).enter()
         return await NotifiedWaiter(QueueEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).enter()
@@ -74,9 +74,9 @@ class KeyPlace(Place):
                     await anext(changes)
 
 
-def place_of(on: Client | Place) -> Place:
+def place_of(on: Client | Backend) -> Backend:
     """Returns the backend of a client. Each client has one, so that its locks share leases."""
-    if isinstance(on, Place):
+    if isinstance(on, Backend):
         return on
     internals = internals_of(on)
     place = internals.kept.get(KeyPlace)
@@ -86,7 +86,7 @@ def place_of(on: Client | Place) -> Place:
     return place
 
 
-def key_place(on: Client | Place) -> KeyPlace:
+def key_place(on: Client | Backend) -> KeyPlace:
     """Like `place_of`, for the primitives that need a key-value service. Raises BadRequest for any other backend."""
     place = place_of(on)
     if not isinstance(place, KeyPlace):

@@ -6,7 +6,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult
 from quorate.errors import LeaseNotFound, QuorateError, Uncertain
-from quorate.primitives.backends.interface import Wanted, prefix_of
+from quorate.primitives.backends.interface import LockRequest, prefix_of
 from quorate.primitives.backends.keys.sessions import Joined, Session, Sessions
 from quorate.primitives.backends.keys.store import Store
 from quorate.primitives.backends.keys.wait_queue import sample_query
@@ -21,7 +21,7 @@ class QueueEntry:
     session: Session
     """Exists once `has_session` is true."""
 
-    def __init__(self, store: Store, sessions: Sessions, wanted: Wanted) -> None:
+    def __init__(self, store: Store, sessions: Sessions, wanted: LockRequest) -> None:
         self.store = store
         self.wanted = wanted
         self.prefix = prefix_of(wanted.kind, wanted.name)

@@ -8,7 +8,7 @@ Subclasses add the hand-over shortcuts (handover/shortcuts.py), lock delay (lock
 from collections.abc import Awaitable
 
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
-from quorate.primitives.backends.interface import Hold
+from quorate.primitives.backends.interface import LockHandle
 from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.wait_queue import blocking_keys, read_since, split_at, wait_for_one_of
 from quorate.primitives.backends.waiter import Waiter
@@ -21,7 +21,7 @@ class KeyWaiter(Waiter):
         self._older: list[KeyValue] = []
         """The older contenders as last seen, if all of them have been read."""
 
-    async def _line_up(self) -> Hold:
+    async def _line_up(self) -> LockHandle:
         return self._hold(await self._acquire())
 
     async def _acquire(self) -> int:
@@ -49,7 +49,7 @@ class KeyWaiter(Waiter):
         self.entry.withdraw()
 
 
-class KeyHold(Hold):
+class KeyHold(LockHandle):
     def __init__(self, entry: QueueEntry, token: int) -> None:
         super().__init__(token)
         self.entry = entry

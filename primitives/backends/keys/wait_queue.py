@@ -13,7 +13,7 @@ from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import BadRequest, Compacted
-from quorate.primitives.backends.interface import DESCRIBE, Contender, QueueState, Wanted
+from quorate.primitives.backends.interface import DESCRIBE, Contender, LockRequest, QueueState
 from quorate.primitives.backends.keys.handover.leader import state_of
 from quorate.primitives.backends.keys.store import Store, read_range
 from quorate.primitives.backends.waiter import contender_of
@@ -83,7 +83,7 @@ def split_at(found: RangeResult, key: bytes) -> tuple[list[KeyValue], KeyValue] 
     return next(((queue[:index], queue[index]) for index in reversed(range(len(queue))) if queue[index].key == key), None)
 
 
-def blocking_keys(older: Sequence[KeyValue], wanted: Wanted) -> set[bytes]:
+def blocking_keys(older: Sequence[KeyValue], wanted: LockRequest) -> set[bytes]:
     """Returns the older keys of which one has to leave before a contender's turn comes. The set is empty if its turn has come."""
     if wanted.is_shared:  # Only a reader decodes the descriptions, because that takes long in a long queue.
         return {item.key for item in older if not contender_of(item.value, item.create_revision).is_shared}

@@ -17,7 +17,7 @@ from quorate.clock import Cancellable, LoopTiming, sleep, to_ms, unix_ms
 from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.logs import program_logger
-from quorate.primitives.backends.interface import OBSERVE_S, Contender, Hold, Place, Wanted
+from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.redis.cluster import ClusterRouter
 from quorate.primitives.backends.redis.notifications import Notifications
@@ -47,7 +47,7 @@ class Link(NamedTuple):
     requests: Pipeline | ClusterRouter
     notifications: Notifications
     background: BackgroundTasks
-    users: "WeakSet[RedisPlace]"
+    users: "WeakSet[RedisBackend]"
 
 
 class Shared:
@@ -82,7 +82,7 @@ class Shared:
             )
 
 
-class RedisPlace(Place):
+class RedisBackend(Backend):
     """The backend for locks, semaphores and elections in Redis.
 
     `redis` is a `redis.asyncio.Redis`, the `master_for` of a Sentinel, or a `redis.asyncio.RedisCluster`; anything else raises BadRequest.
@@ -145,7 +145,7 @@ class RedisPlace(Place):
             await link.background.close()
             await link.requests.close()
 
-    async def enter(self, wanted: Wanted) -> Hold:
+    async def enter(self, wanted: LockRequest) -> LockHandle:
         refuse_what_only_clusters_have(wanted, "Redis")
         return await RedisWaiter(self, wanted).enter()
 
@@ -199,7 +199,7 @@ class Answer(NamedTuple):
 class Entry:
     """An ID in a queue, for as long as it is renewed there."""
 
-    def __init__(self, place: RedisPlace, wanted: Wanted) -> None:
+    def __init__(self, place: RedisBackend, wanted: LockRequest) -> None:
         self.place = place
         self.id = f"{place.id}/{SystemRandom().getrandbits(64):016x}"
         self.ttl_ms = to_ms(wanted.ttl)
@@ -280,14 +280,14 @@ class Entry:
 
 
 class RedisWaiter(Waiter):
-    def __init__(self, place: RedisPlace, wanted: Wanted) -> None:
+    def __init__(self, place: RedisBackend, wanted: LockRequest) -> None:
         super().__init__(wanted, place.timing, place.id)
         self.place = place
         self.entry = Entry(place, wanted)
         self.entry.cut_off = self.cut_off
         self._leaving: asyncio.Task[None] | None = None
 
-    async def enter(self) -> Hold:
+    async def enter(self) -> LockHandle:
         try:
             return await super().enter()
         finally:
@@ -299,7 +299,7 @@ class RedisWaiter(Waiter):
         error = super().why_not()
         return type(error)(f"{error}; {self.entry.failure}") if self.entry.failure else error
 
-    async def _line_up(self) -> Hold:
+    async def _line_up(self) -> LockHandle:
         answer = await (self._try() if self.wanted.timeout == 0 else self._join())
         return RedisHold(self, answer.number)
 
@@ -361,7 +361,7 @@ class RedisWaiter(Waiter):
             self._leaving = self.place.background.start(self.entry.leave_in_the_end())
 
 
-class RedisHold(Hold):
+class RedisHold(LockHandle):
     """An ID among the oldest, and the task that renews it."""
 
     def __init__(self, waiter: RedisWaiter, token: int) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from quorate.clock import Cancellable, Timing, sleep
 from quorate.cluster.client.scheduling import BackgroundTasks
-from quorate.primitives.backends.interface import Wanted
+from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.redis.pipeline import is_cancelled, read_reply, take_over, text
 from quorate.primitives.backends.redis.scripts import PREFIX
 
@@ -49,11 +49,11 @@ class Notifications:
         self._on_refused = on_refused
         self._has_list = has_list
         self._waiting: dict[str, asyncio.Event] = {}
-        self._wanted: dict[str, Wanted] = {}
+        self._wanted: dict[str, LockRequest] = {}
         self._listening: asyncio.Task[None] | None = None
         self._idle: Cancellable | None = None
 
-    def register(self, id: str, wanted: Wanted) -> asyncio.Event:
+    def register(self, id: str, wanted: LockRequest) -> asyncio.Event:
         """Returns an event that is set whenever this entry may have acquired the lock, provided that `listen` is called."""
         self._wanted[id] = wanted
         woken = self._waiting[id] = asyncio.Event()

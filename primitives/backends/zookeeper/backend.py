@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from quorate.clock import LoopTiming, sleep, to_ms, unix_ms
 from quorate.errors import Forbidden, Refused, Unavailable
-from quorate.primitives.backends.interface import OBSERVE_S, Contender, Hold, Place, Wanted
+from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.silence import SILENCE_S, unless_silent
 from quorate.primitives.backends.waiter import SETTLED_MS, TAKEN_AWAY, Waiter, refuse_what_only_clusters_have
@@ -33,7 +33,7 @@ SESSION_COUNT_MAX = 3
 """A contender that has not joined the queue yet tries this many sessions, if each of them expires."""
 
 
-class ZooKeeperPlace(Place):
+class ZooKeeperBackend(Backend):
     """The backend for locks, semaphores and elections in ZooKeeper.
 
     `hosts` has the form "zk1:2181,zk2:2181". `options` go to kazoo's KazooClient: `use_ssl`, `auth_data`, `default_acl` and others. The
@@ -65,7 +65,7 @@ class ZooKeeperPlace(Place):
         """The sessions of the running event loop."""
         return self._sessions.get()
 
-    async def __aenter__(self) -> "ZooKeeperPlace":
+    async def __aenter__(self) -> "ZooKeeperBackend":
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -75,7 +75,7 @@ class ZooKeeperPlace(Place):
         """Ends the sessions of the running event loop. Locks that are still held are lost, and are free at once."""
         await self._pool.close()
 
-    async def enter(self, wanted: Wanted) -> Hold:
+    async def enter(self, wanted: LockRequest) -> LockHandle:
         refuse_what_only_clusters_have(wanted, "ZooKeeper")
         to_ms(wanted.ttl)  # raises BadRequest
         return await ZooKeeperWaiter(self, wanted).enter()
@@ -118,7 +118,7 @@ class Creation(NamedTuple):
 
 
 class ZooKeeperWaiter(Waiter):
-    def __init__(self, place: ZooKeeperPlace, wanted: Wanted) -> None:
+    def __init__(self, place: ZooKeeperBackend, wanted: LockRequest) -> None:
         super().__init__(wanted, place._timing, place.id)
         self.place = place
         self.folder = folder_of(wanted.kind, wanted.name)
@@ -138,7 +138,7 @@ class ZooKeeperWaiter(Waiter):
         if self.path:  # A waiter that has no node yet continues with a new session.
             super().cut_off()
 
-    async def _line_up(self) -> Hold:
+    async def _line_up(self) -> LockHandle:
         if self.wanted.timeout != 0:
             return await self._acquire()
         try:
@@ -149,7 +149,7 @@ class ZooKeeperWaiter(Waiter):
                 raise  # Busy
             raise Unavailable(f"{self.wanted}: {self.place!r} does not answer within {SILENCE_S:g} s") from None
 
-    async def _acquire(self) -> Hold:
+    async def _acquire(self) -> LockHandle:
         with self.place._explaining():
             for _ in range(SESSION_COUNT_MAX):
                 session = self._session = await self.place._pool.get(self.wanted.ttl)
@@ -286,7 +286,7 @@ class ZooKeeperWaiter(Waiter):
                 self.was_missing = isinstance(first_attempt.reply.result(), exceptions.NoNodeError)
 
 
-class ZooKeeperHold(Hold):
+class ZooKeeperHold(LockHandle):
     """A node that is among the oldest."""
 
     def __init__(self, waiter: ZooKeeperWaiter, session: Session) -> None:

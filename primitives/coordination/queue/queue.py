@@ -7,7 +7,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
-from quorate.primitives.backends.interface import Place, checked_count
+from quorate.primitives.backends.interface import Backend, checked_count
 from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.blocks import time_limit
 from quorate.primitives.coordination.locks import TTL_S
@@ -51,7 +51,7 @@ class Queue:
         self,
         name: str,
         *,
-        on: Client | Place,
+        on: Client | Backend,
         maxsize: int = SIZE_MAX,
         ttl: float = TTL_S,
         max_attempts: int | None = None,

@@ -31,7 +31,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import program_logger
-from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_place
 from quorate.primitives.discovery.directory import directory_of
 from quorate.primitives.discovery.dns.names import NEGATIVE_TTL_S, Domain, Records, ip_of
@@ -68,7 +68,7 @@ class DnsServer:
         domain: str,
         *,
         listen: str,
-        on: Client | Place | Gossip,
+        on: Client | Backend | Gossip,
         ttl: int = 5,
         ttls: Mapping[str, int] | None = None,
         stale_max: float = 30,

@@ -8,7 +8,7 @@ from hyx.circuitbreaker import consecutive_breaker
 from purgatory import AsyncCircuitBreakerFactory
 
 from benchmarks.local.contest import Contest, Work
-from quorate import Breaker
+from quorate import CircuitBreaker
 
 
 async def answer(question: int) -> int:
@@ -24,7 +24,7 @@ def called(guarded: Callable[[int], Awaitable[int]]) -> Work:
 
 
 async def in_block(count: int) -> None:
-    breaker = Breaker("bench")
+    breaker = CircuitBreaker("bench")
     for _ in range(count):
         async with breaker:
             await answer(42)
@@ -34,9 +34,9 @@ CONTESTS = [
     Contest(
         "breaker: guarded call",
         {
-            "quorate": called(Breaker("bench")(answer)),
-            "quorate (slow calls too)": called(Breaker("bench", slow=1)(answer)),
-            "quorate (window of time)": called(Breaker("bench", period=10)(answer)),
+            "quorate": called(CircuitBreaker("bench")(answer)),
+            "quorate (slow calls too)": called(CircuitBreaker("bench", slow=1)(answer)),
+            "quorate (window of time)": called(CircuitBreaker("bench", period=10)(answer)),
             "quorate (async with)": in_block,
             "circuitbreaker": called(circuit(answer)),
             "hyx": called(consecutive_breaker(exceptions=(Exception,), failure_threshold=5, recovery_time_secs=30)(answer)),

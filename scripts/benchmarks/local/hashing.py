@@ -10,7 +10,7 @@ from uhashring import HashRing
 from xxhash import xxh64_intdigest
 
 from benchmarks.local.contest import Contest, Work
-from quorate import Ketama, Maglev, Rendezvous, Ring, jump
+from quorate import HashRing, Ketama, Maglev, Rendezvous, jump_hash
 
 NODES = [f"10.0.0.{number}:11211" for number in range(100)]
 KEYS = [f"user/{number}" for number in range(10_000)]
@@ -44,7 +44,7 @@ CONTESTS = [
     Contest(
         "ring: look-up",
         {
-            "quorate": looked_up(Ring(NODES).node),
+            "quorate": looked_up(HashRing(NODES).node),
             "uhashring": looked_up(HashRing(NODES).get_node),
         },
         times_as_fast=3,
@@ -52,7 +52,7 @@ CONTESTS = [
     Contest(
         "ring: look-up, beside a library in C",
         {
-            "quorate": looked_up(Ring(NODES).node),
+            "quorate": looked_up(HashRing(NODES).node),
             "quorate (Ketama)": looked_up(Ketama(NODES).node),
             "ketama": looked_up(libketama().get_server),
         },
@@ -61,7 +61,7 @@ CONTESTS = [
         "Maglev: look-up",
         {
             "quorate": looked_up(Maglev(NODES).node),
-            "quorate (jump)": looked_up(lambda key: jump(key, 100)),
+            "quorate (jump)": looked_up(lambda key: jump_hash(key, 100)),
             "quorate (rendezvous)": looked_up(Rendezvous(NODES).node),
             "a hash and a dictionary": looked_up(hash_and_dictionary),
         },

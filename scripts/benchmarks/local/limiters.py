@@ -13,7 +13,7 @@ from pyrate_limiter import Rate as PyrateRate
 from throttled import Throttled, per_min
 
 from benchmarks.local.contest import Contest, Work
-from quorate import Limiter
+from quorate import RateLimiter
 
 MANY = 100_000_000
 """A minute: more than anybody can ask for."""
@@ -30,7 +30,7 @@ def repeated(ask: Callable[[], object]) -> Work:
 
 
 def at_once(per_minute: int) -> dict[str, Work]:
-    ours = Limiter("bench", rate=f"{per_minute}/min")
+    ours = RateLimiter("bench", rate=f"{per_minute}/min")
     item = RateLimitItemPerMinute(per_minute)
     fixed, moving = FixedWindowRateLimiter(MemoryStorage()), MovingWindowRateLimiter(MemoryStorage())
     gcra = Throttled(using="gcra", quota=per_min(per_minute))
@@ -46,7 +46,7 @@ def at_once(per_minute: int) -> dict[str, Work]:
 
 
 async def ours_in_turn(count: int) -> None:
-    limiter = Limiter("bench", rate=f"{MANY}/min")
+    limiter = RateLimiter("bench", rate=f"{MANY}/min")
     for _ in range(count):
         async with limiter:
             pass

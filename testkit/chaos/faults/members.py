@@ -17,7 +17,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.logs import readable, tail
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
-from quorate.protocols.core import PromoteByHand as Promotion
+from quorate.protocols.core import ForcePrimary as Promotion
 from quorate.testkit.chaos.faults.devices import flip_bit
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import FlipBit, Learner, NotAFault, PromoteByHand, Remove, Transfer, WipeDisk

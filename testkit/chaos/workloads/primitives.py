@@ -19,7 +19,7 @@ from random import Random
 
 from quorate.cluster.client import Client
 from quorate.errors import QuorateError, Unavailable
-from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.interface import Backend
 from quorate.primitives.coordination.locks import Lock, Semaphore
 from quorate.primitives.coordination.queue import Queue
 from quorate.primitives.errors import Busy
@@ -46,12 +46,12 @@ class PrimitivesWorkload(ClientTasks):
         super().__init__(load, addresses, recorder, clock, seed)
         self._prefix = f"chaos/{secrets.token_hex(4)}/"  # not by the seed: a run may be repeated on the same cluster
         self._entered = AsyncExitStack()
-        self._places: dict[str, Client | Place] = {}
+        self._places: dict[str, Client | Backend] = {}
         """By the name of the node that their clients begin with."""
         self._recorded = [recorder.client() for _ in range(load.clients)]
         self._rngs = [Random(f"{seed}/client {number}") for number in range(load.clients)]
 
-    def _connect(self, address: str) -> AbstractAsyncContextManager[Client | Place]:
+    def _connect(self, address: str) -> AbstractAsyncContextManager[Client | Backend]:
         return Client([address, *self._addresses.values()], only_given=True)
 
     async def __aenter__(self) -> "PrimitivesWorkload":
@@ -68,7 +68,7 @@ class PrimitivesWorkload(ClientTasks):
             await self._entered.aclose()
 
     @abstractmethod
-    async def _use(self, on: Client | Place, number: int, process: RecordedProcess, timeout_s: float) -> None:
+    async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
         """One request, or one use, of the thing of this number."""
 
     def _choose(self, client: int, rng: Random) -> int:
@@ -103,7 +103,7 @@ class LocksWorkload(PrimitivesWorkload):
     def facts(cls) -> Mapping[str, object]:
         return {"expires": True}
 
-    async def _use(self, on: Client | Place, number: int, process: RecordedProcess, timeout_s: float) -> None:
+    async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
         name = f"{self._prefix}{number}"
         with asked(process, "acquire", name):
             grant = await Lock(name, on=on, ttl=EXPIRING_TTL_S, timeout=timeout_s).acquire()
@@ -125,7 +125,7 @@ class SemaphoresWorkload(PrimitivesWorkload):
     def facts(cls) -> Mapping[str, object]:
         return {"permits": PERMITS}
 
-    async def _use(self, on: Client | Place, number: int, process: RecordedProcess, timeout_s: float) -> None:
+    async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
         name = f"{self._prefix}{number}"
         with asked(process, "acquire", name):
             grant = await self._semaphore(name, on, timeout_s).acquire()
@@ -140,7 +140,7 @@ class SemaphoresWorkload(PrimitivesWorkload):
             await grant.release()
             process.ok() if is_certain else process.unknown("the permit may have ended before")
 
-    def _semaphore(self, name: str, on: Client | Place, timeout_s: float) -> Semaphore:
+    def _semaphore(self, name: str, on: Client | Backend, timeout_s: float) -> Semaphore:
         return Semaphore(name, permits=PERMITS, on=on, ttl=LASTING_TTL_S, timeout=timeout_s)
 
 
@@ -155,7 +155,7 @@ class QueuesWorkload(PrimitivesWorkload):
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
         self._rng = Random(f"{seed}/requests")
-        self._queues: dict[tuple[Client | Place, int], Queue] = {}
+        self._queues: dict[tuple[Client | Backend, int], Queue] = {}
         self._put_count = 0
         self._may_return = Counter[int]()
         """So many jobs of each queue."""
@@ -163,7 +163,7 @@ class QueuesWorkload(PrimitivesWorkload):
     def _choose(self, client: int, rng: Random) -> int:
         return client % self._load.keys
 
-    async def _use(self, on: Client | Place, number: int, process: RecordedProcess, timeout_s: float) -> None:
+    async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
         if self._rng.random() >= PUT_SHARE:
             await self._take(on, number, process)
             return
@@ -184,7 +184,7 @@ class QueuesWorkload(PrimitivesWorkload):
             except TimeoutError:
                 raise Unavailable(f"{name}: queue {number} could not be emptied within {timeout_s:g} s") from None
 
-    async def _take(self, on: Client | Place, number: int, process: RecordedProcess) -> bool:
+    async def _take(self, on: Client | Backend, number: int, process: RecordedProcess) -> bool:
         """False if there is no job."""
         process.invoke("dequeue", number)
         try:
@@ -208,7 +208,7 @@ class QueuesWorkload(PrimitivesWorkload):
             self._may_return[number] += 1
             raise
 
-    def _queue(self, on: Client | Place, number: int) -> Queue:
+    def _queue(self, on: Client | Backend, number: int) -> Queue:
         """The tasks of a client share it, as those of a program do."""
         if (on, number) not in self._queues:
             self._queues[on, number] = Queue(f"{self._prefix}{number}", on=on, ttl=LASTING_TTL_S)

@@ -17,7 +17,7 @@ from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.api.declared_database import Database
 from quorate.transactions.errors import Refused
 from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.topics.client.topics import Message
+from quorate.transactions.topics.client.topics import TopicMessage
 
 ADD = text("UPDATE account SET balance = balance + :cents WHERE id = :account")
 HOLD = text("UPDATE account SET balance = balance - :cents, held = held + :cents WHERE id = :account")
@@ -175,7 +175,7 @@ class Undone(Transfers):
 class Announced(Transfers):
     """The bank's own transaction, and a message that has the shop do its part, perhaps more than once. It does not use `credit`."""
 
-    async def receive(self, message: OutboxMessage | Message) -> None:
+    async def receive(self, message: OutboxMessage | TopicMessage) -> None:
         account, cents = message.body  # type: ignore[misc]
         async with self.shop.engine.begin() as connection:
             if await self.shop.first(connection, "shop", message.id):

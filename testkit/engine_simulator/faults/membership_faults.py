@@ -1,6 +1,6 @@
 """What operators request while faults happen: membership changes and hand-overs of the leadership."""
 
-from quorate.protocols.core import AddLearner, Change, Configuration, Member, NodeId, Promote, Remove
+from quorate.protocols.core import AddLearner, Configuration, Member, MembershipChange, NodeId, PromoteLearner, RemoveMember
 from quorate.testkit.engine_simulator.faults.injection import Fault, Injection
 from quorate.testkit.engine_simulator.faults.repairs import Repairs
 from quorate.testkit.engine_simulator.faults.shapes import isolate
@@ -36,7 +36,7 @@ class MembershipFaults:
         injection.add_hits(leader)
         return self._world.request(leader.name, operation)
 
-    def _change(self, injection: Injection, change: Change) -> bool:
+    def _change(self, injection: Injection, change: MembershipChange) -> bool:
         name = change.member.name if isinstance(change, AddLearner) else change.name
         injection.detail = f"{type(change).__name__} {name}"
         return self._ask(injection, Operation("change", self.settled, change=change))
@@ -85,14 +85,14 @@ class MembershipFaults:
 
     def _promote(self, injection: Injection) -> bool:
         learners = [one.name for one in self._configuration().members if not one.voter]
-        return bool(learners) and self._change(injection, Promote(injection.choose(learners)))
+        return bool(learners) and self._change(injection, PromoteLearner(injection.choose(learners)))
 
     def _remove(self, injection: Injection) -> bool:
         """Not while a voter's disk is lost: what is left might be no quorum any more."""
         configuration = self._configuration()
         if len(configuration.names) < 2 or not all(self._world.nodes[name].votes_in(configuration) for name in configuration.voters):
             return False
-        return self._change(injection, Remove(injection.choose(configuration.names)))
+        return self._change(injection, RemoveMember(injection.choose(configuration.names)))
 
     # --- a member whose disk was lost ---
 
@@ -113,7 +113,7 @@ class MembershipFaults:
         if node.number in configuration.former:  # it was added and taken out again
             node.number = self._world.next_number()
         joining = Member(node.name, node.number, storage, voter=False, promote=True)
-        change: Change = AddLearner(joining) if known is None else Remove(node.name)
+        change: MembershipChange = AddLearner(joining) if known is None else RemoveMember(node.name)
         leader = self._world.leader()
         if leader is not None:
             self._world.request(leader.name, Operation("change", self.settled, change=change))

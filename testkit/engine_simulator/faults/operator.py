@@ -4,7 +4,7 @@ Only an operator's command makes another node primary; without one, a cluster th
 
 from collections.abc import Sequence
 
-from quorate.protocols.core import NodeId, PromoteByHand
+from quorate.protocols.core import ForcePrimary, NodeId
 from quorate.testkit.engine_simulator.faults.injection import Injection
 from quorate.testkit.engine_simulator.faults.membership_faults import MembershipFaults
 from quorate.testkit.engine_simulator.workload import Operation
@@ -49,7 +49,7 @@ class Operator:
         return max(replicas, key=lambda node: (node.term, node.written.last, node.number))
 
     def _ask(self, node: Node) -> bool:
-        return self._world.request(node.name, Operation("change", self._changes.settled, change=PromoteByHand(node.name)))
+        return self._world.request(node.name, Operation("change", self._changes.settled, change=ForcePrimary(node.name)))
 
     # --- the liveness phase ---
 

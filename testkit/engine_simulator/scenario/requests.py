@@ -6,7 +6,7 @@ TARGET need not be a node that there is: what becomes of such a request is for t
 from collections.abc import Callable
 from dataclasses import replace
 
-from quorate.protocols.core import AddLearner, Change, Configuration, Member, NodeId, Promote, PromoteByHand, Remove
+from quorate.protocols.core import AddLearner, Configuration, ForcePrimary, Member, MembershipChange, NodeId, PromoteLearner, RemoveMember
 from quorate.testkit.engine_simulator.scenario.language import Words, verb
 from quorate.testkit.engine_simulator.scenario.scene import Mistake, Scene
 from quorate.testkit.engine_simulator.workload import Operation, Outcome
@@ -58,7 +58,7 @@ def change(scene: Scene, words: Words) -> None:
     that loses, or to remove a member."""
     node = words.node()
     what = words.one_of("the change", ("add", "promote", "promote_by_hand", "remove"))
-    wanted: Change
+    wanted: MembershipChange
     if what == "add":
         target = words.word("TARGET")
         if target[0] != "n" or not target[1:].isdecimal():
@@ -73,6 +73,10 @@ def change(scene: Scene, words: Words) -> None:
         wanted = AddLearner(joining)
     else:
         target = words.word("TARGET")
-        kinds: dict[str, Callable[[NodeId], Change]] = {"promote": Promote, "promote_by_hand": PromoteByHand, "remove": Remove}
+        kinds: dict[str, Callable[[NodeId], MembershipChange]] = {
+            "promote": PromoteLearner,
+            "promote_by_hand": ForcePrimary,
+            "remove": RemoveMember,
+        }
         wanted = kinds[what](target)
     ask(scene, node.name, Operation("change", answer_to(scene, f"{what} {target}"), change=wanted))

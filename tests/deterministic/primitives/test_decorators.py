@@ -14,18 +14,18 @@ import pytest
 
 from quorate import (
     BadRequest,
-    Breaker,
     Bulkhead,
     Busy,
+    CircuitBreaker,
     ConcurrencyLimiter,
+    DistributedRateLimiter,
     Guard,
-    Here,
-    Limiter,
+    InMemoryBackend,
     Lock,
     ManualClock,
+    RateLimiter,
     ReadWriteLock,
     Semaphore,
-    SharedLimiter,
     Throttle,
     retry,
 )
@@ -57,11 +57,11 @@ def rate_limited(limiter):
     async def has_one_left():
         return [(await awaited(limiter.take())).allowed for _ in range(2)] == [True, False]
 
-    return Subject(limiter, after=has_one_left, needs_loop=isinstance(limiter, SharedLimiter))
+    return Subject(limiter, after=has_one_left, needs_loop=isinstance(limiter, DistributedRateLimiter))
 
 
 def locking(make, rival=lambda here: Lock("x", on=here, timeout=0)):
-    here = Here()
+    here = InMemoryBackend()
 
     async def is_free():
         with suppress(Busy):
@@ -79,14 +79,16 @@ def one_permit(here):
 
 
 SUBJECTS = {
-    "Breaker": lambda: showing(Breaker("x"), after="1 of 1 calls failed"),
+    "Breaker": lambda: showing(CircuitBreaker("x"), after="1 of 1 calls failed"),
     "Bulkhead": lambda: showing(Bulkhead("x", concurrency=2), during="1 of 2 calls", after="0 of 2 calls"),
     "Throttle": lambda: showing(Throttle("x", rng=Random(1)), after="refuses 50%"),
     "retry": lambda: Subject(retry(clock=EagerClock(), rng=Random(1)), attempt_count=2),
-    "Guard": lambda: showing(Guard("x", rate="1/h", breaker=Breaker(), concurrency=2), during="1 of 2 calls", after="1 of 1 calls failed"),
+    "Guard": lambda: showing(
+        Guard("x", rate="1/h", breaker=CircuitBreaker(), concurrency=2), during="1 of 2 calls", after="1 of 1 calls failed"
+    ),
     "Guard with a timeout": lambda: showing(Guard("x", timeout=9, concurrency=2), during="1 of 2 calls")._replace(needs_loop=True),
-    "Limiter": lambda: rate_limited(Limiter("x", rate="2/h")),
-    "SharedLimiter": lambda: rate_limited(SharedLimiter("x", rate="2/h", on=Here(), mode="strict")),
+    "Limiter": lambda: rate_limited(RateLimiter("x", rate="2/h")),
+    "SharedLimiter": lambda: rate_limited(DistributedRateLimiter("x", rate="2/h", on=InMemoryBackend(), mode="strict")),
     "ConcurrencyLimiter": lambda: showing(ConcurrencyLimiter("x"), during="1 of 20", after="0 of 20"),
     "ConcurrencyLimiter.request": lambda: showing((limiter := ConcurrencyLimiter("x")).request(), during="1 of 20", of=limiter),
     "Lock": lambda: locking(lambda here: Lock("x", on=here)),
@@ -256,7 +258,7 @@ async def test_an_async_generator_keeps_asend_athrow_and_aclose():
 
 
 async def test_a_collected_async_generator_is_closed_once_and_under_its_protection(caplog):
-    guard, closed = Guard("x", breaker=Breaker(), concurrency=1), []
+    guard, closed = Guard("x", breaker=CircuitBreaker(), concurrency=1), []
 
     @guard
     async def rows():
@@ -300,12 +302,12 @@ def test_a_wrapper_that_does_the_work_itself_is_a_plain_function():
     def rows():
         yield 1
 
-    blocking, breaker = wraps(work)(lambda: asyncio.run(work())), Breaker("x")
+    blocking, breaker = wraps(work)(lambda: asyncio.run(work())), CircuitBreaker("x")
     assert 1 == breaker(blocking)()
     assert [1] == breaker(wraps(rows)(lambda: list(rows())))()
     assert "0 of 2 calls failed" in repr(breaker)
     with pytest.raises(BadRequest, match="is not an `async def`"):
-        Lock("x", on=Here())(blocking)
+        Lock("x", on=InMemoryBackend())(blocking)
 
 
 async def test_calls_of_a_wrapped_coroutine_function_wait_for_their_turn():
@@ -318,7 +320,7 @@ async def test_calls_of_a_wrapped_coroutine_function_wait_for_their_turn():
 
 async def test_what_cannot_be_protected_is_refused():
     with pytest.raises(BadRequest, match="declare it with `async def`"):
-        Breaker()(lambda: asyncio.get_running_loop().create_future())()
+        CircuitBreaker()(lambda: asyncio.get_running_loop().create_future())()
     for kind, function in functions_around(None).items():
         if kind not in ("plain", "async coroutine"):
             with pytest.raises(BadRequest, match="no result that a fallback could replace"):
@@ -336,11 +338,11 @@ def test_a_class_is_a_callable_whose_constructor_is_protected():
         async def __call__(self):
             pass
 
-    breaker = Breaker("x")
+    breaker = CircuitBreaker("x")
     assert isinstance(retry(clock=ManualClock())(breaker(Connection))("here"), Connection)
     assert "1 of 2 calls failed" in repr(breaker)
     with pytest.raises(BadRequest, match="is not an `async def`"):
-        Lock("x", on=Here())(Connection)
+        Lock("x", on=InMemoryBackend())(Connection)
 
 
 def test_a_fallback_covers_the_call_of_a_function_that_returns_a_generator():

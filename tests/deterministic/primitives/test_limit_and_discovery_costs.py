@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from quorate import Here, Instance, Registration, Service, SharedLimiter
+from quorate import DistributedRateLimiter, InMemoryBackend, Instance, Registration, ServiceClient
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from tests.support.clocks import spin
@@ -29,7 +29,7 @@ def measure_here(scenario: Scenario, count: int) -> Cost:
             now_ms = staticmethod(lambda: round(loop.time() * 1000))
             call_later = staticmethod(lambda delay_ms, callback: loop.call_later(delay_ms / 1000, callback))
 
-        here = Here(clock=VirtualTiming())
+        here = InMemoryBackend(clock=VirtualTiming())
         return await scenario(lambda: here, total, count)
 
     with counting_in_memory() as total:
@@ -46,7 +46,7 @@ def measure_on_cluster(scenario: Scenario, count: int) -> Cost:
 
 
 async def many_keys(mode: str, connect, total: Cost, count: int) -> Cost:
-    limiter = SharedLimiter("api", rate="100/h", on=connect(), mode=mode)
+    limiter = DistributedRateLimiter("api", rate="100/h", on=connect(), mode=mode)
     before = replace(total)
     assert all(decision.allowed for decision in await asyncio.gather(*(limiter.take(f"{number:04}") for number in range(count))))
     await asyncio.sleep(1)  # followers apply the last entries after the answer
@@ -54,7 +54,7 @@ async def many_keys(mode: str, connect, total: Cost, count: int) -> Cost:
 
 
 async def many_waiters(mode: str, connect, total: Cost, count: int) -> Cost:
-    limiter = SharedLimiter("api", rate="20/s", on=connect(), mode=mode)
+    limiter = DistributedRateLimiter("api", rate="20/s", on=connect(), mode=mode)
     before = replace(total)
     await asyncio.gather(*(limiter.wait() for _ in range(count)))
     return (total - before).per(count)
@@ -63,12 +63,12 @@ async def many_waiters(mode: str, connect, total: Cost, count: int) -> Cost:
 async def many_processes(mode: str, connect, total: Cost, count: int) -> Cost:
     """Each process joins, takes from one common key, and stays for some seconds."""
 
-    async def take(number: int, limiter: SharedLimiter) -> None:
+    async def take(number: int, limiter: DistributedRateLimiter) -> None:
         await asyncio.sleep(2 * number / count)
         assert (await limiter.take()).allowed or mode == "quota"
         await asyncio.sleep(4)
 
-    limiters = [SharedLimiter("api", rate="10000/h", on=connect(), mode=mode) for _ in range(count)]
+    limiters = [DistributedRateLimiter("api", rate="10000/h", on=connect(), mode=mode) for _ in range(count)]
     before = replace(total)
     await asyncio.gather(*(take(*each) for each in enumerate(limiters)))
     assert {(count, False)} == {(limiter._share.parts, limiter._is_alone) for limiter in limiters}
@@ -77,7 +77,7 @@ async def many_processes(mode: str, connect, total: Cost, count: int) -> Cost:
 
 async def many_instances(connect, total: Cost, count: int) -> Cost:
     """One more instance registers, receives a call from a Service that knows all the others, and leaves."""
-    service = Service("billing", on=connect())
+    service = ServiceClient("billing", on=connect())
 
     async def call(instance: Instance) -> None:
         pass
@@ -116,8 +116,8 @@ async def test_the_work_for_a_change_and_a_call_does_not_grow_with_the_instances
         pass
 
     async def measure(count: int) -> int:
-        here = Here()
-        service = Service("billing", on=here, rng=Random(1))
+        here = InMemoryBackend()
+        service = ServiceClient("billing", on=here, rng=Random(1))
         async with AsyncExitStack() as stack:
             for number in range(count):
                 await stack.enter_async_context(Registration("billing", address=f"host-{number}:80", on=here))
@@ -134,8 +134,8 @@ async def test_the_work_for_a_change_and_a_call_does_not_grow_with_the_instances
 
 
 async def test_a_service_that_applies_changes_one_by_one_agrees_with_one_that_reads_everything() -> None:
-    here, rng = Here(), Random(1)
-    service = Service("billing", on=here, tag="v2")
+    here, rng = InMemoryBackend(), Random(1)
+    service = ServiceClient("billing", on=here, tag="v2")
     entered: list[Registration] = []
     for _ in range(60):
         for _ in range(rng.choice((1, 1, 3, 16, 17))):
@@ -145,4 +145,4 @@ async def test_a_service_that_applies_changes_one_by_one_agrees_with_one_that_re
                 settings = {"address": f"host-{rng.randrange(5)}:80", "weight": rng.randint(1, 3), "tags": [rng.choice(("v1", "v2"))]}
                 entered.append(await Registration("billing", on=here, **settings).__aenter__())
         await spin()
-        assert set(await Service("billing", on=here, tag="v2").instances()) == set(await service.instances())
+        assert set(await ServiceClient("billing", on=here, tag="v2").instances()) == set(await service.instances())

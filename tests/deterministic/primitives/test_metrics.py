@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 from prometheus_client import CollectorRegistry
 
-from quorate import Balancer, Breaker, BreakerOpen, Busy, Here, Limiter, Lock, LockLost, ManualClock
+from quorate import Balancer, BreakerOpen, Busy, CircuitBreaker, InMemoryBackend, Lock, LockLost, ManualClock, RateLimiter
 from quorate.primitives.backends import waiter
 from quorate.primitives.balancing import balancer
 from quorate.primitives.metrics import export
@@ -24,7 +24,7 @@ def registry() -> Iterator[CollectorRegistry]:
 
 
 async def test_waits_and_losses_are_counted_by_the_beginning_of_the_name(registry: CollectorRegistry) -> None:
-    here = Here()
+    here = InMemoryBackend()
     with pytest.raises(LockLost):
         async with Lock("invoice/42", on=here) as grant:
             with pytest.raises(Busy):
@@ -40,7 +40,7 @@ async def test_waits_and_losses_are_counted_by_the_beginning_of_the_name(registr
 
 
 async def test_refusals_and_waits_of_limits_are_counted_by_name_and_not_by_key(registry: CollectorRegistry) -> None:
-    search = Limiter("search/web", rate="1000/s", burst=1, clock=(clock := ManualClock()))
+    search = RateLimiter("search/web", rate="1000/s", burst=1, clock=(clock := ManualClock()))
     for key in ("ada", "ada", "bob", "bob"):
         search.allow(key)
 
@@ -57,7 +57,7 @@ async def test_refusals_and_waits_of_limits_are_counted_by_name_and_not_by_key(r
 
 
 def test_breakers_and_balancers_are_counted_by_name(registry: CollectorRegistry) -> None:
-    billing = Breaker("billing/10.0.0.1", minimum=1)
+    billing = CircuitBreaker("billing/10.0.0.1", minimum=1)
     with pytest.raises(ValueError), billing:
         raise ValueError
     for _ in range(3):

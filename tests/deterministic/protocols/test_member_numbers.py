@@ -1,10 +1,10 @@
 """A member's number names the origins of one disk's proposals, and is never given again (protocols/core/values)."""
 
-from quorate.protocols.core import NUMBER_MAX, AddLearner, Change, Configuration, Member, Remove
+from quorate.protocols.core import NUMBER_MAX, AddLearner, Configuration, Member, MembershipChange, RemoveMember
 from tests.deterministic.protocols.raft.raft_cluster import Cluster
 
 
-def change(cluster: Cluster, what: Change) -> None:
+def change(cluster: Cluster, what: MembershipChange) -> None:
     cluster.cores["n1"].reconfigure(what, cluster.token())
     cluster.settle()
 
@@ -14,9 +14,9 @@ def test_a_number_names_one_disk_as_long_as_the_group_lives() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
     cluster.settle()
-    change(cluster, Remove("n3"))
+    change(cluster, RemoveMember("n3"))
     change(cluster, AddLearner(Member("n4", 4)))
-    change(cluster, Remove("n4"))
+    change(cluster, RemoveMember("n4"))
     for member in (Member("n4", 4), Member("n5", 3), Member("n5", 2)):
         change(cluster, AddLearner(member))
     told = [refused.detail for refused in cluster.seen["n1"].refused]

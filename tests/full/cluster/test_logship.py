@@ -19,7 +19,7 @@ from quorate.cluster.kv_api.decoding import decode_range
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
-from quorate.protocols.core import PromoteByHand
+from quorate.protocols.core import ForcePrimary
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
@@ -190,4 +190,4 @@ async def test_nobody_but_log_shipping_promotes_by_hand(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1) as cluster:
         async with connect(cluster.endpoints) as client:
             with pytest.raises(QuorateError, match="n1 runs raft, which elects its leader itself"):
-                await client.reconfigure(PromoteByHand("n1"), timeout=10)
+                await client.reconfigure(ForcePrimary("n1"), timeout=10)

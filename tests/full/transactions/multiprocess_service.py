@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from fastapi import Depends, FastAPI
 from sqlalchemy import text
 
-from quorate.transactions import Coordinator, Join
+from quorate.transactions import Coordinator, TransactionMiddleware
 
 tx = Coordinator(os.environ.get("ENDPOINTS"))
 shop = tx.database("shop", os.environ["SHOP"], mode=os.environ["MODE"])
@@ -42,7 +42,7 @@ async def open_session():
 
 
 app = FastAPI(lifespan=lifespan)
-app.add_middleware(Join, coordinator=tx)
+app.add_middleware(TransactionMiddleware, coordinator=tx)
 
 
 @app.post("/orders/{id}")

@@ -11,7 +11,7 @@ from quorate.clock import BootClock, LoopTiming
 from quorate.cluster.client.transaction import absent
 from quorate.cluster.kv_api.commands import Comparison, Operation
 from quorate.cluster.kv_api.results import TxnResult
-from quorate.primitives.backends.interface import Place
+from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.memory import MemoryStore
 from quorate.testkit.chaos.scenario import Load
@@ -49,7 +49,7 @@ async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verd
     """Of a run on this store."""
 
     class InMemory(kind):  # type: ignore[misc, valid-type]
-        def _connect(self, address: str) -> AbstractAsyncContextManager[Place]:
+        def _connect(self, address: str) -> AbstractAsyncContextManager[Backend]:
             return nullcontext(place)
 
     place = KeyPlace(store)
@@ -72,7 +72,7 @@ async def test_what_is_right_passes(kind: type[PrimitivesWorkload]) -> None:
 
 async def test_a_semaphore_that_lets_one_more_in_is_found_out() -> None:
     class OneMore(SemaphoresWorkload):
-        def _semaphore(self, name: str, on: Place, timeout_s: float) -> Semaphore:
+        def _semaphore(self, name: str, on: Backend, timeout_s: float) -> Semaphore:
             return Semaphore(name, permits=PERMITS + 1, on=on, timeout=timeout_s)
 
     verdict = await verdict_of(OneMore, Yielding(LoopTiming()))

@@ -5,7 +5,7 @@ import gc
 
 import pytest
 
-from quorate import BadRequest, Here, Lock, Queue, connect, embedded
+from quorate import BadRequest, InMemoryBackend, Lock, Queue, connect, embedded
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.forks import in_child
 from tests.support.primitives.jobs import take_all
@@ -66,7 +66,7 @@ def test_a_client_that_is_never_closed_serves_one_loop_after_another(tmp_path):
 
 
 def test_the_tasks_of_forked_workers_are_told_apart():
-    here = Here()
+    here = InMemoryBackend()
 
     assert in_child(lambda: here.id) != in_child(lambda: here.id)
 
@@ -85,21 +85,21 @@ def test_a_declared_embedded_node_starts_once_for_each_lifespan(tmp_path):
 
 
 def test_the_in_memory_backend_serves_one_loop_after_another():
-    lock = Lock("job", on=Here())
+    lock = Lock("job", on=InMemoryBackend())
     tokens = asyncio.run(take_turns(lock)) + asyncio.run(take_turns(lock))
 
     assert tokens == sorted(set(tokens))
 
 
 def test_a_lock_in_memory_expires_after_the_loop_of_its_holder_has_ended():
-    lock = Lock("job", on=Here(), timeout=10)
+    lock = Lock("job", on=InMemoryBackend(), timeout=10)
     abandoned = asyncio.run(lock.acquire())
 
     assert abandoned.hold.token < asyncio.run(take_turns(lock))[0]
 
 
 async def test_a_forked_child_does_not_inherit_a_put_or_a_session_that_is_under_way():
-    here = Here()
+    here = InMemoryBackend()
     queue, lock = Queue("mail", on=here), Lock("job", on=here)
 
     async def in_own_loop() -> list[str]:

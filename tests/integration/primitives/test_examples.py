@@ -1,6 +1,6 @@
 """The shortest ways to use what needs no cluster, as people type them."""
 
-from quorate import Balancer, Breaker, Guard, Ring
+from quorate import Balancer, CircuitBreaker, Guard, HashRing
 
 
 async def fetch(instance):
@@ -12,7 +12,7 @@ async def test_a_guard_with_everything():
         return 9
 
     # fmt: off
-    guard = Guard("billing", timeout=2, attempts=3, rate="50/s", breaker=Breaker(failure_rate=0.5, slow=1.0, open_for=30),
+    guard = Guard("billing", timeout=2, attempts=3, rate="50/s", breaker=CircuitBreaker(failure_rate=0.5, slow=1.0, open_for=30),
                   concurrency=20, attempt_timeout=0.5, fallback=cached_price)
     # fmt: on
 
@@ -30,6 +30,6 @@ async def test_a_balancer_and_a_ring():
     balancer = Balancer(["10.0.0.1:80", "10.0.0.2:80"], policy="p2c")
     async with balancer.pick() as instance:
         assert await fetch(instance) in ("10.0.0.1:80", "10.0.0.2:80")
-    ring = Ring({"cache-1": 1, "cache-2": 2})  # weights
+    ring = HashRing({"cache-1": 1, "cache-2": 2})  # weights
 
     assert ring.node("user/42") == ring.nodes("user/42", count=3)[0]

@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack, ExitStack, contextmanager
 import pytest
 from redis.asyncio import Redis, RedisCluster
 
-from quorate import RedisPlace, ZooKeeperPlace, connect
-from quorate.primitives.backends.interface import Place
+from quorate import RedisBackend, ZooKeeperBackend, connect
+from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import place_of
 from tests.support.databases import Server
 from tests.support.primitives.costs import Cost
@@ -21,13 +21,13 @@ class RelayedWorld:
 
     def __init__(self, entered: AsyncExitStack) -> None:
         self.entered = entered
-        self.relays: dict[Place, list[Relay]] = {}
+        self.relays: dict[Backend, list[Relay]] = {}
 
     async def relay(self, *ports: int) -> list[Relay]:
         return [await self.entered.enter_async_context(relay(port)) for port in ports]
 
     @contextmanager
-    def cut_off(self, place: Place) -> Iterator[None]:
+    def cut_off(self, place: Backend) -> Iterator[None]:
         with ExitStack() as still:
             for each in self.relays[place]:
                 still.enter_context(each.standing_still(new=True))
@@ -45,7 +45,7 @@ class ClusterWorld(RelayedWorld):
         super().__init__(entered)
         self.addresses = addresses
 
-    async def place(self) -> Place:
+    async def place(self) -> Backend:
         relays = await self.relay(*(int(address.rpartition(":")[2]) for address in self.addresses))
         endpoints = [f"127.0.0.1:{each.port}" for each in relays]
         place = place_of(await self.entered.enter_async_context(connect(endpoints, only_given=True, timeout=PATIENCE_S)))
@@ -64,10 +64,10 @@ class ServerWorld(RelayedWorld):
 
 
 class RedisWorld(ServerWorld):
-    async def place(self, **options: object) -> Place:
+    async def place(self, **options: object) -> Backend:
         [through] = await self.relay(self.server.port)
         redis = await self.entered.enter_async_context(Redis(port=through.port, **options))
-        place = await self.entered.enter_async_context(RedisPlace(redis))
+        place = await self.entered.enter_async_context(RedisBackend(redis))
         self.relays[place] = [through]
         return place
 
@@ -84,11 +84,11 @@ class RedisClusterWorld(RelayedWorld):
         super().__init__(entered)
         self.ports = [server.port for server in servers]
 
-    async def place(self, **options: object) -> Place:
+    async def place(self, **options: object) -> Backend:
         relays = await self.relay(*self.ports)
         through = {port: each.port for port, each in zip(self.ports, relays)}
         redis = RedisCluster("127.0.0.1", relays[0].port, address_remap=lambda address: (address[0], through[address[1]]), **options)
-        place = await self.entered.enter_async_context(RedisPlace(redis))
+        place = await self.entered.enter_async_context(RedisBackend(redis))
         self.relays[place] = relays
         return place
 
@@ -96,9 +96,9 @@ class RedisClusterWorld(RelayedWorld):
 class ZooKeeperWorld(ServerWorld):
     _question_count = 0
 
-    async def place(self, **options: object) -> Place:
+    async def place(self, **options: object) -> Backend:
         [through] = await self.relay(self.server.port)
-        place = await self.entered.enter_async_context(ZooKeeperPlace(f"127.0.0.1:{through.port}", **options))
+        place = await self.entered.enter_async_context(ZooKeeperBackend(f"127.0.0.1:{through.port}", **options))
         self.relays[place] = [through]
         return place
 

@@ -17,19 +17,19 @@ from quorate.protocols.core import (
     PROPOSED_AGAIN,
     TAGS,
     AddLearner,
-    Change,
     Configuration,
     Core,
     Effects,
     Entry,
+    ForcePrimary,
     InvalidMessage,
     Kind,
     Member,
+    MembershipChange,
     Message,
     NodeId,
-    Promote,
-    PromoteByHand,
-    Remove,
+    PromoteLearner,
+    RemoveMember,
     Status,
 )
 from quorate.protocols.shared.log import pack
@@ -279,7 +279,9 @@ def _request(rng: Random, node: Node, members: Configuration) -> Operation:
     kind = rng.choice(("write", "write", "write", "read", "lease", "change", "transfer"))
     name = rng.choice(members.names)
     joining = Member("n9", 9, "disk9", voter=False, promote=rng.random() < 0.5)
-    change: Change = rng.choice((AddLearner(joining), Promote("n9"), Remove("n9"), Remove(name), PromoteByHand(node.name)))
+    change: MembershipChange = rng.choice(
+        (AddLearner(joining), PromoteLearner("n9"), RemoveMember("n9"), RemoveMember(name), ForcePrimary(node.name))
+    )
     return Operation(kind, _ignore, rng.randbytes(20), change, name)
 
 

@@ -20,7 +20,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from quorate.transactions import Closed, Coordinator, Join, NotJoined, RolledBack
+from quorate.transactions import Closed, Coordinator, NotJoined, RolledBack, TransactionMiddleware
 from quorate.transactions.header import HEADER
 from tests.support.waiting import PATIENCE_S, until
 
@@ -150,7 +150,7 @@ class WebShop:
         if middleware == "inside":
             app.middleware("http")(pass_on)
         if has_join:
-            app.add_middleware(Join, coordinator=tx)
+            app.add_middleware(TransactionMiddleware, coordinator=tx)
         if middleware == "outside":
             app.middleware("http")(pass_on)
 

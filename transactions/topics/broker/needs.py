@@ -5,27 +5,27 @@ from collections.abc import Iterable, Iterator
 
 from msgpack import unpackb
 
-from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.needs import Permission, Verb
 from quorate.transactions.coordinator.service import TAKES_PART
 from quorate.transactions.encoding import MALFORMED
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.operations import Operation, Query
 
-READS_ALL, WRITES_ALL = Need(Verb.READ, TOPICS), Need(Verb.WRITE, TOPICS)
+READS_ALL, WRITES_ALL = Permission(Verb.READ, TOPICS), Permission(Verb.WRITE, TOPICS)
 
 
-def of_topic(verb: Verb, topic: object) -> Need:
-    return Need.of_key(verb, TOPICS, str(topic).encode())
+def of_topic(verb: Verb, topic: object) -> Permission:
+    return Permission.of_key(verb, TOPICS, str(topic).encode())
 
 
-def of_command(command: bytes) -> Iterable[Need]:
+def of_command(command: bytes) -> Iterable[Permission]:
     try:
         return dict.fromkeys(need for operation in unpackb(command) for need in _of_operation(operation)) or TAKES_PART
     except MALFORMED:
         return READS_ALL, WRITES_ALL
 
 
-def of_query(query: bytes) -> Iterable[Need]:
+def of_query(query: bytes) -> Iterable[Permission]:
     try:
         asked = unpackb(query)
     except MALFORMED:
@@ -38,7 +38,7 @@ def of_query(query: bytes) -> Iterable[Need]:
     return (READS_ALL,)
 
 
-def _of_operation(operation: object) -> Iterator[Need]:
+def _of_operation(operation: object) -> Iterator[Permission]:
     match operation:
         case [Operation.SEND | Operation.HOLD | Operation.PUBLISH as number, *_, list(rows)]:
             for topic, *_ in rows:

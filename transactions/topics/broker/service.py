@@ -14,7 +14,7 @@ from msgpack import packb, unpackb
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, Service
-from quorate.cluster.wire.needs import ANY_USER, Need, Verb
+from quorate.cluster.wire.needs import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared import sessions
@@ -82,7 +82,7 @@ class TopicsService(Service):
             "topics_databases": Method(self._databases, (), (needs.READS_ALL,)),
         }
 
-    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Need]:
+    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
         return needs.of_query(query)
 
     def samples(self) -> Iterable[Sample]:

@@ -57,7 +57,7 @@ def decode_body(body: bytes) -> object:
         raise UndecodableBody(f"{type(error).__name__}: {error}") from None
 
 
-class Message:
+class TopicMessage:
     """One delivery. Answer it with `done`, or with `again`."""
 
     def __init__(self, consuming: "Consuming", row: list[Any], failure_count: int) -> None:
@@ -108,10 +108,10 @@ class Consuming:
         self.number = number
         self.generation = 0
         self._lease = lease
-        self.unanswered: dict[int, tuple[Message, asyncio.TimerHandle]] = {}
+        self.unanswered: dict[int, tuple[TopicMessage, asyncio.TimerHandle]] = {}
         """What the program has got, and when it is taken to have failed."""
 
-    def hand_out(self, message: Message) -> Message:
+    def hand_out(self, message: TopicMessage) -> TopicMessage:
         def expire() -> None:
             self.topics.spawn(message.again(reason=f"no answer within {self._lease:g} s"))
 
@@ -120,7 +120,7 @@ class Consuming:
         self.unanswered[message.sequence] = message, asyncio.get_running_loop().call_later(self._lease, expire)
         return message
 
-    def forget(self, message: Message) -> None:
+    def forget(self, message: TopicMessage) -> None:
         known, timer = self.unanswered.get(message.sequence, (None, None))
         if known is message and timer is not None:
             timer.cancel()
@@ -305,7 +305,7 @@ class Topics(TaskOwner):
 
     # Consuming
 
-    async def messages(self, topic: str, group: str, *, window: int, lease: float) -> AsyncGenerator[Message, None]:
+    async def messages(self, topic: str, group: str, *, window: int, lease: float) -> AsyncGenerator[TopicMessage, None]:
         consuming = Consuming(self, topic, group, next(self._numbers), lease)
         self._alive = self._alive or asyncio.create_task(self._keep_alive())
         try:
@@ -320,7 +320,7 @@ class Topics(TaskOwner):
         finally:
             await consuming.leave()
 
-    async def _subscribed(self, consuming: Consuming, window: int) -> AsyncGenerator[Message, None]:
+    async def _subscribed(self, consuming: Consuming, window: int) -> AsyncGenerator[TopicMessage, None]:
         """Until the subscription ends."""
         await self._flush()
         await self.write(Join(consuming.topic, consuming.group))
@@ -346,7 +346,7 @@ class Topics(TaskOwner):
                     consuming.go_on_with(generation)
                     for row, failure_count in rows:
                         try:
-                            message = Message(consuming, row, failure_count)
+                            message = TopicMessage(consuming, row, failure_count)
                         except UndecodableBody as error:
                             await consuming.set_aside(row[0], failure_count, f"the body cannot be decoded: {error}")
                         else:

@@ -8,7 +8,7 @@ from quorate.cluster.kv.needs import of_using_lease
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.node.services import HostingNode
-from quorate.cluster.wire.needs import ANY_USER, Need, Verb
+from quorate.cluster.wire.needs import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import ANNOUNCE, DESCRIBE, SUBSCRIBE, UNSUBSCRIBE
@@ -31,8 +31,10 @@ class LockMethods:
         return {
             SUBSCRIBE: Method(self._subscribe, (int, str, int), lambda _, group, lease: of_using_lease(self._node.replica(group), lease)),
             UNSUBSCRIBE: Method(self._unsubscribe, (int,), ANY_USER),
-            ANNOUNCE: Method(self._announce, (str, bytes), lambda group, key: (Need.of_key(Verb.WRITE, group, key),)),
-            DESCRIBE: Method(self._describe, (str, bytes, bytes), lambda group, name, _: (Need(Verb.READ, group, *commands.prefix(name)),)),
+            ANNOUNCE: Method(self._announce, (str, bytes), lambda group, key: (Permission.of_key(Verb.WRITE, group, key),)),
+            DESCRIBE: Method(
+                self._describe, (str, bytes, bytes), lambda group, name, _: (Permission(Verb.READ, group, *commands.prefix(name)),)
+            ),
         }
 
     def _subscribe(self, connection: ServerConnection, id: int, number: int, group: str, lease: int) -> None:

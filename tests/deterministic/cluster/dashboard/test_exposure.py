@@ -7,7 +7,7 @@ import pytest
 from quorate.cluster.http.guard import HttpGuard
 from quorate.cluster.security.access.audit import Audit
 from quorate.cluster.security.access.control import AccessControl
-from quorate.cluster.wire.needs import OPERATOR, Need, Verb
+from quorate.cluster.wire.needs import OPERATOR, Permission, Verb
 from quorate.errors import Forbidden
 
 LOCAL = {"remote": "127.0.0.1", "here": "127.0.0.1"}
@@ -41,7 +41,7 @@ async def caller_of(*, remote, here, client="0.0.0.0", mode="open", show_keys="a
 )
 async def test_keys_are_shown(request_):
     caller = await caller_of(**request_)
-    caller.check([Need(Verb.READ, "default")])
+    caller.check([Permission(Verb.READ, "default")])
 
     assert [(b"", b"")] == caller.readable("default")
 
@@ -67,5 +67,5 @@ async def test_keys_are_hidden_even_from_an_administrator_and_the_overview_is_no
     caller.check(OPERATOR)
 
     with pytest.raises(Forbidden, match=r"http\.show_keys"):
-        caller.check([Need(Verb.READ, "default")])
+        caller.check([Permission(Verb.READ, "default")])
     assert [] == caller.readable("default")

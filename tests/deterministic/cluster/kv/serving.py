@@ -11,7 +11,7 @@ from quorate.cluster.kv_api.decoding import decode_batch
 from quorate.cluster.kv_api.results import WatchBatch
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import QuorateError, from_wire
-from quorate.protocols.core import Entry, Kind, ReadReady, Reason, Refused
+from quorate.protocols.core import Entry, Kind, ReadReady, Reason, RequestRefused
 from tests.support.cluster.node.world import World
 
 
@@ -108,7 +108,7 @@ class Served:
         """They are refused: this node no longer leads."""
         await self.world.turn()
         effects = self.world.effects()
-        effects.refused = [Refused(token, Reason.NOT_LEADER) for token in self._barriers()]
+        effects.refused = [RequestRefused(token, Reason.NOT_LEADER) for token in self._barriers()]
         await self.world.turn(effects)
 
     def _barriers(self) -> list[int]:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from quorate.cluster.node.alignment import next_change
-from quorate.protocols.core import AddLearner, Configuration, Member, Promote, Remove
+from quorate.protocols.core import AddLearner, Configuration, Member, PromoteLearner, RemoveMember
 from tests.support.cluster.node.world import MEMBERS
 
 N4 = Member("n4", 4, "disk-4", peer_address="n4:1", client_address="n4:2")
@@ -21,10 +21,10 @@ FOUR = MEMBERS.with_member(N4)
         (MEMBERS, FOUR, AddLearner(JOINING)),
         (MEMBERS, MEMBERS.with_member(LEARNER), AddLearner(LEARNER)),
         (MEMBERS.with_member(JOINING), FOUR, None),
-        (MEMBERS.with_member(LEARNER), FOUR, Promote("n4")),
-        (FOUR, MEMBERS.with_member(LEARNER), Remove("n4")),
-        (FOUR, MEMBERS, Remove("n4")),
-        (FOUR, MEMBERS.with_member(replace(N4, storage="new disk")), Remove("n4")),
+        (MEMBERS.with_member(LEARNER), FOUR, PromoteLearner("n4")),
+        (FOUR, MEMBERS.with_member(LEARNER), RemoveMember("n4")),
+        (FOUR, MEMBERS, RemoveMember("n4")),
+        (FOUR, MEMBERS.with_member(replace(N4, storage="new disk")), RemoveMember("n4")),
         (FOUR.without("n4"), FOUR, AddLearner(replace(JOINING, number=5))),
         (FOUR.without("n1"), FOUR.without("n2"), AddLearner(replace(MEMBERS.members[0], number=5, voter=False, promote=True))),
     ],
@@ -40,7 +40,7 @@ def test_any_two_become_the_same_and_somebody_votes_all_the_while() -> None:
         match change:
             case AddLearner(member):
                 members = members.with_member(replace(member, voter=member.promote, promote=False))
-            case Remove(name):
+            case RemoveMember(name):
                 members = members.without(name)
         changes += 1
         assert members.voters and changes < 10

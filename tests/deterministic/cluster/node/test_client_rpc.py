@@ -11,7 +11,7 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, TooLarge, Unavailable
-from quorate.protocols.core import AddLearner, Clock, Member, Promote, Remove
+from quorate.protocols.core import AddLearner, Clock, Member, PromoteLearner, RemoveMember
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 from tests.support.cluster.node.world import World
 
@@ -136,8 +136,8 @@ def test_membership_changes_are_read_from_their_rows() -> None:
     added = Member("n4", 4, "disk-4", voter=False, promote=True, peer_address="h:1", client_address="h:2")
 
     assert AddLearner(added) == decode_change(["add", "n4", 4, "disk-4", True, "h:1", "h:2"])
-    assert Promote("n4") == decode_change(["promote", "n4"])
-    assert Remove("n4") == decode_change(["remove", "n4"])
+    assert PromoteLearner("n4") == decode_change(["promote", "n4"])
+    assert RemoveMember("n4") == decode_change(["remove", "n4"])
 
 
 @pytest.mark.parametrize(

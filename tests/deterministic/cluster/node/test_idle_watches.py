@@ -9,7 +9,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.watches import Watch
 from quorate.cluster.kv import history, watches
 from quorate.errors import Compacted
-from quorate.protocols.core import PromoteByHand
+from quorate.protocols.core import ForcePrimary
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
@@ -116,7 +116,7 @@ def test_with_log_shipping_it_does_not_advance_over_revisions_that_a_failover_re
         do(cluster, write(client, 3))
         cluster.run_for(2 * SECOND)
         old.crash(power_loss=False)
-        do(cluster, client.reconfigure(PromoteByHand(new), timeout=20))
+        do(cluster, client.reconfigure(ForcePrimary(new), timeout=20))
         do(cluster, client.put("quiet", "first"))
         do(cluster, write(client, 5))
         do(cluster, client.put("quiet", "second"))

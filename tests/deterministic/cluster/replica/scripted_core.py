@@ -1,9 +1,9 @@
 """A consensus core that returns the effects that a test has scripted."""
 
 from quorate.protocols.core import (
-    Change,
     Configuration,
     Effects,
+    MembershipChange,
     Message,
     NodeId,
     Snapshot,
@@ -37,7 +37,7 @@ class ScriptedCore:
     def read(self, token: Token, *, lease: bool = False) -> None:
         self.fed.append(("read", token))
 
-    def reconfigure(self, change: Change, token: Token) -> None: ...
+    def reconfigure(self, change: MembershipChange, token: Token) -> None: ...
 
     def transfer(self, to: NodeId, token: Token) -> None: ...
 

@@ -26,8 +26,8 @@ from quorate.protocols.core import (
     Progress,
     ReadReady,
     Reason,
-    Refused,
-    Remove,
+    RemoveMember,
+    RequestRefused,
     origin,
 )
 from tests.support.cluster.node.world import MEMBERS, Answers, World
@@ -45,7 +45,7 @@ def answers() -> Answers:
 
 async def refuse(world: World, reason: Reason, token: int) -> None:
     effects = world.effects()
-    effects.refused = [Refused(token, reason)]
+    effects.refused = [RequestRefused(token, reason)]
     await world.turn(effects)
 
 
@@ -117,7 +117,7 @@ async def test_a_refusal_of_the_core_is_a_definite_error(world: World, answers: 
 
 async def test_a_change_that_can_be_made_in_a_moment_is_refused_with_the_time_to_wait(world: World, answers: Answers) -> None:
     for id, reason in enumerate((Reason.CHANGE_IN_FLIGHT, Reason.NOT_CAUGHT_UP)):
-        world.replica.reconfigure_for(answers, id, Remove("n3"))
+        world.replica.reconfigure_for(answers, id, RemoveMember("n3"))
         await refuse(world, reason, world.core.token())
 
     assert [CHANGE_S, None] == [error.retry_after for error in answers.errors.values() if isinstance(error, ChangeRefused)]
@@ -276,7 +276,7 @@ async def test_reads_that_passed_their_barrier_and_wait_for_the_state_count_too(
 
 
 async def test_a_change_is_answered_when_it_took_effect(world: World, answers: Answers) -> None:
-    world.replica.reconfigure_for(answers, 1, Remove("n3"))
+    world.replica.reconfigure_for(answers, 1, RemoveMember("n3"))
     effects = world.effects()
     effects.done = [world.core.token()]
     await world.turn(effects)
@@ -286,7 +286,7 @@ async def test_a_change_is_answered_when_it_took_effect(world: World, answers: A
 
 async def test_a_change_that_the_core_forgot_is_uncertain_in_the_end(world: World, answers: Answers) -> None:
     """A deposed leader whose log a snapshot replaces has no outcome to tell."""
-    world.replica.reconfigure_for(answers, 1, Remove("n3"))
+    world.replica.reconfigure_for(answers, 1, RemoveMember("n3"))
     for _ in range(PROPOSAL_MS_MAX // 1_000 + 2):
         world.pass_time(1_000)
 

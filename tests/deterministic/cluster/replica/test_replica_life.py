@@ -14,7 +14,7 @@ from quorate.protocols.core import (
     Entry,
     Kind,
     Note,
-    Remove,
+    RemoveMember,
 )
 from quorate.protocols.shared import sessions
 from tests.support.cluster.node.world import Answers, World
@@ -32,7 +32,7 @@ def answers() -> Answers:
 
 async def test_what_waits_when_the_replica_stops_is_told_that_the_outcome_is_open(world: World, answers: Answers) -> None:
     world.replica.propose_for(answers, 1, b"a")
-    world.replica.reconfigure_for(answers, 2, Remove("n3"))
+    world.replica.reconfigure_for(answers, 2, RemoveMember("n3"))
     world.replica.read_for(answers, 3, b"", Consistency.LINEARIZABLE)
     await world.turn()
     world.replica.read_for(answers, 4, b"", Consistency.LEADER)

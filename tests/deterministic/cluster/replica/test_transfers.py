@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from quorate.cluster.replica.origins import DEPOSED_MS
-from quorate.protocols.core import Note, Promote
+from quorate.protocols.core import Note, PromoteLearner
 from tests.support.cluster.node.world import Answers, World
 
 
@@ -14,7 +14,7 @@ async def test_whoever_asked_for_a_transfer_is_answered_when_the_heir_is_heard_h
     noted = world.effects()
     noted.notes.append(Note("became_leader", {}))
     await world.turn(noted)
-    world.replica.reconfigure_for(answers, 1, Promote("n3"))
+    world.replica.reconfigure_for(answers, 1, PromoteLearner("n3"))
     world.replica.transfer_for(answers, 2, "n2")
     transfer = world.core.token()
     world.core.leader, world.core.term = None, 2

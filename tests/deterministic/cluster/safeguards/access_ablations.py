@@ -12,7 +12,7 @@ from quorate.cluster.security.access.control import AccessControl, ConnectedCall
 from quorate.cluster.security.access.rights import Rights
 from quorate.cluster.security.tls.names import Certificate
 from quorate.cluster.security.tls.node import NodeTls
-from quorate.cluster.wire.needs import Need, Verb
+from quorate.cluster.wire.needs import Permission, Verb
 from quorate.errors import Unavailable
 from tests.deterministic.cluster.safeguards.random_requests import KEY_GROUPS, VALUE
 from tests.support.cluster.safeguards.campaign import Ablation
@@ -57,11 +57,11 @@ def without_previous(group, bounds, flags):
 
 
 def any_key_of_the_group(service, replica, command):
-    return Need(Verb.READ, replica.group, None), Need(Verb.WRITE, replica.group, None)
+    return Permission(Verb.READ, replica.group, None), Permission(Verb.WRITE, replica.group, None)
 
 
 def whatever_its_keys(lease, verb, group):
-    return [Need(verb, group, None)]
+    return [Permission(verb, group, None)]
 
 
 def never_a_loss(principal, user, grants):
@@ -99,7 +99,7 @@ ABLATIONS = {
     "RenewsAnyLease": Ablation([keyvalue_rpc], "of_using_lease", lambda *_: (), 4, SERVED + "keep_alive"),
     "TiesToAnyLease": Ablation([needs], "of_using_lease", lambda *_: (), 0, SERVED + "tie"),
     "RevokesAnyLease": Ablation([needs], "_of_keys_on", whatever_its_keys, 4, SERVED + "revoke"),
-    "UsesAnySession": Ablation([log_needs], "_being", lambda owner: Need(None), 2, SERVED + "touch"),
+    "UsesAnySession": Ablation([log_needs], "_being", lambda owner: Permission(None), 2, SERVED + "touch"),
     "ConnectionStaysOpen": Ablation([ConnectedCaller], "end", lambda *_: None, 0, SERVED),
     "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 0, SERVED + "event"),
     "RetiredTokenStays": Ablation([AccessControl], "_has_secret", any_former_secret, 1, SERVED),

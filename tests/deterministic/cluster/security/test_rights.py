@@ -15,7 +15,7 @@ from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.control import AccessControl, Principal
 from quorate.cluster.security.access.rights import Grant, Rights
 from quorate.cluster.security.access.secrets import CHECKS_MAX, PasswordChecker, password_digest
-from quorate.cluster.wire.needs import OPERATOR, Need, Verb
+from quorate.cluster.wire.needs import OPERATOR, Permission, Verb
 from quorate.protocols.core import Entry, Kind
 
 BOUNDS = [b"", b"a", b"a\0", b"ab", b"b", b"c", b"\xff"]
@@ -42,10 +42,10 @@ def test_a_range_is_allowed_exactly_if_each_of_its_keys_is():
         rights = Rights([*others, *(Grant(Verb.READ, "g", *each) for each in given)], b"me")
         allowed = set().union(*(keys(*each) for each in given))
 
-        assert [keys(*each) <= allowed for each in RANGES] == [rights.allow(Need(Verb.READ, "g", *each)) for each in RANGES], given
+        assert [keys(*each) <= allowed for each in RANGES] == [rights.allow(Permission(Verb.READ, "g", *each)) for each in RANGES], given
         writing = Rights([Grant(Verb.READ, "g"), *(Grant(Verb.WRITE, "g", *each) for each in given)], b"me")
         assert allowed == {key for key in BOUNDS if writing.allow_writing("g", key)}
-        assert bool(given) == rights.allow(Need(Verb.READ, "g", None))
+        assert bool(given) == rights.allow(Permission(Verb.READ, "g", None))
 
 
 def test_no_command_breaks_the_accounts_a_refused_one_changes_nothing_and_a_snapshot_keeps_all():

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from quorate import Here, Lock, ManualClock, Unavailable
+from quorate import InMemoryBackend, Lock, ManualClock, Unavailable
 from quorate.primitives.backends.session_pool import EXACT_COUNT_MAX, STEPS, SWEEP_MS, round_down
 
 
-def live_ttls(here: Here) -> list[float]:
+def live_ttls(here: InMemoryBackend) -> list[float]:
     return [lease.left_ms / 1000 for lease in here.store.leases if lease.left_ms]
 
 
@@ -25,7 +25,7 @@ def test_a_rounded_ttl_is_never_longer_and_less_than_a_quarter_shorter(ttl_ms):
 
 
 async def test_a_few_constant_ttls_are_kept_exactly():
-    here, ttls = Here(clock=ManualClock()), [0.5, 7, 45, 3600]
+    here, ttls = InMemoryBackend(clock=ManualClock()), [0.5, 7, 45, 3600]
     for ttl in ttls * 2:
         await (await Lock("job", on=here, ttl=ttl).acquire()).release()
 
@@ -33,7 +33,7 @@ async def test_a_few_constant_ttls_are_kept_exactly():
 
 
 async def test_a_thousand_locks_with_computed_ttls_share_a_few_leases():
-    here = Here()
+    here = InMemoryBackend()
     grants = [await Lock(f"job/{number}", on=here, ttl=99 - number / 12).acquire() for number in range(1_000)]
 
     assert len(live_ttls(here)) <= EXACT_COUNT_MAX + len(STEPS)
@@ -41,7 +41,7 @@ async def test_a_thousand_locks_with_computed_ttls_share_a_few_leases():
 
 
 async def test_idle_leases_are_revoked_except_the_latest_and_those_in_use():
-    here = Here(clock=(clock := ManualClock()))
+    here = InMemoryBackend(clock=(clock := ManualClock()))
     held = await Lock("held", on=here, ttl=20).acquire()
     for ttl in (30, 40, 50):
         await (await Lock("job", on=here, ttl=ttl).acquire()).release()
@@ -54,7 +54,7 @@ async def test_idle_leases_are_revoked_except_the_latest_and_those_in_use():
 
 
 async def test_concurrent_callers_share_one_failed_attempt_and_the_next_caller_tries_again(monkeypatch):
-    here, attempts = Here(), []
+    here, attempts = InMemoryBackend(), []
 
     async def unavailable(*, ttl):
         attempts.append(ttl)
@@ -70,7 +70,7 @@ async def test_concurrent_callers_share_one_failed_attempt_and_the_next_caller_t
 
 
 async def test_a_lease_that_has_expired_under_blocking_code_is_not_used_for_the_next_lock(monkeypatch):
-    here = Here()
+    here = InMemoryBackend()
     await (await Lock("job", on=here).acquire()).release()
     now_ms = here.store.timing.now_ms
     monkeypatch.setattr(here.store.timing, "now_ms", lambda: now_ms() + 11_000)

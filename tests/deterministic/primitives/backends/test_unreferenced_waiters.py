@@ -4,7 +4,7 @@ import asyncio
 import gc
 import weakref
 
-from quorate import Barrier, Election, Latch, Lock, Queue, ReadWriteLock, Registration, Semaphore, Service
+from quorate import Barrier, Election, Latch, Lock, Queue, ReadWriteLock, Registration, Semaphore, ServiceClient
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 
@@ -55,7 +55,7 @@ async def barrier(on):
 
 
 async def service(on):
-    async for instances in Service("billing", on=on).watch():
+    async for instances in ServiceClient("billing", on=on).watch():
         if instances:
             return
 

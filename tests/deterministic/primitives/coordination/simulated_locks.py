@@ -6,7 +6,7 @@ import asyncio
 from random import Random
 
 from quorate import Client, LockLost, QuorateError, Semaphore
-from quorate.primitives.coordination.locks import Admission, Grant, Lock
+from quorate.primitives.coordination.locks import BaseLock, Grant, Lock
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.loop import Process
@@ -30,7 +30,7 @@ class World(FailingProcesses):
         self.lost_count = 0
         super().__init__(cluster, Random(f"{seed}/locks"), processes)
 
-    def admission(self, client: object) -> Admission:
+    def admission(self, client: object) -> BaseLock:
         if self.permits == 1:
             return Lock("x", on=client, ttl=TTL_S, timeout=self.rng.choice((None, 0, 1, 5)))
         return Semaphore("x", permits=self.permits, on=client, ttl=TTL_S, timeout=self.rng.choice((None, 0, 1, 5)))

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quorate import Barrier, BarrierBroken, Busy, Here, ManualClock
+from quorate import Barrier, BarrierBroken, Busy, InMemoryBackend, ManualClock
 from quorate.cluster.kv_api import commands
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.backend import KeyPlace
@@ -19,11 +19,11 @@ def clock() -> ManualClock:
 
 
 @pytest.fixture
-def here(clock: ManualClock) -> Here:
-    return Here(clock=clock)
+def here(clock: ManualClock) -> InMemoryBackend:
+    return InMemoryBackend(clock=clock)
 
 
-async def test_all_begin_together_and_end_together_each_round(here: Here) -> None:
+async def test_all_begin_together_and_end_together_each_round(here: InMemoryBackend) -> None:
     barrier = Barrier("epoch", parties=4, on=here)
     events: list[tuple[int, str]] = []
     numbers: list[set[int]] = [set(), set(), set()]
@@ -51,7 +51,7 @@ async def test_all_begin_together_and_end_together_each_round(here: Here) -> Non
     assert () == (await here.store.range(prefix="_quorate/barrier/")).items
 
 
-async def test_a_party_too_many_waits_for_the_next_round(here: Here) -> None:
+async def test_a_party_too_many_waits_for_the_next_round(here: InMemoryBackend) -> None:
     barrier = Barrier("epoch", parties=2, on=here)
     go_on = asyncio.Event()
     begun: list[str] = []
@@ -70,7 +70,7 @@ async def test_a_party_too_many_waits_for_the_next_round(here: Here) -> None:
     assert ["a", "b", "c", "d"] == sorted(begun)
 
 
-async def test_who_gives_up_breaks_it_for_those_who_wait_and_the_next_round_works(here: Here, clock: ManualClock) -> None:
+async def test_who_gives_up_breaks_it_for_those_who_wait_and_the_next_round_works(here: InMemoryBackend, clock: ManualClock) -> None:
     patient = asyncio.create_task(enter(Barrier("epoch", parties=3, on=here)))
     await spin()
     hasty = asyncio.create_task(enter(Barrier("epoch", parties=3, on=here, timeout=5)))
@@ -84,7 +84,7 @@ async def test_who_gives_up_breaks_it_for_those_who_wait_and_the_next_round_work
     await asyncio.gather(*(enter(Barrier("epoch", parties=3, on=here)) for _ in range(3)))
 
 
-async def test_a_block_that_fails_breaks_the_end_of_the_others(here: Here) -> None:
+async def test_a_block_that_fails_breaks_the_end_of_the_others(here: InMemoryBackend) -> None:
     barrier = Barrier("epoch", parties=2, on=here)
 
     async def fail() -> None:
@@ -98,7 +98,7 @@ async def test_a_block_that_fails_breaks_the_end_of_the_others(here: Here) -> No
 
 
 @pytest.mark.parametrize("turns", range(12))
-async def test_a_cancelled_party_leaves_nothing_behind(here: Here, turns: int) -> None:
+async def test_a_cancelled_party_leaves_nothing_behind(here: InMemoryBackend, turns: int) -> None:
     task = asyncio.create_task(enter(Barrier("epoch", parties=2, on=here)))
     for _ in range(turns):
         await asyncio.sleep(0)
@@ -110,7 +110,7 @@ async def test_a_cancelled_party_leaves_nothing_behind(here: Here, turns: int) -
     assert () == (await here.store.range(prefix="_quorate/")).items
 
 
-async def test_a_process_that_is_cut_off_does_not_wait_on(here: Here) -> None:
+async def test_a_process_that_is_cut_off_does_not_wait_on(here: InMemoryBackend) -> None:
     waiting = asyncio.create_task(enter(Barrier("epoch", parties=2, on=here)))
     await spin()
     here.cut_off()
@@ -130,7 +130,7 @@ async def test_a_round_is_two_log_entries_for_each_party_and_one_more() -> None:
 
 
 @pytest.mark.parametrize("dead", [{0}, {5}, {0, 1, 2}, {SMALL_PARTIES_MAX}], ids=str)
-async def test_the_death_of_any_waiters_breaks_a_large_round_for_the_others(here: Here, dead: set[int]) -> None:
+async def test_the_death_of_any_waiters_breaks_a_large_round_for_the_others(here: InMemoryBackend, dead: set[int]) -> None:
     places = [KeyPlace(here.store) for _ in range(SMALL_PARTIES_MAX + 1)]
     tasks = []
     for place in places:
@@ -144,7 +144,7 @@ async def test_the_death_of_any_waiters_breaks_a_large_round_for_the_others(here
     assert () == (await here.store.range(prefix="_quorate/")).items
 
 
-async def test_a_large_round_leaves_nothing_behind(here: Here) -> None:
+async def test_a_large_round_leaves_nothing_behind(here: InMemoryBackend) -> None:
     await asyncio.gather(*(enter(Barrier("epoch", parties=20, on=here)) for _ in range(40)))
     await spin()
 
@@ -158,7 +158,7 @@ async def enter(barrier: Barrier) -> None:
 
 async def test_a_large_round_that_an_older_client_removes_ends_well_for_every_party() -> None:
     """A client of the previous release deletes the round's keys and leaves the links of the waiters."""
-    here, start = Here(), prefix_of("barrier", "x")
+    here, start = InMemoryBackend(), prefix_of("barrier", "x")
     barrier, key = Barrier("x", parties=20, on=here), start + b"older"
     lease = await here.store.lease(ttl=60)
 

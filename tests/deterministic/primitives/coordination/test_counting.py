@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quorate import BadRequest, Busy, Counter, Here, Latch, ManualClock
+from quorate import BadRequest, Busy, Counter, InMemoryBackend, Latch, ManualClock
 from quorate.cluster.kv_api.commands import put
 from quorate.primitives.coordination.counting import RECHECK_S
 from tests.deterministic.primitives.log_entries import CountingPlace
@@ -12,7 +12,7 @@ from tests.support.clocks import spin
 
 
 async def test_a_latch_opens_for_all_with_the_last_count() -> None:
-    here = Here()
+    here = InMemoryBackend()
     latch = Latch("migrated", count=3, on=here)
     waiting = [asyncio.create_task(Latch("migrated", count=3, on=here).wait()) for _ in range(3)]
     await latch.count_down()
@@ -30,7 +30,7 @@ async def test_a_latch_opens_for_all_with_the_last_count() -> None:
 
 async def test_who_waits_too_long_for_a_latch_hears_how_many_are_missing() -> None:
     clock = ManualClock()
-    latch = Latch("migrated", count=3, on=Here(clock=clock))
+    latch = Latch("migrated", count=3, on=InMemoryBackend(clock=clock))
     waiting = asyncio.create_task(latch.wait(timeout=60))
     await spin()
     await latch.count_down()
@@ -47,7 +47,7 @@ async def test_who_waits_too_long_for_a_latch_hears_how_many_are_missing() -> No
 
 
 async def test_a_large_latch_opens_at_once_with_the_last_count() -> None:
-    latch = Latch("migrated", count=50, on=Here(clock=ManualClock()))
+    latch = Latch("migrated", count=50, on=InMemoryBackend(clock=ManualClock()))
     waiting = asyncio.create_task(latch.wait())
     for _ in range(50):
         await spin()
@@ -62,7 +62,7 @@ async def test_a_large_latch_opens_at_once_with_the_last_count() -> None:
 @pytest.mark.parametrize("timeout", [None, 1])
 async def test_a_large_latch_opens_when_clients_of_the_previous_release_count(timeout: float | None) -> None:
     clock = ManualClock()
-    here = Here(clock=clock)
+    here = InMemoryBackend(clock=clock)
     waiting = asyncio.create_task(Latch("migrated", count=50, on=here).wait(timeout=timeout))
     await spin()
     await here.store.transaction([], [put("_quorate/latch/migrated\0", "")] * 50)
@@ -72,7 +72,7 @@ async def test_a_large_latch_opens_when_clients_of_the_previous_release_count(ti
 
 
 async def test_a_latch_that_was_reset_begins_anew() -> None:
-    latch = Latch("migrated", count=1, on=Here())
+    latch = Latch("migrated", count=1, on=InMemoryBackend())
     await latch.count_down()
     await latch.reset()
 
@@ -80,7 +80,7 @@ async def test_a_latch_that_was_reset_begins_anew() -> None:
 
 
 async def test_a_counter_adds_up_amounts_of_any_size_and_sign() -> None:
-    here = Here()
+    here = InMemoryBackend()
     counter = Counter("hits", on=here)
     amounts = [1, 1, 5, -3, 0, 2**63 - 1, -(2**63 - 1), 1 - 2**40, 1000]
     sums = [await counter.add(amount) for amount in amounts]
@@ -92,7 +92,7 @@ async def test_a_counter_adds_up_amounts_of_any_size_and_sign() -> None:
 
 
 async def test_a_counter_is_swapped_only_if_it_is_as_expected() -> None:
-    counter = Counter("hits", on=Here())
+    counter = Counter("hits", on=InMemoryBackend())
     await counter.add(7)
 
     assert not await counter.compare_and_swap(expected=6, value=0)

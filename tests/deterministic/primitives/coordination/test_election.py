@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from quorate import BadRequest, Contender, Election, Here, LeadershipEnded, LeadershipStarted, ManualClock, Term
+from quorate import BadRequest, Contender, Election, InMemoryBackend, LeadershipEnded, LeadershipStarted, LeaderTerm, ManualClock
 from tests.support.waiting import until
 
 
@@ -13,11 +13,11 @@ class Worker:
     """Leads until it is told to stop."""
 
     def __init__(self) -> None:
-        self.terms: list[Term] = []
+        self.terms: list[LeaderTerm] = []
         self.cancelled_count = 0
         self.changed = asyncio.Event()
 
-    async def lead(self, term: Term) -> None:
+    async def lead(self, term: LeaderTerm) -> None:
         self.terms.append(term)
         self.changed.set()
         try:
@@ -25,18 +25,18 @@ class Worker:
         finally:
             self.cancelled_count += 1
 
-    async def leads_again(self) -> Term:
+    async def leads_again(self) -> LeaderTerm:
         await self.changed.wait()
         self.changed.clear()
         return self.terms[-1]
 
 
 @pytest.fixture
-def here() -> Here:
-    return Here(clock=ManualClock())
+def here() -> InMemoryBackend:
+    return InMemoryBackend(clock=ManualClock())
 
 
-async def test_one_leads_and_the_next_one_does_when_it_leaves(here: Here) -> None:
+async def test_one_leads_and_the_next_one_does_when_it_leaves(here: InMemoryBackend) -> None:
     first, second = Worker(), Worker()
     async with Election("scheduler", on=here).leading(first.lead):
         token = (await first.leads_again()).token
@@ -52,7 +52,7 @@ async def test_one_leads_and_the_next_one_does_when_it_leaves(here: Here) -> Non
     assert [] == await here.contenders("election", "scheduler")
 
 
-async def test_who_loses_the_leadership_is_cancelled_and_called_again(here: Here) -> None:
+async def test_who_loses_the_leadership_is_cancelled_and_called_again(here: InMemoryBackend) -> None:
     worker = Worker()
     async with Election("scheduler", on=here).leading(worker.lead):
         before = await worker.leads_again()
@@ -64,8 +64,8 @@ async def test_who_loses_the_leadership_is_cancelled_and_called_again(here: Here
         assert not before.hold.is_certain
 
 
-async def test_what_the_function_raises_ends_the_block(here: Here) -> None:
-    async def fail(term: Term) -> None:
+async def test_what_the_function_raises_ends_the_block(here: InMemoryBackend) -> None:
+    async def fail(term: LeaderTerm) -> None:
         raise ValueError("no jobs")
 
     with pytest.raises(ValueError, match="no jobs"):
@@ -77,10 +77,10 @@ async def test_what_the_function_raises_ends_the_block(here: Here) -> None:
     assert task is not None and 0 == task.cancelling()
 
 
-async def test_a_function_that_fails_as_the_block_ends_is_not_forgotten(here: Here) -> None:
+async def test_a_function_that_fails_as_the_block_ends_is_not_forgotten(here: InMemoryBackend) -> None:
     began = asyncio.Event()
 
-    async def fail(term: Term) -> None:
+    async def fail(term: LeaderTerm) -> None:
         began.set()
         try:
             await asyncio.Event().wait()
@@ -92,10 +92,10 @@ async def test_a_function_that_fails_as_the_block_ends_is_not_forgotten(here: He
             await began.wait()
 
 
-async def test_neither_is_one_that_fails_in_the_same_turn_of_the_event_loop(here: Here) -> None:
+async def test_neither_is_one_that_fails_in_the_same_turn_of_the_event_loop(here: InMemoryBackend) -> None:
     began = asyncio.Event()
 
-    async def fail(term: Term) -> None:
+    async def fail(term: LeaderTerm) -> None:
         began.set()
         raise ValueError("no jobs")
 
@@ -104,16 +104,16 @@ async def test_neither_is_one_that_fails_in_the_same_turn_of_the_event_loop(here
             await began.wait()
 
 
-async def test_a_name_that_is_none_ends_the_block(here: Here) -> None:
+async def test_a_name_that_is_none_ends_the_block(here: InMemoryBackend) -> None:
     with pytest.raises(BadRequest, match="name"):
         async with Election("", on=here).leading(Worker().lead):
             await asyncio.Event().wait()
 
 
-async def test_a_token_that_is_refused_after_a_sleep_is_a_loss_and_no_failure(here: Here) -> None:
+async def test_a_token_that_is_refused_after_a_sleep_is_a_loss_and_no_failure(here: InMemoryBackend) -> None:
     tokens = []
 
-    async def write(term: Term) -> None:
+    async def write(term: LeaderTerm) -> None:
         tokens.append(term.token)
         if len(tokens) == 1:
             here.cut_off()
@@ -125,10 +125,10 @@ async def test_a_token_that_is_refused_after_a_sleep_is_a_loss_and_no_failure(he
     assert tokens[1] > tokens[0]
 
 
-async def test_a_function_that_returns_leads_on(here: Here) -> None:
+async def test_a_function_that_returns_leads_on(here: InMemoryBackend) -> None:
     calls = []
 
-    async def start(term: Term) -> None:
+    async def start(term: LeaderTerm) -> None:
         calls.append(term.token)
 
     async with Election("scheduler", on=here).leading(start):
@@ -141,7 +141,7 @@ async def test_a_function_that_returns_leads_on(here: Here) -> None:
         await until(lambda: len(calls) == 2)
 
 
-async def test_who_resigns_lets_another_lead_until_it_resumes(here: Here) -> None:
+async def test_who_resigns_lets_another_lead_until_it_resumes(here: InMemoryBackend) -> None:
     first, second = Worker(), Worker()
     async with Election("scheduler", on=here).leading(first.lead) as candidacy:
         await first.leads_again()
@@ -160,10 +160,10 @@ async def test_who_resigns_lets_another_lead_until_it_resumes(here: Here) -> Non
     assert [] == await here.contenders("election", "scheduler")
 
 
-async def test_the_function_itself_may_resign(here: Here) -> None:
+async def test_the_function_itself_may_resign(here: InMemoryBackend) -> None:
     ended = asyncio.Event()
 
-    async def lead_once(term: Term) -> None:
+    async def lead_once(term: LeaderTerm) -> None:
         try:
             await candidacy.resign()
         finally:
@@ -174,7 +174,7 @@ async def test_the_function_itself_may_resign(here: Here) -> None:
         await until_contenders(here, 0)
 
 
-async def test_observers_see_each_leader_and_what_it_proclaims(here: Here) -> None:
+async def test_observers_see_each_leader_and_what_it_proclaims(here: InMemoryBackend) -> None:
     worker = Worker()
     election = Election("scheduler", on=here)
     leaders = election.observe()
@@ -194,7 +194,7 @@ async def test_observers_see_each_leader_and_what_it_proclaims(here: Here) -> No
     assert await anext(leaders) is None
 
 
-async def test_no_end_is_told_without_its_start(here: Here) -> None:
+async def test_no_end_is_told_without_its_start(here: InMemoryBackend) -> None:
     worker = Worker()
     election = Election("scheduler", on=here)
     async with election.leading(worker.lead):
@@ -220,7 +220,7 @@ async def seen(leaders: AsyncIterator[Contender | None]) -> Contender:
     return leader
 
 
-async def until_contenders(here: Here, count: int) -> None:
+async def until_contenders(here: InMemoryBackend, count: int) -> None:
     async def are_there() -> bool:
         return len(await here.contenders("election", "scheduler")) == count
 

@@ -5,15 +5,15 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from quorate import Busy, Grant, Here, Lock, LockLost, ManualClock, Semaphore
+from quorate import Busy, Grant, InMemoryBackend, Lock, LockLost, ManualClock, Semaphore
 
 
 @pytest.fixture
-async def here() -> Here:
-    return Here()
+async def here() -> InMemoryBackend:
+    return InMemoryBackend()
 
 
-def lose_soon(here: Here) -> None:
+def lose_soon(here: InMemoryBackend) -> None:
     asyncio.get_running_loop().call_soon(here.cut_off)
 
 
@@ -27,7 +27,7 @@ async def for_ever() -> None:
     await asyncio.Event().wait()
 
 
-async def test_the_block_ends_with_an_error_and_its_task_goes_on(here: Here) -> None:
+async def test_the_block_ends_with_an_error_and_its_task_goes_on(here: InMemoryBackend) -> None:
     with pytest.raises(LockLost, match="token 1 is refused from now on"):
         async with Lock("x", on=here):
             lose_soon(here)
@@ -39,7 +39,7 @@ async def test_the_block_ends_with_an_error_and_its_task_goes_on(here: Here) -> 
     await asyncio.sleep(0)
 
 
-async def test_a_block_that_swallows_the_cancellation_does_not_hide_the_loss(here: Here) -> None:
+async def test_a_block_that_swallows_the_cancellation_does_not_hide_the_loss(here: InMemoryBackend) -> None:
     with pytest.raises(LockLost):
         async with Lock("x", on=here):
             lose_soon(here)
@@ -47,7 +47,7 @@ async def test_a_block_that_swallows_the_cancellation_does_not_hide_the_loss(her
                 await for_ever()
 
 
-async def test_a_cancellation_from_outside_wins(here: Here) -> None:
+async def test_a_cancellation_from_outside_wins(here: InMemoryBackend) -> None:
     inside = asyncio.Event()
 
     async def work() -> None:
@@ -63,7 +63,7 @@ async def test_a_cancellation_from_outside_wins(here: Here) -> None:
         await task
 
 
-async def test_a_timeout_around_it_is_a_timeout_and_one_in_it_too(here: Here) -> None:
+async def test_a_timeout_around_it_is_a_timeout_and_one_in_it_too(here: InMemoryBackend) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.001), Lock("x", on=here):
             await for_ever()
@@ -76,7 +76,7 @@ async def test_a_timeout_around_it_is_a_timeout_and_one_in_it_too(here: Here) ->
             await for_ever()
 
 
-async def test_tasks_of_a_group_in_the_block_are_cancelled(here: Here) -> None:
+async def test_tasks_of_a_group_in_the_block_are_cancelled(here: InMemoryBackend) -> None:
     ended: list[str] = []
 
     async def work() -> None:
@@ -94,8 +94,8 @@ async def test_tasks_of_a_group_in_the_block_are_cancelled(here: Here) -> None:
     assert ["work"] == ended
 
 
-async def test_the_block_of_one_lock_in_that_of_another_ends_both(here: Here) -> None:
-    other = Here()
+async def test_the_block_of_one_lock_in_that_of_another_ends_both(here: InMemoryBackend) -> None:
+    other = InMemoryBackend()
     with pytest.raises(LockLost, match="lock outer"):
         async with Lock("outer", on=here), Lock("inner", on=other):
             lose_soon(here)
@@ -105,7 +105,7 @@ async def test_the_block_of_one_lock_in_that_of_another_ends_both(here: Here) ->
         pass
 
 
-async def test_an_error_of_the_block_itself_goes_on(here: Here) -> None:
+async def test_an_error_of_the_block_itself_goes_on(here: InMemoryBackend) -> None:
     with pytest.raises(ZeroDivisionError):
         async with Lock("x", on=here):
             lose_soon(here)
@@ -115,7 +115,7 @@ async def test_an_error_of_the_block_itself_goes_on(here: Here) -> None:
                 _ = 1 / 0
 
 
-async def test_a_cancellation_during_the_release_releases_once(here: Here) -> None:
+async def test_a_cancellation_during_the_release_releases_once(here: InMemoryBackend) -> None:
     async def work() -> None:
         async with Lock("x", on=here):
             task = asyncio.current_task()
@@ -128,7 +128,7 @@ async def test_a_cancellation_during_the_release_releases_once(here: Here) -> No
         pass
 
 
-async def test_where_only_an_event_is_wanted_the_block_goes_on_and_its_token_does_not(here: Here) -> None:
+async def test_where_only_an_event_is_wanted_the_block_goes_on_and_its_token_does_not(here: InMemoryBackend) -> None:
     async with Lock("x", on=here, on_loss="event") as grant:
         here.cut_off()
         await grant.lost.wait()
@@ -136,7 +136,7 @@ async def test_where_only_an_event_is_wanted_the_block_goes_on_and_its_token_doe
             _ = grant.token
 
 
-async def test_a_grant_that_is_released_twice_does_not_free_the_next_one(here: Here) -> None:
+async def test_a_grant_that_is_released_twice_does_not_free_the_next_one(here: InMemoryBackend) -> None:
     first = await Lock("x", on=here).acquire()
     await first.release()
     second = await Lock("x", on=here).acquire()
@@ -147,7 +147,7 @@ async def test_a_grant_that_is_released_twice_does_not_free_the_next_one(here: H
     assert second.token > first.hold.token
 
 
-async def test_the_owner_enters_again_with_the_same_token(here: Here) -> None:
+async def test_the_owner_enters_again_with_the_same_token(here: InMemoryBackend) -> None:
     tokens: list[int] = []
 
     async def again(owner: Grant) -> None:
@@ -163,7 +163,7 @@ async def test_the_owner_enters_again_with_the_same_token(here: Here) -> None:
     assert tokens[0] == tokens[1]
 
 
-async def test_a_released_grant_does_not_enter_again(here: Here) -> None:
+async def test_a_released_grant_does_not_enter_again(here: InMemoryBackend) -> None:
     async with Lock("x", on=here) as grant:
         pass
 
@@ -173,7 +173,7 @@ async def test_a_released_grant_does_not_enter_again(here: Here) -> None:
 
 async def test_a_delay_follows_a_dead_holder_and_no_release() -> None:
     clock = ManualClock()
-    here = Here(clock=clock)
+    here = InMemoryBackend(clock=clock)
     lock = Lock("x", on=here, delay=5)
     await (await lock.acquire()).release()
     await lock.acquire()
@@ -185,7 +185,7 @@ async def test_a_delay_follows_a_dead_holder_and_no_release() -> None:
         assert is_in == following.done()
 
 
-async def test_locks_that_are_named_in_opposite_orders_do_not_wait_for_each_other(here: Here) -> None:
+async def test_locks_that_are_named_in_opposite_orders_do_not_wait_for_each_other(here: InMemoryBackend) -> None:
     async def take(*names: str) -> list[str]:
         async with Lock.all(*names, on=here, timeout=5) as grants:
             return [grant.name for grant in grants]
@@ -193,7 +193,7 @@ async def test_locks_that_are_named_in_opposite_orders_do_not_wait_for_each_othe
     assert [["a", "b"], ["b", "a"]] == await asyncio.gather(take("a", "b"), take("b", "a"))
 
 
-async def test_who_does_not_get_all_locks_keeps_none(here: Here) -> None:
+async def test_who_does_not_get_all_locks_keeps_none(here: InMemoryBackend) -> None:
     await Lock("b", on=here).acquire()
     with pytest.raises(Busy):
         async with Lock.all("a", "b", on=here, timeout=0):
@@ -202,9 +202,9 @@ async def test_who_does_not_get_all_locks_keeps_none(here: Here) -> None:
     assert [] == await here.contenders("lock", "a")
 
 
-async def test_who_waits_too_long_says_who_holds_it(here: Here) -> None:
+async def test_who_waits_too_long_says_who_holds_it(here: InMemoryBackend) -> None:
     clock = ManualClock()
-    here = Here(clock=clock)
+    here = InMemoryBackend(clock=clock)
     async with Lock("x", on=here):
         waiting = asyncio.create_task(Lock("x", on=here, timeout=2).acquire())
         await turns()
@@ -216,13 +216,13 @@ async def test_who_waits_too_long_says_who_holds_it(here: Here) -> None:
             await waiting
 
 
-def expire_unnoticed(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+def expire_unnoticed(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     """As after blocking code: the clock has passed the ttl, and no timer has run."""
     now_ms = here.store.timing.now_ms
     monkeypatch.setattr(here.store.timing, "now_ms", lambda: now_ms() + 11_000)
 
 
-async def test_an_error_of_an_expired_block_propagates_and_the_grant_shows_the_loss(here: Here, monkeypatch) -> None:
+async def test_an_error_of_an_expired_block_propagates_and_the_grant_shows_the_loss(here: InMemoryBackend, monkeypatch) -> None:
     with pytest.raises(KeyError):
         async with Lock("x", on=here) as grant:
             expire_unnoticed(here, monkeypatch)
@@ -231,7 +231,7 @@ async def test_an_error_of_an_expired_block_propagates_and_the_grant_shows_the_l
     assert grant.lost.is_set()
 
 
-async def test_with_the_event_an_expired_block_only_sets_it(here: Here, monkeypatch) -> None:
+async def test_with_the_event_an_expired_block_only_sets_it(here: InMemoryBackend, monkeypatch) -> None:
     async with Lock("x", on=here, on_loss="event") as grant:
         expire_unnoticed(here, monkeypatch)
 
@@ -239,7 +239,7 @@ async def test_with_the_event_an_expired_block_only_sets_it(here: Here, monkeypa
 
 
 @pytest.mark.parametrize("is_in_time", [True, False])
-async def test_only_the_time_until_an_early_release_counts(here: Here, monkeypatch, is_in_time: bool) -> None:
+async def test_only_the_time_until_an_early_release_counts(here: InMemoryBackend, monkeypatch, is_in_time: bool) -> None:
     with nullcontext() if is_in_time else pytest.raises(LockLost):
         async with Lock("x", on=here) as grant:
             if is_in_time:
@@ -251,13 +251,13 @@ async def test_only_the_time_until_an_early_release_counts(here: Here, monkeypat
     assert is_in_time != grant.lost.is_set()
 
 
-async def test_a_block_whose_key_was_deleted_unnoticed_does_not_end_as_a_success(here: Here) -> None:
+async def test_a_block_whose_key_was_deleted_unnoticed_does_not_end_as_a_success(here: InMemoryBackend) -> None:
     with pytest.raises(LockLost, match="operator"):
         async with Lock("x", on=here):
             await here.store.delete((await here.store.range()).items[0].key)
 
 
-async def test_a_lost_lock_in_a_generator_does_not_cancel_the_consumer_between_items(here: Here) -> None:
+async def test_a_lost_lock_in_a_generator_does_not_cancel_the_consumer_between_items(here: InMemoryBackend) -> None:
     async def rows():
         async with Lock("x", on=here):
             yield 1
@@ -271,7 +271,7 @@ async def test_a_lost_lock_in_a_generator_does_not_cancel_the_consumer_between_i
         await anext(reading)
 
 
-async def test_generators_that_share_a_semaphore_release_their_own_permits(here: Here) -> None:
+async def test_generators_that_share_a_semaphore_release_their_own_permits(here: InMemoryBackend) -> None:
     semaphore = Semaphore("x", permits=2, on=here)
 
     async def rows():

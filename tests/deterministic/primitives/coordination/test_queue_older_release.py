@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate import Here, ManualClock, Queue
+from quorate import InMemoryBackend, ManualClock, Queue
 from quorate.cluster.kv_api.commands import delete, put
 from quorate.primitives.coordination.queue import CLAIM, SEGMENT
 from quorate.primitives.coordination.queue.repair import REPAIRED_MAX
@@ -22,19 +22,19 @@ PREFIX = b"_quorate/queue/mail\0"
 
 
 @pytest.fixture
-async def stored() -> Here:
-    here = Here(clock=ManualClock())
+async def stored() -> InMemoryBackend:
+    here = InMemoryBackend(clock=ManualClock())
     lease = await here.store.lease(ttl=10)
     for each in KEYS:
         await here.store.transaction([], [put(each["key"], each["value"], lease=lease.id * each["leased"])] * each["version"])
     return here
 
 
-async def job_keys(here: Here) -> list[bytes]:
+async def job_keys(here: InMemoryBackend) -> list[bytes]:
     return [item.key for item in (await here.store.range(prefix=PREFIX + b"job/")).items]
 
 
-async def test_stored_jobs_come_out_in_order_and_before_new_ones(stored: Here) -> None:
+async def test_stored_jobs_come_out_in_order_and_before_new_ones(stored: InMemoryBackend) -> None:
     queue = Queue("mail", on=stored)
     await queue.put("again", id="order/35")
     await queue.put("new")
@@ -47,7 +47,7 @@ async def test_stored_jobs_come_out_in_order_and_before_new_ones(stored: Here) -
     assert (b"job 28", 2) == ((await waiting).value, waiting.result().attempt)
 
 
-async def test_stored_jobs_are_retried_and_become_dead_letters(stored: Here) -> None:
+async def test_stored_jobs_are_retried_and_become_dead_letters(stored: InMemoryBackend) -> None:
     queue = Queue("mail", on=stored, max_attempts=2)
     await fail(await queue.get())
     await fail(await queue.get())
@@ -58,9 +58,9 @@ async def test_stored_jobs_are_retried_and_become_dead_letters(stored: Here) -> 
     assert [(b"job 30", 2)] == await take_all(queue)
 
 
-async def test_new_jobs_have_the_keys_that_older_workers_expect(stored: Here) -> None:
+async def test_new_jobs_have_the_keys_that_older_workers_expect(stored: InMemoryBackend) -> None:
     [length] = {len(key) for key in await job_keys(stored) if key.count(0) == 1}
-    here = Here()
+    here = InMemoryBackend()
     queue = Queue("mail", on=here)
     await asyncio.gather(queue.put("later", delay=60), *(queue.put("now") for _ in range(100)))
     keys = await job_keys(here)
@@ -70,7 +70,7 @@ async def test_new_jobs_have_the_keys_that_older_workers_expect(stored: Here) ->
 
 
 async def test_a_job_that_an_older_worker_holds_is_skipped_until_it_is_free() -> None:
-    here = Here()
+    here = InMemoryBackend()
     queue = Queue("mail", on=here)
     await asyncio.gather(queue.put("1"), queue.put("2"))
     claim = (await job_keys(here))[0] + CLAIM
@@ -82,7 +82,7 @@ async def test_a_job_that_an_older_worker_holds_is_skipped_until_it_is_free() ->
 
 
 async def test_the_index_stays_bounded_while_only_older_workers_do_the_jobs() -> None:
-    here = Here()
+    here = InMemoryBackend()
     queue = Queue("mail", on=here)
     for _ in range(20):
         await asyncio.gather(*(queue.put("1") for _ in range(50)))

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from quorate import BadRequest, Busy, Here, Job, JobLost, ManualClock, Queue, QueueStats, TooLarge, Unavailable, Uncertain
+from quorate import BadRequest, Busy, InMemoryBackend, Job, JobLost, ManualClock, Queue, QueueStats, TooLarge, Unavailable, Uncertain
 from quorate.cluster.kv import drafts
-from quorate.primitives.backends.interface import Wanted
+from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.keys import sessions
 from quorate.primitives.backends.keys.backend import KeyPlace
 from quorate.primitives.backends.memory import MemoryLease
@@ -25,13 +25,13 @@ def clock() -> ManualClock:
 
 
 @pytest.fixture
-def here(clock: ManualClock) -> Here:
-    here = Here(clock=clock)
+def here(clock: ManualClock) -> InMemoryBackend:
+    here = InMemoryBackend(clock=clock)
     here.store.rng.seed(1)
     return here
 
 
-async def bury(here: Here, *values: str | bytes) -> Queue:
+async def bury(here: InMemoryBackend, *values: str | bytes) -> Queue:
     queue = Queue("mail", on=here, max_attempts=1)
     for value in values:
         await queue.put(value)
@@ -39,7 +39,7 @@ async def bury(here: Here, *values: str | bytes) -> Queue:
     return queue
 
 
-async def test_delayed_jobs_become_due_in_the_order_of_their_times(here: Here, clock: ManualClock) -> None:
+async def test_delayed_jobs_become_due_in_the_order_of_their_times(here: InMemoryBackend, clock: ManualClock) -> None:
     queue = Queue("mail", on=here)
     await asyncio.gather(queue.put("c", delay=3 * 86_400), queue.put("a", delay=5), queue.put("b", delay=5), queue.put("now"))
     clock.advance(4.999)
@@ -53,7 +53,7 @@ async def test_delayed_jobs_become_due_in_the_order_of_their_times(here: Here, c
     assert b"c" == (await waiting).value
 
 
-async def test_delayed_jobs_count_towards_the_size_and_dead_letters_do_not(here: Here) -> None:
+async def test_delayed_jobs_count_towards_the_size_and_dead_letters_do_not(here: InMemoryBackend) -> None:
     await bury(here, "dead")
     queue = Queue("mail", on=here, maxsize=2)
     await queue.put("retried")
@@ -65,7 +65,7 @@ async def test_delayed_jobs_count_towards_the_size_and_dead_letters_do_not(here:
         await queue.put("more", timeout=0)
 
 
-async def test_the_backoff_doubles_up_to_its_bound(here: Here, clock: ManualClock) -> None:
+async def test_the_backoff_doubles_up_to_its_bound(here: InMemoryBackend, clock: ManualClock) -> None:
     queue = Queue("mail", on=here, backoff=1, backoff_max=6)
     await queue.put("1")
     for longest_s in (1, 2, 4, 6, 6):
@@ -77,7 +77,7 @@ async def test_the_backoff_doubles_up_to_its_bound(here: Here, clock: ManualCloc
     assert [(b"1", 6)] == await take_all(queue)
 
 
-async def test_jobs_that_fail_together_are_retried_at_different_times(here: Here, clock: ManualClock) -> None:
+async def test_jobs_that_fail_together_are_retried_at_different_times(here: InMemoryBackend, clock: ManualClock) -> None:
     queue = Queue("mail", on=here)
     for _ in range(20):
         await queue.put("1")
@@ -87,7 +87,7 @@ async def test_jobs_that_fail_together_are_retried_at_different_times(here: Here
     assert 0 < len(await take_all(queue)) < 20
 
 
-async def test_retries_that_are_always_due_do_not_starve_other_jobs(here: Here, clock: ManualClock) -> None:
+async def test_retries_that_are_always_due_do_not_starve_other_jobs(here: InMemoryBackend, clock: ManualClock) -> None:
     queue, seen = Queue("mail", on=here), []
     for value in ("bad 1", "bad 2", "good"):
         await queue.put(value)
@@ -100,7 +100,7 @@ async def test_retries_that_are_always_due_do_not_starve_other_jobs(here: Here, 
     assert [b"bad 1", b"bad 2", b"good", b"bad 1", b"bad 2"] == seen
 
 
-async def test_a_retry_does_not_wait_behind_jobs_that_were_put_later(here: Here, clock: ManualClock) -> None:
+async def test_a_retry_does_not_wait_behind_jobs_that_were_put_later(here: InMemoryBackend, clock: ManualClock) -> None:
     queue = Queue("mail", on=here)
     await queue.put("1")
     first = await queue.get()
@@ -112,7 +112,7 @@ async def test_a_retry_does_not_wait_behind_jobs_that_were_put_later(here: Here,
     assert (b"1", True) == (second.value, second.token > first.token)
 
 
-async def test_a_cancelled_job_is_back_at_once_and_keeps_its_attempts(here: Here) -> None:
+async def test_a_cancelled_job_is_back_at_once_and_keeps_its_attempts(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here, max_attempts=1)
     await queue.put("1")
     await queue.put("2")
@@ -132,7 +132,7 @@ async def test_a_cancelled_job_is_back_at_once_and_keeps_its_attempts(here: Here
     assert 2 == (await here.store.range(prefix="_quorate/")).total, "only the counts are left"
 
 
-async def test_a_job_that_is_given_back_inside_its_block_is_not_done(here: Here) -> None:
+async def test_a_job_that_is_given_back_inside_its_block_is_not_done(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here)
     await queue.put("1")
     async with await queue.get() as job:
@@ -142,7 +142,7 @@ async def test_a_job_that_is_given_back_inside_its_block_is_not_done(here: Here)
     assert [(b"1", 2)] == await take_all(queue)
 
 
-async def test_a_generator_that_is_closed_gives_its_job_back(here: Here) -> None:
+async def test_a_generator_that_is_closed_gives_its_job_back(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here)
     await queue.put("1")
 
@@ -157,7 +157,7 @@ async def test_a_generator_that_is_closed_gives_its_job_back(here: Here) -> None
     assert [(b"1", 2)] == await take_all(queue)
 
 
-async def test_a_job_becomes_a_dead_letter_with_its_last_error(here: Here, clock: ManualClock) -> None:
+async def test_a_job_becomes_a_dead_letter_with_its_last_error(here: InMemoryBackend, clock: ManualClock) -> None:
     queue = Queue("mail", on=here, max_attempts=2)
     await queue.put("1")
     await fail(await queue.get(), "first")
@@ -170,7 +170,7 @@ async def test_a_job_becomes_a_dead_letter_with_its_last_error(here: Here, clock
     assert [] == await take_all(queue)
 
 
-async def test_attempts_whose_worker_crashed_count(here: Here) -> None:
+async def test_attempts_whose_worker_crashed_count(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here, max_attempts=2)
     await queue.put("kills its worker")
     await queue.put("2")
@@ -183,7 +183,7 @@ async def test_attempts_whose_worker_crashed_count(here: Here) -> None:
     assert (2, True) == (letter.attempts, "crashed" in letter.error)
 
 
-async def test_dead_letters_are_paged_revived_and_dropped(here: Here) -> None:
+async def test_dead_letters_are_paged_revived_and_dropped(here: InMemoryBackend) -> None:
     queue = await bury(here, *map(str, range(150)))
     first = await queue.dead_letters()
     second = await queue.dead_letters(after=first[-1].number, limit=70)
@@ -199,14 +199,14 @@ async def test_dead_letters_are_paged_revived_and_dropped(here: Here) -> None:
     assert [] == await queue.dead_letters()
 
 
-async def test_a_page_of_large_dead_letters_is_complete(here: Here) -> None:
+async def test_a_page_of_large_dead_letters_is_complete(here: InMemoryBackend) -> None:
     queue = await bury(here, *[bytes(JOB_BYTES_MAX)] * 3)
     letters = await queue.dead_letters()
 
     assert (3, 3) == (len(letters), await queue.revive(letter.number for letter in letters))
 
 
-async def test_without_room_for_a_dead_letter_a_job_stays_and_does_not_run(here: Here, clock: ManualClock, monkeypatch) -> None:
+async def test_without_room_for_a_dead_letter_a_job_stays_and_does_not_run(here: InMemoryBackend, clock: ManualClock, monkeypatch) -> None:
     monkeypatch.setattr("quorate.primitives.coordination.queue.job.DEAD_MAX", 1)
     queue = await bury(here, "1", "2")
     clock.advance(60)
@@ -217,7 +217,7 @@ async def test_without_room_for_a_dead_letter_a_job_stays_and_does_not_run(here:
     assert [(b"2", 1, "ValueError: no address")] == [(each.value, each.attempts, each.error) for each in await queue.dead_letters()]
 
 
-async def test_a_block_that_outlasts_its_lease_without_an_await_raises_job_lost(here: Here) -> None:
+async def test_a_block_that_outlasts_its_lease_without_an_await_raises_job_lost(here: InMemoryBackend) -> None:
     """The cluster has not noticed yet, so the job could still be removed."""
     queue = Queue("mail", on=here)
     await queue.put("1")
@@ -247,7 +247,7 @@ def test_a_paused_worker_raises_job_lost_after_another_has_done_the_job() -> Non
         cluster.run(working)
 
 
-async def test_a_due_job_is_given_to_one_of_two_racing_workers(here: Here, clock: ManualClock) -> None:
+async def test_a_due_job_is_given_to_one_of_two_racing_workers(here: InMemoryBackend, clock: ManualClock) -> None:
     queue = Queue("mail", on=here)
     await queue.put("1", delay=1)
     clock.advance(1)
@@ -269,7 +269,7 @@ def test_a_dead_letter_that_two_operators_revive_becomes_one_job() -> None:
         assert (1, 1) == cluster.run(process.spawn(revive_twice()))
 
 
-async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: Here) -> None:
+async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here, max_attempts=1)
     await queue.put("1")
     await fail(job := await queue.get())
@@ -278,10 +278,10 @@ async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: Here) -> 
         await job.__aenter__()
 
 
-async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(here: Here, clock: ManualClock) -> None:
+async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(here: InMemoryBackend, clock: ManualClock) -> None:
     queue = Queue("mail", on=here)
     await asyncio.gather(queue.put("1"), queue.put("2"))
-    await here.enter(Wanted("queue-get", "mail" + POLLING_LINE, 60, None, is_idle=True))
+    await here.enter(LockRequest("queue-get", "mail" + POLLING_LINE, 60, None, is_idle=True))
     racing = asyncio.gather(*(queue.get(timeout=0) for _ in range(3)), return_exceptions=True)
     for _ in range(3):
         await spin()
@@ -293,7 +293,7 @@ async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(her
     assert 1 == (await here.store.range(prefix="_quorate/queue-get/")).total
 
 
-async def test_a_client_holds_more_jobs_than_fit_on_one_lease(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_holds_more_jobs_than_fit_on_one_lease(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(drafts, "LEASE_KEYS_MAX", 8)
     monkeypatch.setattr(sessions, "CROWDED_COUNT", 2)
     queue = Queue("mail", on=here)
@@ -319,7 +319,7 @@ def test_puts_do_not_wait_out_an_outage_one_batch_after_another() -> None:
         assert all(isinstance(each, Unavailable | Uncertain) for each in putting.result())
 
 
-async def test_a_put_does_not_take_its_position_from_an_earlier_read(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_put_does_not_take_its_position_from_an_earlier_read(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     queue, other = Queue("mail", on=here), Queue("mail", on=KeyPlace(here.store))
     read, replied = here.store.range, asyncio.Event()
 
@@ -341,7 +341,7 @@ async def test_a_put_does_not_take_its_position_from_an_earlier_read(here: Here,
     assert (b"last", 1) == (await take_all(queue))[-1]
 
 
-async def test_a_cancelled_put_leaves_the_line_and_the_next_one_works(here: Here) -> None:
+async def test_a_cancelled_put_leaves_the_line_and_the_next_one_works(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here, maxsize=1)
     await queue.put("1")
     cancelled = asyncio.create_task(queue.put("2"))
@@ -355,7 +355,7 @@ async def test_a_cancelled_put_leaves_the_line_and_the_next_one_works(here: Here
     assert [(b"3", 1)] == await take_all(queue)
 
 
-async def test_a_put_with_a_bad_argument_does_not_fail_the_others(here: Here) -> None:
+async def test_a_put_with_a_bad_argument_does_not_fail_the_others(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here)
     bad = [{"id": "x" * 5_000}, {"delay": -1}, {"delay": float("nan")}, {"delay": 1.8e9}, {"timeout": -1}]
     results = await asyncio.gather(*(queue.put("1", **each) for each in bad), queue.put("2"), return_exceptions=True)
@@ -367,4 +367,4 @@ async def test_a_put_with_a_bad_argument_does_not_fail_the_others(here: Here) ->
 @pytest.mark.parametrize(("argument", "value"), [("max_attempts", 0), ("backoff", -1), ("backoff_max", float("inf")), ("maxsize", 0)])
 def test_an_argument_out_of_range_is_named(argument: str, value: float) -> None:
     with pytest.raises(BadRequest, match=f"{argument} must be"):
-        Queue("mail", on=Here(), **{argument: value})
+        Queue("mail", on=InMemoryBackend(), **{argument: value})

@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from quorate import Here, Lock, ManualClock, ReadWriteLock, Semaphore
-from quorate.primitives.coordination.locks import Admission
+from quorate import InMemoryBackend, Lock, ManualClock, ReadWriteLock, Semaphore
+from quorate.primitives.coordination.locks import BaseLock
 from quorate.primitives.coordination.survey import Line, circles, survey, take_away
 
 
@@ -14,11 +14,11 @@ class Tasks:
     """Each takes one thing, and the others once all have done that. None gives anything back."""
 
     def __init__(self) -> None:
-        self.here = Here(clock=ManualClock())
+        self.here = InMemoryBackend(clock=ManualClock())
         self._may_go_on = asyncio.Event()
         self._running: list[asyncio.Task[None]] = []
 
-    async def begin(self, name: str, first: Admission, *others: Admission) -> None:
+    async def begin(self, name: str, first: BaseLock, *others: BaseLock) -> None:
         async def take() -> None:
             await first.acquire()
             await self._may_go_on.wait()

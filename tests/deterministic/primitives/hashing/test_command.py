@@ -2,19 +2,19 @@
 
 import json
 
-from quorate import Ketama, Ring
+from quorate import HashRing, Ketama
 from tests.support.cli.command import quorate
 
 __all__ = ["quorate"]
 
 
 def test_the_command_names_the_node_that_a_program_finds(quorate):
-    assert f"{Ring(['a', 'b', 'c']).node('K')}\n" == quorate("ring", "a", "b", "c", "--key", "K").out
+    assert f"{HashRing(['a', 'b', 'c']).node('K')}\n" == quorate("ring", "a", "b", "c", "--key", "K").out
     assert f"{Ketama({'a': 1, 'b': 2}).node('K')}\n" == quorate("ring", "a", "b=2", "--key", "K", "--ketama").out
 
 
 def test_replicas_of_several_keys_are_a_line_each(quorate):
-    ring = Ring(["abc"] + ["d", "e"])
+    ring = HashRing(["abc"] + ["d", "e"])
     lines = ["\t".join([key, *ring.nodes(key, count=2)]) for key in ("K", "L")]
 
     assert lines == quorate("ring", "abc", "d", "e", "--key", "K", "--key", "L", "--count", "2").out.splitlines()

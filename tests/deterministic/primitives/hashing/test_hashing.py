@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate import BadRequest, Ketama, Maglev, Rendezvous, Ring, Unavailable, jump
+from quorate import BadRequest, HashRing, Ketama, Maglev, Rendezvous, Unavailable, jump_hash
 
 KEYS = [f"user/{number}" for number in range(2_000)]
-MAPS = [Ring, Ketama, Rendezvous, Maglev]
+MAPS = [HashRing, Ketama, Rendezvous, Maglev]
 """All that map keys to names."""
 seeded = settings(max_examples=25)
 names = st.lists(st.text("abcdef-:19", min_size=1, max_size=6), min_size=2, max_size=12, unique=True)
@@ -22,7 +22,7 @@ def places(nodes):
     return [nodes.node(key) for key in KEYS]
 
 
-@pytest.mark.parametrize("kind", [Ring, Rendezvous])
+@pytest.mark.parametrize("kind", [HashRing, Rendezvous])
 @seeded
 @given(weights=weighted, data=st.data())
 def test_only_the_keys_of_a_removed_node_move(kind, weights, data):
@@ -70,7 +70,7 @@ def test_a_maglev_table_moves_at_most_twice_as_many_keys_as_it_must():
     assert 1 <= moved / before.count(names[0]) <= 2
 
 
-@pytest.mark.parametrize("kind", [Ring, Ketama, Rendezvous])
+@pytest.mark.parametrize("kind", [HashRing, Ketama, Rendezvous])
 def test_shares_follow_the_weights(kind):
     weights = {"a": 1, "b": 2, "c": 5}
     nodes = kind(weights)
@@ -81,7 +81,7 @@ def test_shares_follow_the_weights(kind):
 
 
 def test_the_shares_of_a_ring_are_those_of_the_keys():
-    ring = Ring(["a", "b", "c"])
+    ring = HashRing(["a", "b", "c"])
     found = Counter(ring.node(f"key {number}") for number in range(20_000))
 
     shares = ring.shares()
@@ -90,7 +90,7 @@ def test_the_shares_of_a_ring_are_those_of_the_keys():
     assert {node: pytest.approx(share, abs=0.02) for node, share in shares.items()} == {node: found[node] / 20_000 for node in shares}
 
 
-@pytest.mark.parametrize("kind", [Ring, Rendezvous])
+@pytest.mark.parametrize("kind", [HashRing, Rendezvous])
 @seeded
 @given(names=names, data=st.data())
 def test_replicas_are_different_nodes_and_in_as_many_zones_as_possible(kind, names, data):
@@ -107,13 +107,13 @@ def test_replicas_are_different_nodes_and_in_as_many_zones_as_possible(kind, nam
 
 
 def test_there_are_no_more_replicas_than_nodes():
-    assert ["a", "b"] == sorted(Ring(["a", "b"]).nodes("x", count=5))
+    assert ["a", "b"] == sorted(HashRing(["a", "b"]).nodes("x", count=5))
 
 
 @seeded
 @given(weights=weighted, epsilon=st.sampled_from([0, 0.1, 0.25, 1]), seed=st.integers(0, 1000))
 def test_no_load_ever_exceeds_its_bound(weights, epsilon, seed):
-    ring, rng = Ring(weights), Random(seed)
+    ring, rng = HashRing(weights), Random(seed)
     loads = Counter()
     for total in range(1, 300):
         node = ring.bounded_node(f"hot {rng.randrange(3)}", loads, epsilon=epsilon)
@@ -123,7 +123,7 @@ def test_no_load_ever_exceeds_its_bound(weights, epsilon, seed):
 
 
 def test_the_bound_of_a_load_is_not_rounded_up_past_a_whole_number():
-    ring, loads = Ring(map(str, range(10))), Counter()
+    ring, loads = HashRing(map(str, range(10))), Counter()
     for _ in range(100):
         loads[ring.bounded_node("hot", loads, epsilon=0.1)] += 1
 
@@ -131,7 +131,7 @@ def test_the_bound_of_a_load_is_not_rounded_up_past_a_whole_number():
 
 
 def test_a_key_stays_at_its_own_node_while_the_load_allows_it():
-    ring = Ring(["a", "b", "c"])
+    ring = HashRing(["a", "b", "c"])
     own, following, _ = ring.nodes("x", count=3)
 
     assert own == ring.bounded_node("x", {})
@@ -154,16 +154,16 @@ def test_without_nodes_a_key_has_no_place(kind):
 @pytest.mark.parametrize(
     "mistake",
     [
-        lambda: Ring("abc"),
-        lambda: Ring({"a": 0}),
-        lambda: Ring({"a": float("nan")}),
-        lambda: Ring({"a": 100_000}),
+        lambda: HashRing("abc"),
+        lambda: HashRing({"a": 0}),
+        lambda: HashRing({"a": float("nan")}),
+        lambda: HashRing({"a": 100_000}),
         lambda: Rendezvous({"a": -1}),
         lambda: Maglev({"a": 1, "b": 2}),
         lambda: Maglev(["a"], size=100),
         lambda: Maglev(["a", "b", "c", "d"], size=3),
-        lambda: Ring(["a"]).bounded_node("x", {}, epsilon=-1),
-        lambda: jump("x", 0),
+        lambda: HashRing(["a"]).bounded_node("x", {}, epsilon=-1),
+        lambda: jump_hash("x", 0),
     ],
 )
 def test_what_cannot_be_is_refused(mistake):
@@ -172,7 +172,7 @@ def test_what_cannot_be_is_refused(mistake):
 
 
 def test_a_refused_change_changes_nothing():
-    ring = Ring(["a", "b"], zones={"a": "x"})
+    ring = HashRing(["a", "b"], zones={"a": "x"})
     before = places(ring)
     with pytest.raises(BadRequest, match="a node of weight 1 has 160"):
         ring.add("a", weight=1e6, zone="y")

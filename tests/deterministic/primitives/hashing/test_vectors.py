@@ -4,12 +4,12 @@ from collections import Counter
 
 import pytest
 
-from quorate import Ketama, Maglev, jump
+from quorate import Ketama, Maglev, jump_hash
 
 
 @pytest.mark.parametrize(("key", "bucket"), [(1, 55), (2, 62), (3, 8), (4, 45), (5, 59)])
 def test_jump_finds_the_known_bucket_of_a_hundred(key, bucket):
-    assert bucket == jump(key, 100)
+    assert bucket == jump_hash(key, 100)
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ def test_jump_finds_the_known_bucket_of_a_hundred(key, bucket):
     ],
 )
 def test_jump_moves_a_key_only_to_the_newest_bucket(key, buckets):
-    assert buckets == [jump(key, count) for count in range(1, 20)]
+    assert buckets == [jump_hash(key, count) for count in range(1, 20)]
 
 
 def test_ketama_shares_keys_out_as_libketama_does():

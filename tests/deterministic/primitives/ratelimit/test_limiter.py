@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from quorate import BadRequest, Decision, Limiter, LimitingEnded, LimitingStarted, ManualClock, Rate, RateLimited
+from quorate import BadRequest, LimitingEnded, LimitingStarted, ManualClock, Rate, RateLimitDecision, RateLimited, RateLimiter
 from tests.support.clocks import spin
 from tests.support.primitives.costs import CROWDS, GROWTH_MAX
 from tests.support.primitives.lines import counting_lines
@@ -13,11 +13,11 @@ from tests.support.primitives.lines import counting_lines
 
 def test_a_decision_says_what_is_left_and_when_the_next_is_free() -> None:
     clock = ManualClock()
-    limiter = Limiter("search", rate="100/min", burst=3, clock=clock)
+    limiter = RateLimiter("search", rate="100/min", burst=3, clock=clock)
 
-    assert Decision(allowed=True, remaining=0, retry_after=0, reset=1.8) == limiter.take("user/42", cost=3)
-    assert Decision(allowed=False, remaining=0, retry_after=0.6, reset=1.8) == limiter.take("user/42")
-    assert Decision(allowed=False, remaining=0, retry_after=None, reset=1.8) == limiter.take("user/42", cost=4)
+    assert RateLimitDecision(allowed=True, remaining=0, retry_after=0, reset=1.8) == limiter.take("user/42", cost=3)
+    assert RateLimitDecision(allowed=False, remaining=0, retry_after=0.6, reset=1.8) == limiter.take("user/42")
+    assert RateLimitDecision(allowed=False, remaining=0, retry_after=None, reset=1.8) == limiter.take("user/42", cost=4)
     assert limiter.allow("user/43")
     clock.advance(0.599)
     assert not limiter.allow("user/42")
@@ -26,7 +26,7 @@ def test_a_decision_says_what_is_left_and_when_the_next_is_free() -> None:
 
 
 def test_what_is_refused_says_when_to_come_back() -> None:
-    limiter = Limiter("their-api", rate="100/min", exact=True, clock=(clock := ManualClock()))
+    limiter = RateLimiter("their-api", rate="100/min", exact=True, clock=(clock := ManualClock()))
     limiter.require(cost=100)
     clock.advance(59.4)
 
@@ -40,7 +40,7 @@ def test_what_is_refused_says_when_to_come_back() -> None:
 
 async def test_tasks_are_let_in_in_the_order_of_arrival_and_a_cancelled_one_uses_nothing() -> None:
     clock = ManualClock()
-    limiter = Limiter("search", rate="10/s", burst=1, clock=clock)
+    limiter = RateLimiter("search", rate="10/s", burst=1, clock=clock)
     entered: list[tuple[int, int]] = []
 
     async def work(number: int) -> None:
@@ -62,7 +62,7 @@ async def test_tasks_are_let_in_in_the_order_of_arrival_and_a_cancelled_one_uses
 
 async def test_one_that_is_cancelled_in_the_turn_in_which_it_would_enter_passes_it_on() -> None:
     clock = ManualClock()
-    limiter = Limiter("search", rate="10/s", burst=1, clock=clock)
+    limiter = RateLimiter("search", rate="10/s", burst=1, clock=clock)
     tasks = [asyncio.create_task(limiter.wait()) for _ in range(3)]
     await spin()
     clock.advance(0.1)
@@ -73,7 +73,7 @@ async def test_one_that_is_cancelled_in_the_turn_in_which_it_would_enter_passes_
 
 
 async def test_a_mistake_of_one_that_waits_is_not_that_of_the_next() -> None:
-    limiter = Limiter("search", rate="1/s", clock=(clock := ManualClock()))
+    limiter = RateLimiter("search", rate="1/s", clock=(clock := ManualClock()))
     limiter.require()
     tasks = [asyncio.create_task(limiter.wait(cost=cost)) for cost in (1, -1, 1)]
     for _ in range(2):
@@ -86,7 +86,7 @@ async def test_a_mistake_of_one_that_waits_is_not_that_of_the_next() -> None:
 
 async def test_who_would_wait_too_long_is_refused() -> None:
     clock = ManualClock()
-    limiter = Limiter("search", rate="10/s", burst=1, clock=clock)
+    limiter = RateLimiter("search", rate="10/s", burst=1, clock=clock)
     await limiter.wait()
 
     with pytest.raises(RateLimited, match=r"free in 0\.1 s"):
@@ -104,7 +104,7 @@ async def test_who_would_wait_too_long_is_refused() -> None:
 
 def test_unused_keys_are_forgotten_and_used_ones_are_not() -> None:
     clock = ManualClock()
-    limiter = Limiter("search", rate="1/s", burst=10, clock=clock)
+    limiter = RateLimiter("search", rate="1/s", burst=10, clock=clock)
     assert limiter.allow("busy", 10)
     for number in range(1_000):
         limiter.allow(str(number))
@@ -116,7 +116,7 @@ def test_unused_keys_are_forgotten_and_used_ones_are_not() -> None:
 
 async def test_events_tell_when_refusals_begin_and_end() -> None:
     clock = ManualClock()
-    limiter = Limiter("search", rate="1/s", burst=1, clock=clock)
+    limiter = RateLimiter("search", rate="1/s", burst=1, clock=clock)
     events = limiter.events()
     reading = asyncio.create_task(anext(events))
     await spin()
@@ -136,7 +136,7 @@ async def test_events_tell_when_refusals_begin_and_end() -> None:
 
 async def test_who_waits_again_and_again_is_one_event() -> None:
     clock = ManualClock()
-    limiter = Limiter("their-api", rate="1/s", clock=clock)
+    limiter = RateLimiter("their-api", rate="1/s", clock=clock)
     told = []
 
     async def read() -> None:
@@ -162,17 +162,17 @@ async def test_who_waits_again_and_again_is_one_event() -> None:
 
 def test_its_repr_says_the_worst_period_and_where_it_holds() -> None:
     assert "<Limiter search 100/min burst=20 gcra: at most 119 in any minute, in this process>" == repr(
-        Limiter("search", rate="100/min", burst=20)
+        RateLimiter("search", rate="100/min", burst=20)
     )
     assert "<Limiter their-api 2/10s sliding-log: at most 2 in any 10 s, in this process>" == repr(
-        Limiter("their-api", rate="2/10 s", exact=True)
+        RateLimiter("their-api", rate="2/10 s", exact=True)
     )
 
 
 @pytest.mark.parametrize("rate", ["100", "0/s", "1/0s", "5/fortnight", "-1/s", "1../s", "", "100/ms", "1/301day", "1" * 5_000 + "/s", 100])
 def test_a_rate_that_is_none_is_refused(rate: str) -> None:
     with pytest.raises(BadRequest, match="a rate is "):
-        Limiter("search", rate=rate)
+        RateLimiter("search", rate=rate)
 
 
 @pytest.mark.parametrize(("count", "period_s"), [(0, 60), (-5, 1), (5, 0), (5, 0.5), (1 << 64, 1)])
@@ -187,12 +187,12 @@ def test_a_rate_in_numbers_is_checked_too(count: int, period_s: int) -> None:
 )
 def test_settings_that_do_not_go_together_are_refused(settings: dict[str, object]) -> None:
     with pytest.raises(BadRequest):
-        Limiter("search", rate="1/s", **settings)
+        RateLimiter("search", rate="1/s", **settings)
 
 
 async def test_above_a_function_it_lets_calls_wait_or_refuses_them() -> None:
     clock = ManualClock()
-    limiter = Limiter("search", rate="1/s", clock=clock)
+    limiter = RateLimiter("search", rate="1/s", clock=clock)
 
     @limiter
     async def search(what: str) -> str:
@@ -214,7 +214,7 @@ async def test_above_a_function_it_lets_calls_wait_or_refuses_them() -> None:
 
 @pytest.mark.parametrize("algorithm", ["gcra", "token-bucket", "fixed-window", "sliding-counter", "sliding-log"])
 def test_nothing_is_given_back_by_a_cost_below_0(algorithm: str) -> None:
-    limiter = Limiter("search", rate="5/min", algorithm=algorithm)
+    limiter = RateLimiter("search", rate="5/min", algorithm=algorithm)
 
     with pytest.raises(BadRequest, match="a cost is 0 or more"):
         limiter.allow(cost=-1)
@@ -224,7 +224,7 @@ def test_nothing_is_given_back_by_a_cost_below_0(algorithm: str) -> None:
 @pytest.mark.parametrize("algorithm", ["gcra", "token-bucket", "fixed-window", "sliding-counter", "sliding-log"])
 def test_a_full_limiter_refuses_new_keys_and_forgets_no_usage(algorithm: str, caplog: pytest.LogCaptureFixture) -> None:
     clock = ManualClock()
-    limiter = Limiter("login", rate="2/h", algorithm=algorithm, max_keys=3, clock=clock)
+    limiter = RateLimiter("login", rate="2/h", algorithm=algorithm, max_keys=3, clock=clock)
     assert limiter.allow("mallory", 2)
 
     assert [True] * 2 + [False] * 998 == [limiter.allow(f"user/{number}") for number in range(1_000)]
@@ -240,7 +240,7 @@ def test_a_full_limiter_refuses_new_keys_and_forgets_no_usage(algorithm: str, ca
 @pytest.mark.parametrize("rate", ["3/s", "10/s"])
 def test_the_fast_path_of_allow_decides_as_take_does(rate: str) -> None:
     clock, rng = ManualClock(), Random(1)
-    fast, slow = (Limiter("search", rate=rate, burst=2, clock=clock) for _ in range(2))
+    fast, slow = (RateLimiter("search", rate=rate, burst=2, clock=clock) for _ in range(2))
     for _ in range(3_000):
         clock.advance(rng.choice((0, 0, 0.001, 0.05, 0.1, 0.333, 0.7)))
         key = rng.choice("ab")
@@ -251,7 +251,7 @@ def test_the_fast_path_of_allow_decides_as_take_does(rate: str) -> None:
 async def test_the_work_for_one_waiter_does_not_grow_with_their_number() -> None:
     async def measure(count: int) -> float:
         clock = ManualClock()
-        limiter = Limiter("search", rate="10/s", burst=1, clock=clock)
+        limiter = RateLimiter("search", rate="10/s", burst=1, clock=clock)
         with counting_lines() as lines:
             tasks = [asyncio.create_task(limiter.wait(timeout=1_000)) for _ in range(count)]
             await spin(2)

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from quorate import Client, LimiterCutOff, LimiterReconnected, QuorateError, SharedLimiter
+from quorate import Client, DistributedRateLimiter, LimiterDisconnected, LimiterReconnected, QuorateError
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.loop import Process
@@ -34,9 +34,9 @@ class World(FailingProcesses):
         super().__init__(cluster, Random(f"{seed}/limits"), PROCESSES)
 
     def begin(self, client: Client, process: Process) -> None:
-        process.spawn(self.use(SharedLimiter("x", rate=f"{COUNT}/s", on=client, mode="strict", timeout=0.5)))
+        process.spawn(self.use(DistributedRateLimiter("x", rate=f"{COUNT}/s", on=client, mode="strict", timeout=0.5)))
 
-    async def use(self, limiter: SharedLimiter) -> None:
+    async def use(self, limiter: DistributedRateLimiter) -> None:
         while True:
             for _ in range(self.rng.randrange(COUNT)):
                 if (await limiter.take()).allowed:
@@ -81,13 +81,13 @@ def test_any_number_may_ask_at_once(mode: str) -> None:
         times_ns: list[int] = []
         limiters = []
 
-        async def take(limiter: SharedLimiter, cost: int) -> None:
+        async def take(limiter: DistributedRateLimiter, cost: int) -> None:
             if (await limiter.take(cost=cost)).allowed:
                 times_ns.extend([cluster.loop.now_ns] * cost)
 
         clients = [cluster.client(f"p{number}") for number in range(3)]
         for client, _ in clients:
-            limiters.append(SharedLimiter("x", rate="200/s", on=client, mode=mode))
+            limiters.append(DistributedRateLimiter("x", rate="200/s", on=client, mode=mode))
         for _ in range(12):
             for limiter, (_, process) in zip(limiters, clients):
                 for number in range(300):
@@ -101,10 +101,10 @@ def test_any_number_may_ask_at_once(mode: str) -> None:
 def test_keys_of_the_mode_owner_may_be_spread_over_the_leaders_of_groups() -> None:
     with quiet_cluster(1, RunSettings(groups=2)) as cluster:
         clients = [cluster.client(name) for name in ("p1", "p2")]
-        limiters = [SharedLimiter("x", rate="10/min", on=client, mode="owner", groups=["g1", "g2"]) for client, _ in clients]
+        limiters = [DistributedRateLimiter("x", rate="10/min", on=client, mode="owner", groups=["g1", "g2"]) for client, _ in clients]
         allowed: Counter[str] = Counter()
 
-        async def take(limiter: SharedLimiter) -> None:
+        async def take(limiter: DistributedRateLimiter) -> None:
             for key in "abcdef" * 10:
                 decision = await limiter.take(key)
                 allowed[key] += decision.allowed
@@ -129,14 +129,14 @@ def test_a_process_that_is_cut_off_goes_on_with_its_part_and_says_so() -> None:
         allowed: list[bool] = []
         errors: list[QuorateError] = []
         (client, process), (other_client, other_process) = (cluster.client(name) for name in ("p1", "p2"))
-        limiter, other = (SharedLimiter("x", rate="20/min", on=each, mode="strict") for each in (client, other_client))
-        without = SharedLimiter("y", rate="20/min", on=client, mode="owner", fallback=False)
+        limiter, other = (DistributedRateLimiter("x", rate="20/min", on=each, mode="strict") for each in (client, other_client))
+        without = DistributedRateLimiter("y", rate="20/min", on=client, mode="owner", fallback=False)
 
         async def listen() -> None:
             async for event in limiter.events():
                 told.append(event)
 
-        async def use(limiter: SharedLimiter, times: int) -> None:
+        async def use(limiter: DistributedRateLimiter, times: int) -> None:
             try:
                 for _ in range(times):
                     allowed.append((await limiter.take()).allowed)
@@ -161,4 +161,4 @@ def test_a_process_that_is_cut_off_goes_on_with_its_part_and_says_so() -> None:
 
     assert 2 + 10 + 1 == sum(allowed)
     assert ["no answer within 1 s"] == [str(error) for error in errors]
-    assert [LimiterCutOff("no answer within 1 s", 2), LimiterReconnected()] == told
+    assert [LimiterDisconnected("no answer within 1 s", 2), LimiterReconnected()] == told

@@ -11,7 +11,7 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Route, WebSocketRoute
 from starlette.websockets import WebSocket
 
-from quorate import Here, Limiter, ManualClock, RateLimit, SharedLimiter, client_host
+from quorate import DistributedRateLimiter, InMemoryBackend, ManualClock, RateLimiter, RateLimitMiddleware, client_host
 
 
 def service(handled: list[str], **settings: object) -> Callable[..., httpx.AsyncClient]:
@@ -21,14 +21,14 @@ def service(handled: list[str], **settings: object) -> Callable[..., httpx.Async
         handled.append(request.url.path)
         return PlainTextResponse("found")
 
-    app = Starlette(routes=[Route("/{path}", handle)], middleware=[Middleware(RateLimit, **settings)])
+    app = Starlette(routes=[Route("/{path}", handle)], middleware=[Middleware(RateLimitMiddleware, **settings)])
     return lambda host: httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(host, 4000)), base_url="http://service")
 
 
 async def test_a_client_over_its_limit_is_told_when_to_come_back_and_others_are_served() -> None:
     clock = ManualClock()
     handled: list[str] = []
-    make = service(handled, limiter=Limiter("api", rate="2/min", clock=clock))
+    make = service(handled, limiter=RateLimiter("api", rate="2/min", clock=clock))
     async with make("10.0.0.1") as one, make("10.0.0.2") as other:
         answers = [await one.get("/a"), await one.get("/b"), await one.get("/c"), await other.get("/d")]
         clock.advance(30)
@@ -41,7 +41,7 @@ async def test_a_client_over_its_limit_is_told_when_to_come_back_and_others_are_
 
 
 async def test_the_headers_of_the_draft_are_there_if_asked_for() -> None:
-    make = service([], limiter=Limiter('my "api"', rate="2/min", clock=ManualClock()), draft_headers=True)
+    make = service([], limiter=RateLimiter('my "api"', rate="2/min", clock=ManualClock()), draft_headers=True)
     async with make("10.0.0.1") as client:
         answers = [await client.get("/a") for _ in range(3)]
 
@@ -55,7 +55,7 @@ async def test_a_key_of_ones_own_may_let_requests_pass() -> None:
     def key(scope: dict[str, str]) -> str | None:
         return None if scope["path"] == "/health" else "all"
 
-    make = service([], limiter=Limiter("api", rate="1/min"), key=key)
+    make = service([], limiter=RateLimiter("api", rate="1/min"), key=key)
     async with make("10.0.0.1") as client:
         answers = [await client.get(path) for path in ("/a", "/health", "/health", "/a")]
 
@@ -64,7 +64,7 @@ async def test_a_key_of_ones_own_may_let_requests_pass() -> None:
 
 @pytest.mark.parametrize("mode", ["local", "quota"])
 async def test_a_shared_limit_works_as_well(mode: str) -> None:
-    make = service([], limiter=SharedLimiter("api", rate="1/min", on=Here(clock=ManualClock()), mode=mode))
+    make = service([], limiter=DistributedRateLimiter("api", rate="1/min", on=InMemoryBackend(clock=ManualClock()), mode=mode))
     async with make("10.0.0.1") as client:
         assert [200, 429] == [(await client.get("/a")).status_code for _ in range(2)]
 
@@ -103,7 +103,7 @@ async def test_a_websocket_over_the_limit_is_denied_before_the_handshake(can_den
         sent.append(message)
 
     sent: list[dict[str, object]] = []
-    limit = Middleware(RateLimit, limiter=Limiter("api", rate="1/min", clock=ManualClock()), draft_headers=True)
+    limit = Middleware(RateLimitMiddleware, limiter=RateLimiter("api", rate="1/min", clock=ManualClock()), draft_headers=True)
     app = Starlette(routes=[WebSocketRoute("/", accept)], middleware=[limit])
     extensions = {"websocket.http.response": {}} if can_deny else {}
     for _ in range(2):

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from quorate import BadRequest, Guard, Here, Limiter, Rate, Service, SharedLimiter
+from quorate import BadRequest, DistributedRateLimiter, Guard, InMemoryBackend, Rate, RateLimiter, ServiceClient
 from quorate.primitives.ratelimit.rate import parse_rate
 
 MEANINGS = {
@@ -50,10 +50,10 @@ def test_an_ambiguous_rate_is_refused_with_advice(text: str, advice: str) -> Non
 
 def test_every_class_that_takes_a_rate_reads_it_the_same_way() -> None:
     makers = [
-        lambda rate: Limiter("x", rate=rate),
-        lambda rate: SharedLimiter("x", rate=rate, on=Here()),
+        lambda rate: RateLimiter("x", rate=rate),
+        lambda rate: DistributedRateLimiter("x", rate=rate, on=InMemoryBackend()),
         lambda rate: Guard("x", rate=rate),
-        lambda rate: Service("x", rate=rate, on=["10.0.0.1:80"]),
+        lambda rate: ServiceClient("x", rate=rate, on=["10.0.0.1:80"]),
     ]
     for make in makers:
         make("100 per minute")

@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from quorate import BadRequest, Decision, Here, ManualClock, RateLimited, SharedLimiter
+from quorate import BadRequest, DistributedRateLimiter, InMemoryBackend, ManualClock, RateLimitDecision, RateLimited
 from tests.deterministic.primitives.log_entries import CountingPlace
 from tests.support.clocks import spin
 
 
-async def flood(limiters: list[SharedLimiter], clock: ManualClock, seconds: int) -> list[int]:
+async def flood(limiters: list[DistributedRateLimiter], clock: ManualClock, seconds: int) -> list[int]:
     """When something got through, in ms, while all ask as often as they can."""
     times = []
     for _ in range(100 * seconds):
@@ -28,8 +28,8 @@ def most_within(times: list[int], period_ms: int) -> int:
 @pytest.mark.parametrize("mode", ["local", "quota", "strict"])
 async def test_all_together_get_no_more_than_is_said_and_not_much_less(mode: str) -> None:
     clock = ManualClock()
-    here = Here(clock=clock)
-    limiters = [SharedLimiter("their-api", rate="60/s", on=here, mode=mode) for _ in range(3)]
+    here = InMemoryBackend(clock=clock)
+    limiters = [DistributedRateLimiter("their-api", rate="60/s", on=here, mode=mode) for _ in range(3)]
     await asyncio.gather(*(limiter.take("bob") for limiter in limiters))
     await spin()
     times = await flood(limiters, clock, 5)
@@ -42,7 +42,7 @@ async def test_strict_is_one_log_entry_for_each_use_and_quota_is_one_for_many() 
     entries = {}
     for mode in ("strict", "quota"):
         place = CountingPlace()
-        limiter = SharedLimiter("their-api", rate="1000/min", on=place, mode=mode)
+        limiter = DistributedRateLimiter("their-api", rate="1000/min", on=place, mode=mode)
         await limiter.take()
         await place.entries()
         for _ in range(100):
@@ -54,7 +54,7 @@ async def test_strict_is_one_log_entry_for_each_use_and_quota_is_one_for_many() 
 
 async def test_who_waits_is_let_in_in_order_once_there_is_room() -> None:
     clock = ManualClock()
-    limiter = SharedLimiter("their-api", rate="2/s", on=Here(clock=clock), mode="strict")
+    limiter = DistributedRateLimiter("their-api", rate="2/s", on=InMemoryBackend(clock=clock), mode="strict")
     entered: list[tuple[int, int]] = []
 
     async def work(number: int) -> None:
@@ -75,15 +75,15 @@ async def test_who_waits_is_let_in_in_order_once_there_is_room() -> None:
 
 
 async def test_a_cost_above_the_rate_is_refused_and_uses_nothing() -> None:
-    limiter = SharedLimiter("their-api", rate="10/s", on=Here(clock=ManualClock()), mode="strict")
+    limiter = DistributedRateLimiter("their-api", rate="10/s", on=InMemoryBackend(clock=ManualClock()), mode="strict")
 
-    assert Decision(False, 0, None, 1) == await limiter.take(cost=11)
+    assert RateLimitDecision(False, 0, None, 1) == await limiter.take(cost=11)
     assert (await limiter.take(cost=10)).allowed
 
 
 async def test_a_cost_above_the_rate_is_refused_also_after_others_have_waited() -> None:
     clock = ManualClock()
-    limiter = SharedLimiter("their-api", rate="2/s", on=Here(clock=clock), mode="strict")
+    limiter = DistributedRateLimiter("their-api", rate="2/s", on=InMemoryBackend(clock=clock), mode="strict")
     await limiter.take(cost=2)
     tasks = [asyncio.create_task(limiter.wait(cost=cost)) for cost in (1, 3, 1)]
     await spin()
@@ -99,7 +99,7 @@ async def test_a_cost_above_the_rate_is_refused_also_after_others_have_waited() 
 
 async def test_a_quota_that_its_parts_do_not_divide_is_used_up_and_not_exceeded() -> None:
     """99 are 24 times 4, and 3."""
-    limiter = SharedLimiter("their-api", rate="99/min", on=Here(clock=ManualClock()), mode="quota")
+    limiter = DistributedRateLimiter("their-api", rate="99/min", on=InMemoryBackend(clock=ManualClock()), mode="quota")
 
     assert [True] * 99 + [False] == [(await limiter.take("ada")).allowed for _ in range(100)]
     assert [True, False] == [(await limiter.take("bob", cost=cost)).allowed for cost in (99, 1)]
@@ -107,7 +107,7 @@ async def test_a_quota_that_its_parts_do_not_divide_is_used_up_and_not_exceeded(
 
 async def test_a_wait_that_is_too_long_says_so() -> None:
     clock = ManualClock()
-    limiter = SharedLimiter("their-api", rate="1/min", on=Here(clock=clock), mode="strict")
+    limiter = DistributedRateLimiter("their-api", rate="1/min", on=InMemoryBackend(clock=clock), mode="strict")
     await limiter.wait()
     waiting = asyncio.create_task(limiter.wait(timeout=2))
     for _ in range(21):
@@ -131,15 +131,15 @@ async def test_a_wait_that_is_too_long_says_so() -> None:
 )
 async def test_settings_that_do_not_go_together_are_refused(settings: dict[str, object]) -> None:
     with pytest.raises(BadRequest):
-        SharedLimiter("their-api", on=Here(), **({"rate": "1/s"} | settings))
+        DistributedRateLimiter("their-api", on=InMemoryBackend(), **({"rate": "1/s"} | settings))
 
 
 async def test_a_part_changes_with_the_number_of_processes_and_what_was_used_stays_used() -> None:
     """Seven shares of 7 a second are 1 a second each."""
     clock = ManualClock()
-    here = Here(clock=clock)
-    first, *others = [SharedLimiter("their-api", rate="7/s", on=here, mode="local") for _ in range(7)]
-    assert Decision(True, 0, 0, 1) == await first.take(cost=7)
+    here = InMemoryBackend(clock=clock)
+    first, *others = [DistributedRateLimiter("their-api", rate="7/s", on=here, mode="local") for _ in range(7)]
+    assert RateLimitDecision(True, 0, 0, 1) == await first.take(cost=7)
     for other in others:
         await other.take("somebody else")
     await spin()
@@ -151,7 +151,7 @@ async def test_a_part_changes_with_the_number_of_processes_and_what_was_used_sta
 
 @pytest.mark.parametrize("mode", ["local", "quota", "strict"])
 async def test_any_text_is_a_key_of_its_own_and_a_cost_of_0_is_free(mode: str) -> None:
-    limiter = SharedLimiter("their-api", rate="1/min", on=Here(clock=ManualClock()), mode=mode)
+    limiter = DistributedRateLimiter("their-api", rate="1/min", on=InMemoryBackend(clock=ManualClock()), mode=mode)
     keys = ["", "a", "a\0", "a\0b", "\udcff", "x" * 10_000, "x" * 10_001]
 
     assert [True] * len(keys) == [(await limiter.take(key)).allowed for key in keys]
@@ -162,7 +162,7 @@ async def test_any_text_is_a_key_of_its_own_and_a_cost_of_0_is_free(mode: str) -
 
 async def test_above_a_function_it_lets_calls_wait() -> None:
     clock = ManualClock()
-    limiter = SharedLimiter("their-api", rate="1/s", on=Here(clock=clock), mode="strict")
+    limiter = DistributedRateLimiter("their-api", rate="1/s", on=InMemoryBackend(clock=clock), mode="strict")
 
     @limiter
     async def ask(what: str) -> str:

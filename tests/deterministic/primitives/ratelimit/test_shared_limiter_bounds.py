@@ -5,7 +5,7 @@ from collections.abc import Coroutine, Iterator
 
 import pytest
 
-from quorate import Here, ManualClock, Overloaded, SharedLimiter
+from quorate import DistributedRateLimiter, InMemoryBackend, ManualClock, Overloaded
 from quorate.cluster.kv import keyvalue
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.replica.request_handling import RequestHandler
@@ -28,14 +28,14 @@ def finish(cluster: SimulatedCluster, process: Process, work: Coroutine) -> obje
     return task.result()
 
 
-async def allowed(limiter: SharedLimiter, *keys: str) -> list[bool]:
+async def allowed(limiter: DistributedRateLimiter, *keys: str) -> list[bool]:
     return [(await limiter.take(key)).allowed for key in keys]
 
 
 async def test_more_uses_than_fit_on_one_lease_are_all_counted_and_all_expire() -> None:
     clock = ManualClock()
-    here = Here(clock=clock)
-    limiter, other = (SharedLimiter("login", rate="500/h", on=here, mode="strict") for _ in range(2))
+    here = InMemoryBackend(clock=clock)
+    limiter, other = (DistributedRateLimiter("login", rate="500/h", on=here, mode="strict") for _ in range(2))
     users = [f"user/{number}" for number in range(21)]
 
     assert all([(await limiter.take(user, cost=500)).allowed for user in users])
@@ -50,7 +50,7 @@ async def test_more_uses_than_fit_on_one_lease_are_all_counted_and_all_expire() 
 @pytest.mark.full
 @pytest.mark.parametrize("mode", ["local", "quota", "strict"])
 async def test_120_000_users_are_admitted_and_none_is_forgotten(mode: str) -> None:
-    limiter = SharedLimiter("login", rate="10/h", on=Here(clock=ManualClock()), mode=mode)
+    limiter = DistributedRateLimiter("login", rate="10/h", on=InMemoryBackend(clock=ManualClock()), mode=mode)
     assert (await limiter.take("mallory", cost=10)).allowed
 
     assert all(await allowed(limiter, *(f"user/{number}" for number in range(120_000))))
@@ -61,21 +61,21 @@ async def test_120_000_users_are_admitted_and_none_is_forgotten(mode: str) -> No
 @pytest.mark.parametrize("mode", ["quota", "strict"])
 async def test_a_cluster_without_room_for_a_lease_is_not_an_outage(mode: str, monkeypatch: pytest.MonkeyPatch, caplog) -> None:
     monkeypatch.setattr(keyvalue, "LEASES_MAX", 0)
-    here = Here(clock=ManualClock())
-    limiter = SharedLimiter("login", rate="10/h", on=here, mode=mode)
+    here = InMemoryBackend(clock=ManualClock())
+    limiter = DistributedRateLimiter("login", rate="10/h", on=here, mode=mode)
 
     assert [False, False] == await allowed(limiter, "ada", "bob")
     assert not limiter._is_alone
     assert 1 == caplog.text.count("no capacity")
     with pytest.raises(LimitReached):
-        await SharedLimiter("login", rate="10/h", on=here, mode=mode, fallback=False).take()
+        await DistributedRateLimiter("login", rate="10/h", on=here, mode=mode, fallback=False).take()
 
 
 async def test_a_limit_with_too_many_uses_refuses_until_they_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uses, "USES_MAX", 5)
     monkeypatch.setattr(uses, "BATCH_KEYS_MAX", 2)
     clock = ManualClock()
-    limiter = SharedLimiter("login", rate="10/h", on=Here(clock=clock), mode="strict")
+    limiter = DistributedRateLimiter("login", rate="10/h", on=InMemoryBackend(clock=clock), mode="strict")
 
     assert [True] * 5 + [False] * 2 == await allowed(limiter, *"abcdefg")
     await spin()
@@ -86,7 +86,7 @@ async def test_a_limit_with_too_many_uses_refuses_until_they_expire(monkeypatch:
 
 async def test_quota_that_a_process_has_no_room_for_stays_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared, "CHUNKS_MAX", 2)
-    limiter = SharedLimiter("login", rate="100/h", on=Here(clock=ManualClock()), mode="quota")
+    limiter = DistributedRateLimiter("login", rate="100/h", on=InMemoryBackend(clock=ManualClock()), mode="quota")
 
     assert all(await allowed(limiter, *"abc"))
     assert 2 == len(limiter._chunks)
@@ -98,7 +98,7 @@ def test_a_backlog_that_outlasts_the_timeout_is_not_an_outage(mode: str, cluster
     monkeypatch.setattr(contact, "IN_FLIGHT_MAX", 1)
     monkeypatch.setattr(contact, "PENDING_MAX", 150)
     client, process = cluster.client("p1")
-    limiter = SharedLimiter("login", rate="10/h", on=client, mode=mode, timeout=0.04)
+    limiter = DistributedRateLimiter("login", rate="10/h", on=client, mode=mode, timeout=0.04)
 
     async def crowd() -> list[bool]:
         await limiter.take()
@@ -144,7 +144,7 @@ def test_an_overloaded_cluster_is_not_an_outage(mode: str, cluster: SimulatedClu
         raise Overloaded("too much work")
 
     client, process = cluster.client("p1")
-    limiter, without = (SharedLimiter("login", rate="10/h", on=client, mode=mode, fallback=each) for each in (True, False))
+    limiter, without = (DistributedRateLimiter("login", rate="10/h", on=client, mode=mode, fallback=each) for each in (True, False))
     assert [True] == finish(cluster, process, allowed(limiter, "ada"))
     monkeypatch.setattr(RequestHandler, "propose_for" if mode == "strict" else "read_for", refuse)
 
@@ -161,7 +161,7 @@ def test_an_overloaded_cluster_is_not_an_outage(mode: str, cluster: SimulatedClu
 def test_a_full_leader_refuses_new_keys_until_others_expire(bound: str, cluster: SimulatedCluster, monkeypatch) -> None:
     monkeypatch.setattr(owner, bound, 2)
     client, process = cluster.client("p1")
-    first, second, third = (SharedLimiter(name, rate="2/s", on=client, mode="owner") for name in "abc")
+    first, second, third = (DistributedRateLimiter(name, rate="2/s", on=client, mode="owner") for name in "abc")
 
     async def use() -> None:
         assert [True, True] == [*await allowed(first, "\udcff"), *await allowed(second, "x" * 10_000)]
@@ -175,7 +175,7 @@ def test_a_full_leader_refuses_new_keys_until_others_expire(bound: str, cluster:
 
 
 async def test_the_mode_local_accepts_a_number_as_a_key() -> None:
-    limiter = SharedLimiter("login", rate="1/h", on=Here(clock=ManualClock()), mode="local")
+    limiter = DistributedRateLimiter("login", rate="1/h", on=InMemoryBackend(clock=ManualClock()), mode="local")
 
     assert [True, False, True] == await allowed(limiter, 7, 7, 8)
 

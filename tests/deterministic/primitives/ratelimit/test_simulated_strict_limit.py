@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate import SharedLimiter
+from quorate import DistributedRateLimiter
 from quorate.primitives.ratelimit import uses
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
@@ -15,7 +15,7 @@ def allowed_count(cluster: SimulatedCluster, name: str) -> int:
     client, process = cluster.client(name)
 
     async def take() -> int:
-        limiter = SharedLimiter("x", rate=f"{LIMIT}/min", on=client, mode="strict", timeout=5)
+        limiter = DistributedRateLimiter("x", rate=f"{LIMIT}/min", on=client, mode="strict", timeout=5)
         return sum([(await limiter.take()).allowed for _ in range(2 * LIMIT)])
 
     count = cluster.run(process.spawn(take()))

@@ -8,7 +8,7 @@ from threading import Barrier, Event, Thread
 
 import pytest
 
-from quorate import BadRequest, Breaker, BreakerChanged, BreakerOpen, BulkheadFull, ManualClock, Throttle
+from quorate import BadRequest, BreakerOpen, BulkheadFull, CircuitBreaker, CircuitBreakerStateChanged, ManualClock, Throttle
 
 
 @pytest.fixture
@@ -31,14 +31,14 @@ def call(breaker, error=None):
 
 def opened(clock, **settings):
     """A breaker that has just opened, for 30 s unless told otherwise."""
-    breaker = Breaker("billing", **{"clock": clock, "minimum": 1, "window": 10, **settings})
+    breaker = CircuitBreaker("billing", **{"clock": clock, "minimum": 1, "window": 10, **settings})
     assert call(breaker, ConnectionError())
     assert "open" == breaker.state
     return breaker
 
 
 def test_it_opens_when_half_of_the_last_calls_have_failed_and_says_so(clock):
-    breaker = Breaker("billing", clock=clock, window=20)
+    breaker = CircuitBreaker("billing", clock=clock, window=20)
     for number in range(20):
         call(breaker, None if number < 8 else ConnectionError())
     assert "open" == breaker.state  # at the twentieth call: fewer are not judged
@@ -55,7 +55,7 @@ def test_it_opens_when_half_of_the_last_calls_have_failed_and_says_so(clock):
 def test_it_decides_as_if_it_kept_every_call(seed):
     rng = Random(seed)
     size, minimum, rate = rng.randint(5, 40), rng.randint(1, 5), rng.choice([0.2, 0.5, 0.7, 1])
-    breaker = Breaker("x", window=size, minimum=minimum, failure_rate=rate, clock=ManualClock())
+    breaker = CircuitBreaker("x", window=size, minimum=minimum, failure_rate=rate, clock=ManualClock())
     last = deque(maxlen=size)
     for _ in range(500):
         fails = rng.random() < rate * 0.8
@@ -70,7 +70,7 @@ def test_it_decides_as_if_it_kept_every_call(seed):
 
 
 def test_calls_of_a_time_window_are_forgotten_with_time(clock):
-    breaker = Breaker("x", period=10, minimum=4, clock=clock)
+    breaker = CircuitBreaker("x", period=10, minimum=4, clock=clock)
     for _ in range(3):
         call(breaker, ValueError())
     clock.advance(10)
@@ -85,7 +85,7 @@ def test_calls_of_a_time_window_are_forgotten_with_time(clock):
 
 
 async def test_slow_calls_open_it_too(clock):
-    breaker = Breaker("x", slow=1, minimum=4, clock=clock)
+    breaker = CircuitBreaker("x", slow=1, minimum=4, clock=clock)
 
     @breaker
     async def answer(seconds):
@@ -175,7 +175,7 @@ def test_while_a_trial_hangs_it_says_when_the_next_call_is_let_through(clock):
 
 
 def test_who_only_watches_keeps_no_more_than_the_window():
-    breaker = Breaker("billing", window=20, slow=1e-9)
+    breaker = CircuitBreaker("billing", window=20, slow=1e-9)
     breaker.switch("metrics-only")
     for _ in range(100):
         call(breaker, ConnectionError())
@@ -212,7 +212,7 @@ def test_the_time_it_is_open_may_depend_on_how_often_it_opened(clock):
 
 
 def test_late_results_of_an_earlier_state_change_nothing(clock):
-    breaker = Breaker("x", minimum=2, clock=clock)
+    breaker = CircuitBreaker("x", minimum=2, clock=clock)
     late = [breaker.call() for _ in range(5)]
     for each in late:
         each.__enter__()
@@ -236,13 +236,13 @@ def test_late_results_of_an_earlier_state_change_nothing(clock):
 
 
 async def test_each_change_is_told_once(clock):
-    breaker = Breaker("x", minimum=1, clock=clock)
+    breaker = CircuitBreaker("x", minimum=1, clock=clock)
     events = []
 
     async def read():
         async for event in breaker.events():
             events.append((event.before, event.after))
-            assert isinstance(event, BreakerChanged)
+            assert isinstance(event, CircuitBreakerStateChanged)
 
     reader = asyncio.create_task(read())
     await asyncio.sleep(0)
@@ -263,7 +263,7 @@ async def test_each_change_is_told_once(clock):
 
 
 def test_a_change_wakes_who_reads_events_in_another_thread(clock):
-    breaker = Breaker("x", minimum=1, clock=clock)
+    breaker = CircuitBreaker("x", minimum=1, clock=clock)
     is_reading, changes = Event(), []
 
     async def read():
@@ -280,7 +280,7 @@ def test_a_change_wakes_who_reads_events_in_another_thread(clock):
 
 
 def test_by_hand_it_lets_nothing_or_everything_through(clock):
-    breaker = Breaker("x", minimum=1, clock=clock)
+    breaker = CircuitBreaker("x", minimum=1, clock=clock)
     breaker.switch("forced-open")
     clock.advance(1000)
     with pytest.raises(BreakerOpen, match="x was switched to forced-open by hand") as refused:
@@ -296,7 +296,7 @@ def test_by_hand_it_lets_nothing_or_everything_through(clock):
 
 
 def test_by_hand_it_is_tried_at_once(clock):
-    breaker = Breaker("x", minimum=1, clock=clock)
+    breaker = CircuitBreaker("x", minimum=1, clock=clock)
     breaker.switch("forced-open")
     breaker.switch("half-open")
     trial = breaker.call()
@@ -310,7 +310,7 @@ def test_by_hand_it_is_tried_at_once(clock):
 
 @pytest.mark.parametrize(("before", "after"), [("closed", "half-open"), ("metrics-only", "open"), ("metrics-only", "half-open")])
 def test_a_change_that_makes_no_sense_is_refused(before, after):
-    breaker = Breaker("x")
+    breaker = CircuitBreaker("x")
     breaker.switch(before)
     with pytest.raises(BadRequest, match=f"a breaker that is {before} does not become {after}"):
         breaker.switch(after)
@@ -330,7 +330,7 @@ async def test_functions_are_guarded_whether_they_are_async_or_not(clock):
         raise ValueError
 
     for function in (plain, coroutine, Client()):
-        breaker = Breaker(minimum=1, clock=clock)
+        breaker = CircuitBreaker(minimum=1, clock=clock)
         guarded = breaker(function)
         with pytest.raises(ValueError):
             result = guarded()
@@ -342,7 +342,7 @@ async def test_functions_are_guarded_whether_they_are_async_or_not(clock):
 
 
 def test_without_parentheses_it_says_that_they_are_missing():
-    for kind in (Breaker, Throttle):
+    for kind in (CircuitBreaker, Throttle):
         with pytest.raises(BadRequest, match=r"write parentheses too: @Breaker\(\)"):
 
             @kind
@@ -351,7 +351,7 @@ def test_without_parentheses_it_says_that_they_are_missing():
 
 
 async def test_the_blocks_of_many_tasks_at_once_do_not_mix(clock):
-    breaker = Breaker("x", minimum=1, window=10, clock=clock)
+    breaker = CircuitBreaker("x", minimum=1, window=10, clock=clock)
     turns = [asyncio.Event() for _ in range(2)]
 
     async def block(number):
@@ -378,7 +378,7 @@ async def test_the_blocks_of_many_tasks_at_once_do_not_mix(clock):
 )
 def test_settings_that_make_no_sense_are_refused(settings):
     with pytest.raises(BadRequest):
-        Breaker("x", **settings)
+        CircuitBreaker("x", **settings)
 
 
 def test_half_open_exactly_one_of_many_threads_is_let_through(clock):

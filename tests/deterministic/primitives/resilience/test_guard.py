@@ -11,10 +11,10 @@ import pytest
 
 from quorate import (
     BadRequest,
-    Breaker,
     BreakerOpen,
     Bulkhead,
     BulkheadFull,
+    CircuitBreaker,
     ConcurrencyLimiter,
     Guard,
     ManualClock,
@@ -293,7 +293,7 @@ def test_retry_works_without_parentheses():
 async def test_a_guard_nests_its_parts_in_one_order(clock):
     """Each attempt is limited and counted; a refusal of our own is no failure of the peer; one that hangs is."""
     peer = Peer(ConnectionError(), None)
-    breaker = Breaker(window=10, minimum=10, clock=clock)
+    breaker = CircuitBreaker(window=10, minimum=10, clock=clock)
     guard = Guard("x", timeout=30, attempts=3, rate="2/s", breaker=breaker, concurrency=1, attempt_timeout=0.5, clock=clock, rng=Random(1))
     ask = guard(peer.ask)
 
@@ -334,7 +334,7 @@ async def test_a_fallback_answers_when_all_else_has_failed(clock):
 
 
 async def test_a_guard_around_a_block(clock):
-    breaker = Breaker(minimum=2, clock=clock)
+    breaker = CircuitBreaker(minimum=2, clock=clock)
     guard = Guard("x", timeout=1, breaker=breaker, concurrency=1, clock=clock)
 
     async def block():
@@ -355,7 +355,7 @@ async def test_a_guard_around_a_block(clock):
 
 
 def test_a_guard_names_its_parts_and_the_function_that_it_refuses():
-    guard = Guard("x", timeout=2, attempts=3, rate="5/s", concurrency=Bulkhead(concurrency=4), breaker=Breaker(), fallback=print)
+    guard = Guard("x", timeout=2, attempts=3, rate="5/s", concurrency=Bulkhead(concurrency=4), breaker=CircuitBreaker(), fallback=print)
     assert " object at " not in repr(guard)
     assert "<Bulkhead x " in repr(guard)
 
@@ -375,7 +375,7 @@ def test_plain_functions_are_guarded_by_what_works_for_them(clock):
             raise answer
         return answer
 
-    assert 42 == Guard("x", attempts=3, breaker=Breaker(clock=clock), rate="9/s", concurrency=1, clock=clock, rng=Random(1))(ask)()
+    assert 42 == Guard("x", attempts=3, breaker=CircuitBreaker(clock=clock), rate="9/s", concurrency=1, clock=clock, rng=Random(1))(ask)()
     for settings in ({"timeout": 1}, {"attempt_timeout": 1}):
         with pytest.raises(BadRequest, match="nothing can interrupt it"):
             Guard("x", **settings)(ask)
@@ -385,7 +385,7 @@ def test_plain_functions_are_guarded_by_what_works_for_them(clock):
 
 @pytest.mark.parametrize("clone", [deepcopy, lambda original: pickle.loads(pickle.dumps(original))], ids=["deepcopy", "pickle"])
 def test_a_copy_of_a_guard_continues_with_its_own_state(clone):
-    guard = Guard("x", attempts=1, rate="2/h", breaker=Breaker(), concurrency=1)
+    guard = Guard("x", attempts=1, rate="2/h", breaker=CircuitBreaker(), concurrency=1)
     guard(int)()
 
     for each in (clone(guard), guard):

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from quorate import Balancer, Breaker, Bulkhead, ConcurrencyLimiter, Guard, ManualClock, Service, Throttle
+from quorate import Balancer, Bulkhead, CircuitBreaker, ConcurrencyLimiter, Guard, ManualClock, ServiceClient, Throttle
 
 
 async def hang(*_):
@@ -29,7 +29,7 @@ async def under_longer_timeouts(call):
 @pytest.mark.parametrize("setting", ["timeout", "attempt_timeout"])
 @pytest.mark.parametrize("way", [directly, in_a_task_group, under_longer_timeouts])
 async def test_a_timeout_is_a_failure_for_everything_inside_it(way, setting):
-    breaker, inner = Breaker("x", failures=KeyError), Breaker("y")
+    breaker, inner = CircuitBreaker("x", failures=KeyError), CircuitBreaker("y")
     balancer, limiter = Balancer(["a", "b"], eject_after=1, failures=KeyError, rng=Random(1)), ConcurrencyLimiter("x")
     throttle = Throttle("x", refusals=KeyError, rng=Random(1))
 
@@ -50,7 +50,7 @@ async def test_a_timeout_is_a_failure_for_everything_inside_it(way, setting):
 
 
 async def test_a_breaker_may_ignore_timeouts():
-    breaker = Breaker("x", ignored=TimeoutError)
+    breaker = CircuitBreaker("x", ignored=TimeoutError)
     with pytest.raises(TimeoutError):
         await Guard("x", timeout=1, breaker=breaker)(hang)()
 
@@ -58,7 +58,7 @@ async def test_a_breaker_may_ignore_timeouts():
 
 
 async def test_a_timeout_in_the_queue_of_a_bulkhead_says_nothing_about_the_callee():
-    breaker, bulkhead = Breaker("x", slow=1e-9), Bulkhead("x", concurrency=1)
+    breaker, bulkhead = CircuitBreaker("x", slow=1e-9), Bulkhead("x", concurrency=1)
     async with bulkhead:
         with pytest.raises(TimeoutError, match="x took longer than 1 s"):
             await Guard("x", timeout=1, breaker=breaker, concurrency=bulkhead)(hang)()
@@ -69,7 +69,7 @@ async def test_a_timeout_in_the_queue_of_a_bulkhead_says_nothing_about_the_calle
 @pytest.mark.parametrize(("ran_s", "counted"), [(1, "0 of 0 calls failed>"), (3, "0 of 1 calls failed, 1 slow>")])
 async def test_a_call_that_its_caller_cancels_counts_only_if_it_was_slow(ran_s, counted):
     clock = ManualClock()
-    breaker = Breaker("x", slow=2, clock=clock)
+    breaker = CircuitBreaker("x", slow=2, clock=clock)
 
     @Guard("x", timeout=99, breaker=breaker)
     async def call():
@@ -84,7 +84,7 @@ async def test_a_call_that_its_caller_cancels_counts_only_if_it_was_slow(ran_s, 
 
 
 async def test_a_service_stops_calling_an_instance_that_never_answers():
-    service, late_count = Service("x", on=["a:1", "b:1"], timeout=1, rng=Random(1)), 0
+    service, late_count = ServiceClient("x", on=["a:1", "b:1"], timeout=1, rng=Random(1)), 0
     for _ in range(50):
         try:
             await service.call(lambda instance: hang() if instance.address == "a:1" else asyncio.sleep(0))
@@ -110,7 +110,7 @@ async def test_a_stream_that_stalls_times_out_without_cancelling_its_consumer(ap
         yield 1
         await hang()
 
-    guard = Guard("x", timeout=1, breaker=Breaker(), concurrency=1)
+    guard = Guard("x", timeout=1, breaker=CircuitBreaker(), concurrency=1)
     stream = apply(guard, stalling)()
     await anext(stream)
     await asyncio.sleep(pause_s)
@@ -147,7 +147,7 @@ async def test_the_timeout_of_a_context_manager_covers_its_body():
 
 def test_a_trial_whose_consumer_stops_reading_closes_the_breaker():
     clock = ManualClock()
-    breaker = Breaker("x", minimum=1, slow=1, clock=clock)
+    breaker = CircuitBreaker("x", minimum=1, slow=1, clock=clock)
     with suppress(ValueError), breaker:
         raise ValueError
     clock.advance(30)

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from quorate.protocols.gossip import Changed, Claim, Died, GossipNode, Joined, Left, NameTaken, Packet, Status
+from quorate.protocols.gossip import Claim, GossipNode, NameTaken, Packet, PeerChanged, PeerDied, PeerJoined, PeerLeft, Status
 from quorate.protocols.gossip.membership import MEMBERS_MAX
 from quorate.protocols.gossip.messages import Ack, Look, Ping, PingRequest, Sync
 from quorate.protocols.gossip.suspicion import Awareness, PhiAccrual, Suspicion, remaining_ms, suspicion_ms, transmissions_max
@@ -92,7 +92,7 @@ def test_programs_are_told_of_changes_only() -> None:
     made = node(A, A, SUSPECT, SUSPECT, ALIVE_AGAIN, moved, replace(moved, status=Status.DEAD), replace(moved, incarnation=6))
     made.hear(replace(moved, incarnation=6, status=Status.LEFT))
 
-    expected = [Joined(A.peer), Changed(moved.peer), Died(moved.peer), Joined(moved.peer), Left(moved.peer)]
+    expected = [PeerJoined(A.peer), PeerChanged(moved.peer), PeerDied(moved.peer), PeerJoined(moved.peer), PeerLeft(moved.peer)]
     assert expected == made.take().events
 
 
@@ -121,7 +121,7 @@ def test_a_restarted_node_is_told_of_its_former_incarnation_and_goes_on_from_the
     restarted.receive("b:1", answer.packet, is_stream=True)
 
     assert 9 == restarted.claim.incarnation
-    assert [Joined(other.claim.peer)] == restarted.take().events
+    assert [PeerJoined(other.claim.peer)] == restarted.take().events
 
 
 def test_two_that_run_under_one_name_are_both_told_and_one_gives_way() -> None:

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from quorate.protocols.gossip import Claim, Died, GossipNode, GossipOptions, Joined
+from quorate.protocols.gossip import Claim, GossipNode, GossipOptions, PeerDied, PeerJoined
 from quorate.testkit.engine_simulator.faults import shapes
 from quorate.testkit.engine_simulator.faults.shapes import Step
 from quorate.testkit.engine_simulator.gossip import LAN, GossipWorld, MakeNode
@@ -64,7 +64,7 @@ def test_a_hundred_nodes_see_a_death_in_ten_seconds_and_none_that_is_not(seed: i
     world.rest(10_000)
 
     assert [{"n50"}] * 99 == [set(HUNDRED) - world.view(name) for name in world.running]
-    assert {"n50"} == {told.event.peer.name for told in world.events(Died)}
+    assert {"n50"} == {told.event.peer.name for told in world.events(PeerDied)}
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -79,7 +79,7 @@ def deaths_after_a_stall(make: MakeNode) -> set[str]:
     world = settled(TEN, make=make)
     world.stall("n03", 5_000)
     world.rest(20_000)
-    return {told.event.peer.name for told in world.events(Died)}
+    return {told.event.peer.name for told in world.events(PeerDied)}
 
 
 def test_only_a_refutation_with_a_higher_incarnation_saves_a_node_that_stood_still() -> None:
@@ -193,8 +193,8 @@ def test_a_node_that_restarts_at_once_is_a_member_again_though_nobody_noticed() 
     world.rest(8_000)
 
     assert is_level(world)
-    assert [] == world.events(Died)
-    assert set(TEN) - {"n00"} == {told.event.peer.name for told in world.events(Joined) if told.by == "n00"}
+    assert [] == world.events(PeerDied)
+    assert set(TEN) - {"n00"} == {told.event.peer.name for told in world.events(PeerJoined) if told.by == "n00"}
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -206,7 +206,7 @@ def test_by_heartbeats_a_death_is_seen_too_and_none_that_is_not(seed: int) -> No
     world.rest(13_000)
 
     assert [{"n07"}] * 9 == [set(TEN) - world.view(name) for name in world.running]
-    assert {"n07"} == {told.event.peer.name for told in world.events(Died)}
+    assert {"n07"} == {told.event.peer.name for told in world.events(PeerDied)}
 
 
 def after_faults(seed: int) -> GossipWorld:

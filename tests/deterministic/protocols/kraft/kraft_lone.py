@@ -3,7 +3,7 @@
 from random import Random
 from typing import TypeVar
 
-from quorate.protocols.core import Configuration, Effects, Entry, Kind, Member, Message, NodeId, Note, Refused, Snapshot, Transfer
+from quorate.protocols.core import Configuration, Effects, Entry, Kind, Member, Message, NodeId, Note, RequestRefused, Snapshot, Transfer
 from quorate.protocols.kraft import HardState, KRaft, KRaftOptions, Rules
 from quorate.protocols.kraft.messages import BeginQuorumEpoch, Fetch
 from quorate.protocols.shared.voting.ballots import PreVoteReply, VoteReply
@@ -43,7 +43,7 @@ class Lone:
         self.said: list[tuple[NodeId, Message]] = []
         self.held: list[Effects] = []
         self.notes: list[Note] = []
-        self.refused: list[Refused] = []
+        self.refused: list[RequestRefused] = []
         self.committed: list[int] = []
         self.reads: list[int] = []
         self.transfers: list[Transfer] = []

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.protocols.core import AddLearner, Kind, Member, Remove, Snapshot, origin
+from quorate.protocols.core import AddLearner, Kind, Member, RemoveMember, Snapshot, origin
 from quorate.protocols.kraft import KRaftOptions, kraft
 from quorate.protocols.kraft.messages import BeginQuorumEpoch, Diverging, EndQuorumEpoch, Fenced, Fetched, FetchSnapshot, SnapshotId
 from quorate.protocols.shared.log import unpack
@@ -219,7 +219,7 @@ def test_the_fetches_of_an_observer_commit_nothing() -> None:
 
 def test_a_removed_member_hears_that_and_nothing_else() -> None:
     lone = settled()
-    lone.core.reconfigure(Remove("n3"), 9)
+    lone.core.reconfigure(RemoveMember("n3"), 9)
     lone.take()
     lone.hear("n2", fetch(lone, 4, 2, 1))
     told = lone.hear("n3", fetch(lone, 4, 2, 1, high_watermark=1))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.protocols.core import CoreFactory, PromoteByHand, Remove
+from quorate.protocols.core import CoreFactory, ForcePrimary, RemoveMember
 from quorate.protocols.logship import LogshipOptions, logship
 from tests.contracts.bench import Bench, commands
 from tests.contracts.membership import MembershipContract
@@ -49,7 +49,7 @@ class TestLogship(MembershipContract):
     def test_the_primary_cannot_be_removed(self) -> None:
         bench = self.bench()
         primary = bench.elect()
-        token = bench.ask(primary, Remove(primary.name))
+        token = bench.ask(primary, RemoveMember(primary.name))
 
         assert [(token, "n1 is the primary, and nobody would take over; transfer first")] == [
             (refused.token, refused.detail) for refused in primary.refused
@@ -64,7 +64,7 @@ class TestLogship(MembershipContract):
             bench.crash(former.name)
         heir = bench.others(former)[1]
         token = heir.token()
-        heir.running.reconfigure(PromoteByHand(heir.name), token)
+        heir.running.reconfigure(ForcePrimary(heir.name), token)
         bench.run(lambda: bench.leader() is heir)
         bench.propose(heir, b"y")
         bench.run(lambda: all(commands(seat) == [b"x", b"y"] for seat in bench.seats.values() if seat.core is not None))
@@ -75,7 +75,7 @@ class TestLogship(MembershipContract):
     def test_who_is_promoted_by_hand_must_be_asked_itself(self) -> None:
         bench = self.bench()
         primary = bench.elect()
-        token = bench.ask(primary, PromoteByHand("n2"))
+        token = bench.ask(primary, ForcePrimary("n2"))
 
         assert [(token, "this is n1: who is to be promoted by hand must be asked itself")] == [
             (refused.token, refused.detail) for refused in primary.refused

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Member, PromoteByHand, Reason, Snapshot, origin
+from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, ForcePrimary, Kind, Member, Reason, Snapshot, origin
 from quorate.protocols.logship import Logship, LogshipOptions, logship
 from quorate.protocols.logship.messages import HeartbeatReply, Mismatch, Ship, Shipped
 from quorate.protocols.shared.log import pack
@@ -85,7 +85,7 @@ def test_who_holds_nothing_any_more_is_not_promoted() -> None:
     core = Logship("n2", MEMBERS, LogshipOptions(), Random(0), 1, None, None, [])
     core.receive("n1", Ship(1001, 5, 1001, 0, 1, b""))
     token = origin(2, 1, 1)
-    core.reconfigure(PromoteByHand("n2"), token)
+    core.reconfigure(ForcePrimary("n2"), token)
     effects = core.take()
 
     assert effects is not None

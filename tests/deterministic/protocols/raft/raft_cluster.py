@@ -14,7 +14,7 @@ from quorate.protocols.core import (
     NodeId,
     Note,
     ReadReady,
-    Refused,
+    RequestRefused,
     Snapshot,
     Transfer,
 )
@@ -58,7 +58,7 @@ class Seen:
 
     committed: list[Entry] = field(default_factory=list)
     reads: list[ReadReady] = field(default_factory=list)
-    refused: list[Refused] = field(default_factory=list)
+    refused: list[RequestRefused] = field(default_factory=list)
     done: list[int] = field(default_factory=list)
     transfers: list[Transfer] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)

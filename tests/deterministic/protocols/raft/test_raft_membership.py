@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from quorate.protocols.core import AddLearner, Change, Kind, Member, Promote, PromoteByHand, Reason, Remove
+from quorate.protocols.core import AddLearner, ForcePrimary, Kind, Member, MembershipChange, PromoteLearner, Reason, RemoveMember
 from quorate.protocols.raft.messages import HeartbeatReply, TimeoutNow, Vote
 from quorate.protocols.raft.roles import Follower
 from quorate.protocols.shared.voting.state import Leader
@@ -19,7 +19,7 @@ def led(*names: str) -> Cluster:
     return cluster
 
 
-def change(cluster: Cluster, name: str, what: Change) -> int:
+def change(cluster: Cluster, name: str, what: MembershipChange) -> int:
     token = cluster.token()
     cluster.cores[name].reconfigure(what, token)
     cluster.settle()
@@ -65,11 +65,11 @@ def test_a_learner_receives_the_log_and_does_not_count() -> None:
 def test_a_learner_is_promoted_by_hand_once_caught_up() -> None:
     cluster = led("n1", "n2", "n3")
     change(cluster, "n1", AddLearner(N4))
-    change(cluster, "n1", Promote("n4"))
+    change(cluster, "n1", PromoteLearner("n4"))
     assert [Reason.NOT_CAUGHT_UP] == reasons(cluster, "n1")
     cluster.start("n4", members=configuration())
     cluster.tick(30)
-    token = change(cluster, "n1", Promote("n4"))
+    token = change(cluster, "n1", PromoteLearner("n4"))
 
     assert token in cluster.seen["n1"].done
     assert ["n1", "n2", "n3", "n4"] == voters(cluster, "n4")
@@ -127,7 +127,7 @@ def test_a_configuration_is_in_force_from_its_append_on() -> None:
     cluster = led("n1", "n2", "n3", "n4")
     cluster.crash("n2")
     cluster.isolate("n1")
-    change(cluster, "n1", Remove("n2"))
+    change(cluster, "n1", RemoveMember("n2"))
     assert ["n1", "n3", "n4"] == voters(cluster, "n1")
     cluster.heal()
     cluster.crash("n3")
@@ -155,7 +155,7 @@ def test_a_configuration_that_is_truncated_gives_way_to_the_one_before() -> None
 def test_a_removed_follower_hears_of_it_and_disturbs_nobody() -> None:
     """4.2.3."""
     cluster = led("n1", "n2", "n3", "n4")
-    change(cluster, "n1", Remove("n4"))
+    change(cluster, "n1", RemoveMember("n4"))
     assert ["n1", "n2", "n3"] == voters(cluster, "n4")
     cluster.tick(1000)
 
@@ -167,7 +167,7 @@ def test_a_removed_follower_hears_of_it_and_disturbs_nobody() -> None:
 def test_a_removed_follower_that_never_heard_of_it_deposes_nobody() -> None:
     cluster = led("n1", "n2", "n3", "n4")
     cluster.isolate("n4")
-    change(cluster, "n1", Remove("n4"))
+    change(cluster, "n1", RemoveMember("n4"))
     cluster.heal()
     cluster.tick(1000)
 
@@ -178,7 +178,7 @@ def test_a_removed_follower_that_never_heard_of_it_deposes_nobody() -> None:
 def test_a_leader_that_removes_itself_leads_until_that_commits_and_then_hands_over() -> None:
     """4.2.2; without counting itself. The successor is elected without waiting for a timeout."""
     cluster = led("n1", "n2", "n3")
-    token = change(cluster, "n1", Remove("n1"))
+    token = change(cluster, "n1", RemoveMember("n1"))
 
     assert token in cluster.seen["n1"].done
     assert "removed" in cluster.seen["n1"].kinds()
@@ -192,7 +192,7 @@ def test_a_leader_does_not_count_itself_for_its_own_removal() -> None:
     """4.2.2."""
     cluster = led("n1", "n2", "n3")
     cluster.isolate("n3")
-    change(cluster, "n1", Remove("n1"))
+    change(cluster, "n1", RemoveMember("n1"))
     assert 1 == cluster.cores["n1"].state.commit
     cluster.heal()
     cluster.tick(20)
@@ -208,7 +208,7 @@ def test_a_voter_left_out_by_an_uncommitted_configuration_can_still_be_elected()
     """
     cluster = led("n1", "n2")
     cluster.isolate("n1")
-    change(cluster, "n1", Remove("n1"))
+    change(cluster, "n1", RemoveMember("n1"))
     cluster.tick(250)
     cluster.heal()
     cluster.tick(600)
@@ -219,26 +219,26 @@ def test_a_voter_left_out_by_an_uncommitted_configuration_can_still_be_elected()
 
 def test_changes_that_make_no_sense_are_refused_with_the_reason() -> None:
     cluster = led("n1", "n2", "n3")
-    refused: list[Change] = [
+    refused: list[MembershipChange] = [
         AddLearner(Member("n2", 2)),
         AddLearner(Member("n9", 3)),
-        Promote("n1"),
-        Promote("n9"),
-        Remove("n9"),
-        PromoteByHand("n2"),
+        PromoteLearner("n1"),
+        PromoteLearner("n9"),
+        RemoveMember("n9"),
+        ForcePrimary("n2"),
     ]
     for what in refused:
         change(cluster, "n1", what)
 
     assert [Reason.BAD_CHANGE] * len(refused) == reasons(cluster, "n1")
     assert all(one.detail for one in cluster.seen["n1"].refused)
-    change(cluster, "n2", Remove("n1"))
+    change(cluster, "n2", RemoveMember("n1"))
     assert [Reason.NOT_LEADER] == reasons(cluster, "n2")
 
 
 def test_the_last_voter_is_not_removed() -> None:
     cluster = led("n1")
-    change(cluster, "n1", Remove("n1"))
+    change(cluster, "n1", RemoveMember("n1"))
 
     assert [Reason.BAD_CHANGE] == reasons(cluster, "n1")
 
@@ -381,7 +381,7 @@ def test_entries_of_the_engine_itself_carry_no_origin() -> None:
 
 def test_answers_of_a_removed_member_are_not_counted() -> None:
     cluster = led("n1", "n2", "n3", "n4")
-    change(cluster, "n1", Remove("n4"))
+    change(cluster, "n1", RemoveMember("n4"))
     cluster.cores["n1"].receive("n4", HeartbeatReply(1, 99, 99))
     cluster.cores["n1"].receive("n4", Vote(1, 99, 9, False))
     cluster.tick(20)

@@ -1,6 +1,6 @@
 """ZAB, phase 0: fast leader election (ZooKeeper's FastLeaderElection), with our two rules for links that are half open."""
 
-from quorate.protocols.core import COUNTER_BITS, AddLearner, Configuration, Entry, Kind, Member, Remove
+from quorate.protocols.core import COUNTER_BITS, AddLearner, Configuration, Entry, Kind, Member, RemoveMember
 from quorate.protocols.zab.messages import FOLLOWING, LEADING, Ack, LeaderInfo, Notification
 from quorate.protocols.zab.roles import Follower, Leader, Looking
 from tests.deterministic.protocols.zab.zab_lone import FIVE, OPTIONS, THREE, Lone, history
@@ -328,7 +328,7 @@ def test_a_new_disk_is_followed_by_although_the_lost_one_never_spoke_but_to_foll
     node = Lone(members=Configuration((Member("n1", 1, "disk"), Member("n2", 2, "disk"), Member("n3", 3, "disk", voter=False))))
     node.lead()
     node.joined("n3", link=(2 << COUNTER_BITS) | 1)
-    for index, change in enumerate((Remove("n3"), AddLearner(Member("n3", 4, "another", voter=False))), 1):
+    for index, change in enumerate((RemoveMember("n3"), AddLearner(Member("n3", 4, "another", voter=False))), 1):
         node.core.reconfigure(change, index)
         node.take()
         node.hear("n2", node.frame("n2", 1, Ack, index))

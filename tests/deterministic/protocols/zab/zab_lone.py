@@ -13,7 +13,7 @@ from quorate.protocols.core import (
     Message,
     NodeId,
     Note,
-    Refused,
+    RequestRefused,
     Snapshot,
     Transfer,
 )
@@ -65,7 +65,7 @@ class Lone:
         self.said: list[tuple[NodeId, Message]] = []
         self.held: list[Effects] = []
         self.notes: list[Note] = []
-        self.refused: list[Refused] = []
+        self.refused: list[RequestRefused] = []
         self.committed: list[int] = []
         self.transfers: list[Transfer] = []
         self.sequence: dict[NodeId, int] = {}

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from quorate.protocols.core import AddLearner, Configuration, Member, Remove
+from quorate.protocols.core import AddLearner, Configuration, Member, RemoveMember
 from quorate.testkit.engine_simulator import Campaign, Settings, World
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.invariants.committed_log import COMMITTED_PREFIXES
@@ -245,7 +245,7 @@ def test_a_node_whose_replica_stopped_is_silent_though_nobody_hears_of_it() -> N
 # --- a disk that was wiped ---
 
 
-def answered(world: World, name: str, change: AddLearner | Remove) -> Outcome:
+def answered(world: World, name: str, change: AddLearner | RemoveMember) -> Outcome:
     """Ask that node for a change until it is decided."""
     outcomes: list[Outcome] = []
     operation = Operation("change", lambda _, outcome, __: outcomes.append(outcome), change=change)
@@ -282,7 +282,7 @@ def test_a_wiped_disk_has_no_vote_under_its_old_name_and_one_again_once_it_was_r
     campaign._pass(10)
     leading = world.leader()
     assert leading is not None
-    assert Outcome.DONE is answered(world, leading.name, Remove(third.name))
+    assert Outcome.DONE is answered(world, leading.name, RemoveMember(third.name))
     joining = Member(third.name, third.number, third.storage, voter=False, promote=True)
     assert Outcome.DONE is answered(world, leading.name, AddLearner(joining))
     until(world, lambda: third.votes_in(world.checker.committed_log.configuration))

@@ -8,17 +8,17 @@ from collections.abc import Mapping
 from random import Random
 
 from quorate.protocols.core import (
-    Change,
     Configuration,
     Core,
     Effects,
     Entry,
     Kind,
+    MembershipChange,
     Message,
     NodeId,
     ReadReady,
     Reason,
-    Refused,
+    RequestRefused,
     Send,
     Snapshot,
     Status,
@@ -137,23 +137,23 @@ class ToyCore:
         if self.leads:
             self._append(Kind.COMMAND, data, token)
         else:
-            self._effects.refused.append(Refused(token, Reason.NOT_LEADER, self._head))
+            self._effects.refused.append(RequestRefused(token, Reason.NOT_LEADER, self._head))
 
     def read(self, token: Token, *, lease: bool = False) -> None:
         self._dirty = True
         if not self.leads or lease:
-            self._effects.refused.append(Refused(token, Reason.NOT_LEADER, self._head))
+            self._effects.refused.append(RequestRefused(token, Reason.NOT_LEADER, self._head))
         else:
             self._reads.append((self._round + 1, max(self._commit, self._own_from), token))
             self._spread()
 
-    def reconfigure(self, change: Change, token: Token) -> None:
+    def reconfigure(self, change: MembershipChange, token: Token) -> None:
         self._dirty = True
-        self._effects.refused.append(Refused(token, Reason.BAD_CHANGE))
+        self._effects.refused.append(RequestRefused(token, Reason.BAD_CHANGE))
 
     def transfer(self, to: NodeId, token: Token) -> None:
         self._dirty = True
-        self._effects.refused.append(Refused(token, Reason.TRANSFER_FAILED))
+        self._effects.refused.append(RequestRefused(token, Reason.TRANSFER_FAILED))
 
     def synced(self, serial: int) -> None:
         while self._pending and self._pending[0][0] <= serial:

@@ -9,7 +9,7 @@ import pytest
 from redis.asyncio import Redis, RedisCluster, Sentinel
 from redis.crc import key_slot
 
-from quorate import Busy, Forbidden, Lock, RedisPlace, Refused, Unavailable
+from quorate import Busy, Forbidden, Lock, RedisBackend, Refused, Unavailable
 from quorate.primitives.backends.redis.scripts import keys_of
 from tests.contracts.places import LONG_S, PlaceContract, line_up, lock, name
 from tests.support.databases import Server
@@ -90,13 +90,13 @@ async def test_a_user_without_channels_is_served_by_polling(world: RedisClusterW
 
 
 async def test_a_client_for_a_single_server_is_told_to_use_that_for_a_cluster(servers: list[Server], name: str) -> None:
-    async with RedisPlace(Redis(port=servers[0].port)) as place:
+    async with RedisBackend(Redis(port=servers[0].port)) as place:
         with pytest.raises(Refused, match="RedisCluster"):
             await place.enter(lock(name))
 
 
 async def test_a_cluster_that_cannot_be_reached_is_reported(name: str) -> None:
-    async with RedisPlace(RedisCluster("127.0.0.1", reserved_port())) as place:
+    async with RedisBackend(RedisCluster("127.0.0.1", reserved_port())) as place:
         with pytest.raises(Unavailable, match="Redis Cluster at"):
             await place.enter(lock(name))
 
@@ -137,7 +137,7 @@ async def test_a_lock_is_handed_over_while_its_slot_migrates(entered: AsyncExitS
 
 async def test_holder_and_waiter_follow_a_failover(entered: AsyncExitStack, name: str) -> None:
     primary, *_, replica = entered.enter_context(redis_cluster(has_replica=True))
-    place, name = await entered.enter_async_context(RedisPlace(RedisCluster("127.0.0.1", primary.port))), name_on(0, name)
+    place, name = await entered.enter_async_context(RedisBackend(RedisCluster("127.0.0.1", primary.port))), name_on(0, name)
     hold = await place.enter(lock(name))
     waiting = await line_up(place, lock(name))
     wait_for_replication(replica, primary)
@@ -153,7 +153,7 @@ async def test_holder_and_waiter_follow_a_failover(entered: AsyncExitStack, name
 
 async def test_holder_and_waiter_follow_a_failover_by_a_sentinel(entered: AsyncExitStack, name: str) -> None:
     sentinel, primary, replica = entered.enter_context(redis_sentinel())
-    place = await entered.enter_async_context(RedisPlace(Sentinel([("127.0.0.1", sentinel.port)]).master_for(SERVICE)))
+    place = await entered.enter_async_context(RedisBackend(Sentinel([("127.0.0.1", sentinel.port)]).master_for(SERVICE)))
     grant = await Lock(name, on=place, ttl=LONG_S).acquire()
     waiting = await line_up(place, lock(name))
     wait_for_replication(replica, primary)

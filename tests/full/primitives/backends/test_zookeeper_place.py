@@ -7,9 +7,9 @@ from urllib.parse import quote
 import pytest
 from kazoo.client import KazooClient
 
-from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, ZooKeeperPlace
+from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, ZooKeeperBackend
 from quorate.cluster.local.ports import free_ports
-from quorate.primitives.backends.interface import Wanted
+from quorate.primitives.backends.interface import LockRequest
 from tests.contracts.places import LONG_S, lock, name
 from tests.support.databases import Server
 from tests.support.lock_servers import zookeeper_server
@@ -77,7 +77,7 @@ async def test_a_holder_learns_that_its_node_was_deleted(world: ZooKeeperWorld, 
 
 async def test_an_ensemble_that_does_not_answer_is_not_waited_for_longer_than_allowed(name: str, tmp_path) -> None:
     [port] = free_ports(1, tmp_path)
-    async with ZooKeeperPlace(f"127.0.0.1:{port}") as place:
+    async with ZooKeeperBackend(f"127.0.0.1:{port}") as place:
         with pytest.raises(Busy, match="no answer"):
             await place.enter(lock(name, timeout=0.1))
 
@@ -87,4 +87,4 @@ async def test_what_the_recipe_cannot_do_is_refused_with_a_reason(world: ZooKeep
     with pytest.raises(BadRequest, match="Quorate cluster"):
         await ReadWriteLock(name, on=place).read().acquire()
     with pytest.raises(BadRequest, match="Quorate cluster"):
-        await place.enter(Wanted("lock", name, 10, None, delay=1))
+        await place.enter(LockRequest("lock", name, 10, None, delay=1))

@@ -8,7 +8,7 @@ import pytest
 from kazoo.security import make_acl
 
 from quorate import Busy, LockLost
-from quorate.primitives.backends.interface import Hold, Place, Wanted
+from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from quorate.primitives.backends.zookeeper.queue import SHORT_COUNT, folder_of
 from tests.contracts.places import LONG_S, PlaceContract, line_up, lock, name
 from tests.contracts.scaling import WAITERS_PER_PROCESS, Crowd, ScalingContract, semaphore
@@ -35,12 +35,12 @@ def never_short(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.backends.zookeeper.queue.SHORT_COUNT", -1)
 
 
-async def operate(place: Place, operation):
+async def operate(place: Backend, operation):
     """Makes a request as an operator would."""
     return await (await place._pool.get(LONG_S)).ask(operation)
 
 
-async def pass_through(waiting: "list[asyncio.Task[Hold]]") -> None:
+async def pass_through(waiting: "list[asyncio.Task[LockHandle]]") -> None:
     for index, each in enumerate(waiting):
         hold = await asyncio.wait_for(each, PATIENCE_S)
         assert not any(later.done() for later in waiting[index + 1 :])
@@ -53,11 +53,11 @@ class TestScaling(ScalingContract):
         """A waiter watches one node for each permit, so here the permits do not grow with the crowd. Neighbours in one process share
         their watches, so the processes line up one after another, which gives both crowds the same share of such neighbours."""
 
-        async def take_turn(place: Place, wanted: Wanted) -> None:
+        async def take_turn(place: Backend, wanted: LockRequest) -> None:
             await (await place.enter(wanted)).release()
 
         async def measure(count: int) -> Cost:
-            wanted = Wanted("semaphore", f"{name}/{count}", LONG_S, None, permits=50)
+            wanted = LockRequest("semaphore", f"{name}/{count}", LONG_S, None, permits=50)
             share = WAITERS_PER_PROCESS if is_spread else count
             holder, *places = [await world.place() for _ in range(1 + count // share)]
             sessions = [await place._pool.get(LONG_S) for place in places]
@@ -100,9 +100,9 @@ async def test_timing_out_one_by_one_costs_the_same_in_any_crowd(
 @pytest.mark.parametrize(("permits", "seed"), [(1, 1), (1, 2), (3, 3), (8, 4)])
 async def test_a_crowd_with_cancellations_never_exceeds_the_permits(world: ZooKeeperWorld, name: str, permits: int, seed: int) -> None:
     places, rng = [await world.place() for _ in range(4)], random.Random(seed)
-    wanted, holds, tokens = Wanted("semaphore", name, LONG_S, None, permits=permits), set(), []
+    wanted, holds, tokens = LockRequest("semaphore", name, LONG_S, None, permits=permits), set(), []
 
-    async def turn(place: Place, length: int) -> None:
+    async def turn(place: Backend, length: int) -> None:
         hold = await place.enter(wanted)
         holds.add(hold)
         tokens.append(hold.token)

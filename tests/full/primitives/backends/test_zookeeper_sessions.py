@@ -9,8 +9,8 @@ import pytest
 from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.security import make_digest_acl
 
-from quorate import Busy, Election, Forbidden, Lock, Unavailable, ZooKeeperPlace
-from quorate.primitives.backends.interface import Place
+from quorate import Busy, Election, Forbidden, Lock, Unavailable, ZooKeeperBackend
+from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.zookeeper.session import IN_FLIGHT_MAX
 from tests.contracts.places import LONG_S, line_up, lock, name
 from tests.support.databases import Server
@@ -30,7 +30,7 @@ def world(entered: AsyncExitStack, own_zookeeper: Server) -> ZooKeeperWorld:
     return ZooKeeperWorld(entered, own_zookeeper)
 
 
-async def hand_over(place: Place, name: str) -> None:
+async def hand_over(place: Backend, name: str) -> None:
     hold = await asyncio.wait_for(place.enter(lock(name)), PATIENCE_S)
     waiting = await line_up(place, lock(name))
     await hold.proclaim("a note")
@@ -47,7 +47,7 @@ async def test_no_function_of_kazoo_runs_on_the_event_loop(own_zookeeper: Server
 
     sys.setprofile(note)  # It applies to this thread only.
     try:
-        async with ZooKeeperPlace(f"localhost:{own_zookeeper.port}") as place:
+        async with ZooKeeperBackend(f"localhost:{own_zookeeper.port}") as place:
             await hand_over(place, name)
             await anext(Election(name, on=place).observe())
     finally:
@@ -71,7 +71,7 @@ async def test_a_holder_relies_only_on_the_session_timeout_that_the_server_grant
 @pytest.mark.parametrize("outage", ["down", "silent"])
 async def test_attempts_end_during_an_outage_and_succeed_after_it(own_zookeeper: Server, name: str, outage: str) -> None:
     begin, end = (own_zookeeper.kill, own_zookeeper.start) if outage == "down" else (own_zookeeper.pause, own_zookeeper.resume)
-    async with ZooKeeperPlace(own_zookeeper.url()) as place:
+    async with ZooKeeperBackend(own_zookeeper.url()) as place:
         hold = await place.enter(lock(name))
         session, thread_count = await place._pool.get(LONG_S), threading.active_count()
         begin()
@@ -114,7 +114,7 @@ async def test_computed_ttls_leave_one_session(world: ZooKeeperWorld, name: str,
 
 def test_a_declared_backend_serves_one_event_loop_after_another(own_zookeeper: Server, name: str) -> None:
     before = set(threading.enumerate())
-    declared = Lock(name, on=ZooKeeperPlace(own_zookeeper.url()), ttl=LONG_S, timeout=PATIENCE_S)
+    declared = Lock(name, on=ZooKeeperBackend(own_zookeeper.url()), ttl=LONG_S, timeout=PATIENCE_S)
     first, second = [asyncio.run(declared.acquire()) for _ in range(2)]
 
     assert first.hold.token < second.hold.token

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate import Credentials, Forbidden, SharedLimiter, connect
+from quorate import Credentials, DistributedRateLimiter, Forbidden, connect
 from quorate.cluster.local import LocalCluster
 from tests.support.documentation.tours import Tour
 from tests.support.waiting import PATIENCE_S
@@ -20,4 +20,4 @@ async def test_a_user_without_rights_gets_no_part_of_the_rate(tmp_path: Path) ->
         async with connect(cluster.endpoints, credentials=shop, timeout=PATIENCE_S) as client:
             for mode in ("local", "owner", "quota", "strict"):
                 with pytest.raises(Forbidden):
-                    await SharedLimiter("api", rate="10/s", on=client, mode=mode, timeout=20).take()
+                    await DistributedRateLimiter("api", rate="10/s", on=client, mode=mode, timeout=20).take()

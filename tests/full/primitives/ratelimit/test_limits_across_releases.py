@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate import SharedLimiter, connect
+from quorate import DistributedRateLimiter, connect
 from quorate.cluster.local import LocalCluster
 from tests.support.older_release import LATEST_RELEASE, install_older_release
 from tests.support.waiting import PATIENCE_S, until
@@ -40,7 +40,7 @@ async def test_clients_of_both_releases_share_a_limit(nodes: str, tmp_path: Path
         cluster.start(environment=older if nodes == "older" else None)
         cluster.wait_ready(timeout_s=PATIENCE_S)
         async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
-            limiters = [SharedLimiter(mode, rate="10/h", on=client, mode=mode, timeout=PATIENCE_S) for mode in MODES]
+            limiters = [DistributedRateLimiter(mode, rate="10/h", on=client, mode=mode, timeout=PATIENCE_S) for mode in MODES]
 
             async def take_six() -> list[int]:
                 return [sum([(await limiter.take(key)).allowed for _ in range(6)]) for limiter in limiters for key in KEYS]

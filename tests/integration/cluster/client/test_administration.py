@@ -10,7 +10,7 @@ from quorate.cluster.client.status import NodeIdentity, decode, decode_status
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, ChangeRefused, ProtocolError, QuorateError, Unavailable, Uncertain
-from quorate.protocols.core import PromoteByHand
+from quorate.protocols.core import ForcePrimary
 from tests.support.clocks import spin
 from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import PATIENCE_S, until
@@ -140,7 +140,7 @@ async def test_a_promotion_by_hand_is_asked_of_the_node_that_it_names(cluster: F
         connection.reply(id, None)
 
     cluster["n3"].handlers.update(reconfigure=promoted)
-    await client.reconfigure(PromoteByHand("n3"), timeout=1)
+    await client.reconfigure(ForcePrimary("n3"), timeout=1)
 
     assert [["promote_by_hand", "n3"]] == [row for _, row in cluster["n3"].asked("reconfigure")]
     assert [] == cluster["n1"].asked("reconfigure")

@@ -109,7 +109,7 @@ async def test_a_transaction_built_step_by_step(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "1")
 
-    def change() -> txn.Transaction:
+    def change() -> txn.KeyValueTransaction:
         return (
             client.txn()
             .when(txn.value("x").equals("1"), txn.absent("lock"), txn.version("x").above(0), txn.exists("x"))

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate import Here
-from quorate.primitives.backends.interface import Place
+from quorate import InMemoryBackend
+from quorate.primitives.backends.interface import Backend
 from tests.contracts.places import PlaceContract, name
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.databases import Server
@@ -19,13 +19,13 @@ __all__ = ["entered", "name", "redis_server"]
 
 class HereWorld:
     def __init__(self) -> None:
-        self._here = Here()
+        self._here = InMemoryBackend()
 
-    async def place(self) -> Place:
+    async def place(self) -> Backend:
         return self._here
 
     @contextmanager
-    def cut_off(self, place: Place) -> Iterator[None]:
+    def cut_off(self, place: Backend) -> Iterator[None]:
         self._here.cut_off()
         yield
 

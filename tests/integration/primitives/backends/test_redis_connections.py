@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis
 
-from quorate import Busy, Forbidden, Lock, LockLost, RedisPlace, Refused, Unavailable
-from quorate.primitives.backends.interface import Place, Wanted
+from quorate import Busy, Forbidden, Lock, LockLost, RedisBackend, Refused, Unavailable
+from quorate.primitives.backends.interface import Backend, LockRequest
 from quorate.primitives.backends.redis.pipeline import BATCH_COUNT_MAX
 from tests.contracts.places import LONG_S, SHORT_S, line_up, lock, name
 from tests.contracts.scaling import ScalingContract
@@ -39,12 +39,12 @@ def never_idle(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"quorate.primitives.backends.redis.pipeline.IDLE_MS_{bound}", round(LONG_S * 1000))
 
 
-async def place_of_user(world: RedisWorld, user: str, rules: str) -> Place:
+async def place_of_user(world: RedisWorld, user: str, rules: str) -> Backend:
     command(world.server, "ACL", "SETUSER", user, "on", ">secret", "resetchannels", *rules.split())
     return await world.place(username=user, password="secret")
 
 
-async def take_turns(place: Place, name: str, count: int) -> list[int]:
+async def take_turns(place: Backend, name: str, count: int) -> list[int]:
     """With this ttl, a waiter that is not notified outlasts the patience of the test."""
 
     async def turn() -> int:
@@ -73,7 +73,7 @@ async def test_a_crowd_takes_its_turns_in_order_over_two_connections(world: Redi
 async def test_locks_work_while_the_application_uses_up_its_pool(redis_server: Server, name: str, kind: type[ConnectionPool]) -> None:
     pool = kind(port=redis_server.port, max_connections=1)
     await pool.get_connection()
-    async with RedisPlace(Redis(connection_pool=pool)) as place:
+    async with RedisBackend(Redis(connection_pool=pool)) as place:
         await take_turns(place, name, 5)
     await pool.aclose()
 
@@ -125,8 +125,8 @@ async def test_backends_of_one_client_share_a_connection_until_the_last_is_close
     place = await world.place()
     await take_turns(place, name, 1)
     for _ in range(3):
-        await take_turns(RedisPlace(place.redis), name, 1)
-        async with RedisPlace(place.redis) as other:
+        await take_turns(RedisBackend(place.redis), name, 1)
+        async with RedisBackend(place.redis) as other:
             await take_turns(other, name, 1)
     [connection] = world.relays[place][0].connections
 
@@ -147,7 +147,7 @@ async def test_the_connection_of_a_client_that_was_used_once_closes_early(
 @pytest.mark.usefixtures("never_idle")
 def test_an_idle_connection_has_no_task_and_closes_with_its_event_loop(redis_server: Server, name: str) -> None:
     async def use() -> None:
-        await take_turns(RedisPlace(Redis(port=redis_server.port, client_name="never-closed")), name, 1)
+        await take_turns(RedisBackend(Redis(port=redis_server.port, client_name="never-closed")), name, 1)
         await until(lambda: {asyncio.current_task()} == asyncio.all_tasks())
 
     with asyncio.Runner() as runner:
@@ -157,13 +157,13 @@ def test_an_idle_connection_has_no_task_and_closes_with_its_event_loop(redis_ser
 
 
 def test_a_declared_backend_serves_one_event_loop_after_another(redis_server: Server, name: str) -> None:
-    place = RedisPlace(Redis(port=redis_server.port))
+    place = RedisBackend(Redis(port=redis_server.port))
 
     assert [[1, 2, 3], [4, 5, 6]] == [asyncio.run(take_turns(place, name, 3)) for _ in range(2)]
 
 
 def test_a_holder_that_ends_with_its_event_loop_releases_and_leaves_no_task(redis_server: Server, name: str) -> None:
-    place = RedisPlace(Redis(port=redis_server.port))
+    place = RedisBackend(Redis(port=redis_server.port))
 
     async def end_while_it_is_held() -> asyncio.AbstractEventLoop:
         async def hold() -> None:
@@ -184,10 +184,10 @@ def test_a_holder_that_ends_with_its_event_loop_releases_and_leaves_no_task(redi
 
 async def test_the_first_waiter_notices_a_dead_holder_with_a_shorter_ttl(world: RedisWorld, name: str) -> None:
     place, dying = await world.place(), await world.place()
-    wanted = Wanted("semaphore", name, LONG_S, None, permits=2)
+    wanted = LockRequest("semaphore", name, LONG_S, None, permits=2)
     for ttl in doubling(SHORT_S, "the permit is acquired"):
         with suppress(LockLost):
-            await dying.enter(Wanted("semaphore", name, ttl, None, permits=2))
+            await dying.enter(LockRequest("semaphore", name, ttl, None, permits=2))
             break
     hold = await place.enter(wanted)
     waiting = [await line_up(place, wanted) for _ in range(2)]

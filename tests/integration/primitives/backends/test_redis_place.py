@@ -7,8 +7,8 @@ import pytest
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 
-from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisPlace
-from quorate.primitives.backends.interface import Wanted
+from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisBackend
+from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.redis.backend import LEAVE, Entry, keys_of
 from tests.contracts.places import LONG_S, SHORT_S, line_up, lock, name
 from tests.support.databases import Server
@@ -45,7 +45,7 @@ async def test_an_entry_that_has_to_be_asked_for_twice_is_one(world: RedisWorld,
 async def test_a_block_whose_entry_was_flushed_does_not_end_as_a_success(own_redis: Server, name: str, is_restart: bool) -> None:
     async with Redis(port=own_redis.port) as operator:
         with pytest.raises(LockLost, match="removed"):
-            async with Lock(name, on=RedisPlace(operator), ttl=LONG_S):
+            async with Lock(name, on=RedisBackend(operator), ttl=LONG_S):
                 if is_restart:
                     await operator.script_flush()
                     await operator.client_kill_filter(_type="normal", skipme=True)
@@ -68,7 +68,7 @@ async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisW
     async def give_up() -> None:
         async with Redis(port=world.server.port) as redis:
             with pytest.raises(Busy):
-                await Lock(name, on=RedisPlace(redis), ttl=LONG_S, timeout=0.01).acquire()
+                await Lock(name, on=RedisBackend(redis), ttl=LONG_S, timeout=0.01).acquire()
 
     place = await world.place()
     hold = await place.enter(lock(name))
@@ -143,7 +143,7 @@ async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: s
 
 async def test_a_client_that_decodes_answers_will_do(redis_server: Server, name: str) -> None:
     async with Redis(port=redis_server.port, decode_responses=True) as redis:
-        place = RedisPlace(redis)
+        place = RedisBackend(redis)
         hold = await place.enter(lock(name))
         waiting = await line_up(place, lock(name))
         await hold.release()
@@ -159,6 +159,6 @@ async def test_what_redis_cannot_do_is_refused_with_a_reason(world: RedisWorld, 
     with pytest.raises(BadRequest, match="Quorate cluster"):
         await ReadWriteLock(name, on=place).read().acquire()
     with pytest.raises(BadRequest, match="Quorate cluster"):
-        await place.enter(Wanted("lock", name, 10, None, delay=1))
+        await place.enter(LockRequest("lock", name, 10, None, delay=1))
     with pytest.raises(BadRequest, match=r"redis\.asyncio"):
-        RedisPlace(BlockingRedis())
+        RedisBackend(BlockingRedis())

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate import Barrier, Counter, Here, Latch, Queue, connect
+from quorate import Barrier, Counter, InMemoryBackend, Latch, Queue, connect
 from quorate.primitives.backends.keys.backend import KeyPlace, place_of
 from tests.contracts.coordination import CoordinationContract
 from tests.contracts.coordination_scaling import CoordinationScalingContract, do_job, meet
@@ -22,7 +22,7 @@ __all__ = ["name"]
 class TestHere(CoordinationContract, CoordinationScalingContract):
     @pytest.fixture
     def world(self):
-        here = Here()
+        here = InMemoryBackend()
 
         async def place():
             return KeyPlace(here.store)

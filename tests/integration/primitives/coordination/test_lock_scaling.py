@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate import Here, connect
+from quorate import InMemoryBackend, connect
 from quorate.primitives.backends.keys.backend import place_of
 from tests.contracts.places import name
 from tests.contracts.scaling import KeyScalingContract
@@ -19,7 +19,7 @@ __all__ = ["name"]
 class TestHere(KeyScalingContract):
     @pytest.fixture
     def world(self):
-        here = Here()
+        here = InMemoryBackend()
 
         async def place():
             return here

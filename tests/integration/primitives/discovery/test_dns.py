@@ -13,7 +13,7 @@ import dns.message
 import dns.rcode
 import pytest
 
-from quorate import DnsServer, Gossip, Here, Instance, ManualClock, Registration, Service
+from quorate import DnsServer, Gossip, InMemoryBackend, Instance, ManualClock, Registration, ServiceClient
 from quorate.cluster.kv_api.commands import put
 from quorate.errors import Unavailable
 from quorate.primitives.discovery.records import SERVICES, Record
@@ -28,8 +28,8 @@ async def ill() -> bool:
 
 
 @pytest.fixture
-async def here() -> AsyncIterator[Here]:
-    place = Here(clock=ManualClock())
+async def here() -> AsyncIterator[InMemoryBackend]:
+    place = InMemoryBackend(clock=ManualClock())
     async with AsyncExitStack() as entered:
         for name, address, tags, check in (
             ("billing", "10.0.0.7:8080", ["v1"], None),
@@ -52,7 +52,7 @@ def answers(message: dns.message.Message) -> list[str]:
     return sorted(str(record) for answer in message.answer for record in answer)
 
 
-async def test_each_kind_of_name_has_its_records(here: Here) -> None:
+async def test_each_kind_of_name_has_its_records(here: InMemoryBackend) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here, ttls={"billing": 30}) as server:
         found = {
             (name, kind): answers(await ask(server, name, kind))
@@ -90,7 +90,7 @@ async def test_each_kind_of_name_has_its_records(here: Here) -> None:
     assert ["10.0.0.7", "10.0.0.8", "fd00::9"] == sorted(str(record) for each in located.additional for record in each)
 
 
-async def test_only_unknown_names_do_not_exist(here: Here) -> None:
+async def test_only_unknown_names_do_not_exist(here: InMemoryBackend) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
         empty = [await ask(server, name) for name in ("mail.internal", "v3.billing.internal", "node.internal", "_mail._tcp.internal")]
         unknown = [await ask(server, name) for name in ("nobody.internal", "v4.billing.internal", "10-0-0-66.node.internal")]
@@ -102,14 +102,14 @@ async def test_only_unknown_names_do_not_exist(here: Here) -> None:
     assert dns.rcode.REFUSED == elsewhere.rcode()
 
 
-async def test_the_letters_of_a_name_come_back_as_they_were_sent(here: Here) -> None:
+async def test_the_letters_of_a_name_come_back_as_they_were_sent(here: InMemoryBackend) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
         answer = await ask(server, "bIlLiNg.InTeRnAl")
 
     assert ["bIlLiNg.InTeRnAl."] * 2 == [str(answer.question[0].name), str(answer.answer[0].name)]
 
 
-async def test_what_is_too_large_is_cut_and_says_so(here: Here) -> None:
+async def test_what_is_too_large_is_cut_and_says_so(here: InMemoryBackend) -> None:
     records = [Record("large", Instance(f"10.1.{number >> 8}.{number & 255}:80")) for number in range(6_000)]
     puts = [put(SERVICES + b"large\0%d" % number, record.encode()) for number, record in enumerate(records)]
     for begin in range(0, len(puts), 500):
@@ -131,7 +131,7 @@ async def test_what_is_too_large_is_cut_and_says_so(here: Here) -> None:
         assert NXDOMAIN == addresses.rcode()
 
 
-async def test_what_the_cluster_has_not_confirmed_for_long_says_so_and_then_is_no_answer(here: Here) -> None:
+async def test_what_the_cluster_has_not_confirmed_for_long_says_so_and_then_is_no_answer(here: InMemoryBackend) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here, stale_max=30) as server:
 
         async def away() -> None:
@@ -151,7 +151,7 @@ async def test_what_the_cluster_has_not_confirmed_for_long_says_so_and_then_is_n
     assert (dns.rcode.SERVFAIL, []) == (over.rcode(), answers(over))
 
 
-async def test_what_is_no_question_gets_an_error_or_nothing(here: Here) -> None:
+async def test_what_is_no_question_gets_an_error_or_nothing(here: InMemoryBackend) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
         question = dns.message.make_query("billing.internal", "A").to_wire()
         answer = server.answer(question, is_datagram=True)
@@ -169,7 +169,7 @@ async def test_what_is_no_question_gets_an_error_or_nothing(here: Here) -> None:
 
 @pytest.mark.skipif(shutil.which("dig") is None, reason="needs dig (Debian: bind9-dnsutils)")
 @pytest.mark.parametrize("how", ["+notcp", "+tcp"])
-async def test_dig_finds_the_instances(here: Here, how: str) -> None:
+async def test_dig_finds_the_instances(here: InMemoryBackend, how: str) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here, rng=Random(1)) as server:
         host, port = server.address.split(":")
         words = ["-p", port, f"@{host}", how, "+short", "billing.internal", "SRV"]
@@ -185,13 +185,13 @@ async def test_members_of_a_gossip_are_found_by_their_tags_without_a_cluster() -
     async with Gossip("Web-1.eu", listen="127.0.0.1:0", tags=tags) as gossip:
         async with DnsServer("internal", listen="127.0.0.1:0", on=gossip) as server:
             found = [answers(await ask(server, name)) for name in ("billing.internal", "web-1.eu.node.internal", "zone.internal")]
-        instances = await Service("billing", on=gossip).instances()
+        instances = await ServiceClient("billing", on=gossip).instances()
 
     assert [["10.0.0.7"], ["127.0.0.1"], []] == found
     assert [Instance("10.0.0.7:8080", zone="a")] == instances
 
 
-async def test_an_instance_that_dns_cannot_name_does_not_hide_the_others(here: Here) -> None:
+async def test_an_instance_that_dns_cannot_name_does_not_hide_the_others(here: InMemoryBackend) -> None:
     async with AsyncExitStack() as entered:
         for address in ("a..b:80", f"{'x' * 64}.de:80", "[fe80::1%eth0]:80"):
             await entered.enter_async_context(Registration("web", address=address, on=here))
@@ -205,7 +205,7 @@ async def test_an_instance_that_dns_cannot_name_does_not_hide_the_others(here: H
     assert [["10.0.0.9"], ["fe80::1"], targets] == found
 
 
-async def test_connections_end_with_the_server(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_end_with_the_server(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.discovery.dns.server.IDLE_S_MAX", 10 * PATIENCE_S)
     async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
         host, port = server.address.split(":")

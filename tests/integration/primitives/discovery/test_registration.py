@@ -4,19 +4,19 @@ import asyncio
 
 import pytest
 
-from quorate import BadRequest, Here, Instance, ManualClock, Registration, Service
+from quorate import BadRequest, InMemoryBackend, Instance, ManualClock, Registration, ServiceClient
 from tests.support.clocks import spin
 from tests.support.cluster.client.fake import FakeCluster
 
 
-async def addresses(service: Service) -> list[str]:
+async def addresses(service: ServiceClient) -> list[str]:
     await spin()
     return [instance.address for instance in await service.instances()]
 
 
 async def test_a_registration_whose_lease_was_lost_is_made_again() -> None:
-    here = Here()
-    billing = Service("billing", on=here)
+    here = InMemoryBackend()
+    billing = ServiceClient("billing", on=here)
     async with Registration("billing", address="10.0.0.1:80", on=here):
         assert ["10.0.0.1:80"] == await addresses(billing)
         here.cut_off()
@@ -27,8 +27,8 @@ async def test_a_registration_whose_lease_was_lost_is_made_again() -> None:
 
 async def test_an_instance_is_found_only_while_its_checks_succeed() -> None:
     clock = ManualClock()
-    here = Here(clock=clock)
-    billing = Service("billing", on=here)
+    here = InMemoryBackend(clock=clock)
+    billing = ServiceClient("billing", on=here)
     works = False
 
     async def check() -> bool:
@@ -55,14 +55,14 @@ async def test_an_instance_is_found_only_while_its_checks_succeed() -> None:
 
 
 async def test_a_plain_function_is_a_check_too() -> None:
-    here = Here()
+    here = InMemoryBackend()
     async with Registration("billing", address="10.0.0.1:80", check=lambda: True, on=here):
-        assert ["10.0.0.1:80"] == await addresses(Service("billing", on=here))
+        assert ["10.0.0.1:80"] == await addresses(ServiceClient("billing", on=here))
 
 
 async def test_a_url_is_asked_whether_the_instance_works() -> None:
-    here = Here()
-    billing = Service("billing", on=here)
+    here = InMemoryBackend()
+    billing = ServiceClient("billing", on=here)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         works = b"/health " in await reader.readuntil(b"\r\n\r\n")
@@ -80,8 +80,8 @@ async def test_a_url_is_asked_whether_the_instance_works() -> None:
 
 
 async def test_a_process_that_begins_anew_at_the_same_address_is_one_instance() -> None:
-    here = Here()
-    billing = Service("billing", on=here)
+    here = InMemoryBackend()
+    billing = ServiceClient("billing", on=here)
     before = Registration("billing", address="10.0.0.1:80", on=here)
     await before.__aenter__()
     async with Registration("billing", address="10.0.0.1:80", tags=["v2"], on=here):
@@ -97,13 +97,13 @@ async def test_a_process_that_begins_anew_at_the_same_address_is_one_instance() 
 )
 def test_what_nobody_could_find_or_reach_is_refused(name: str, address: str) -> None:
     with pytest.raises(BadRequest):
-        Registration(name, address=address, on=Here())
+        Registration(name, address=address, on=InMemoryBackend())
 
 
 async def test_instances_stay_known_while_the_cluster_is_away_and_new_ones_are_found_after_it() -> None:
     async with FakeCluster("n1", "n2", "n3") as cluster:
         client = await cluster.client().start()
-        billing = Service("billing", on=client)
+        billing = ServiceClient("billing", on=client)
         async with Registration("billing", address="10.0.0.1:80", on=client):
             before = await billing.instances()
             for node in cluster.nodes.values():

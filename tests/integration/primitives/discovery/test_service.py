@@ -13,7 +13,18 @@ import aiohttp
 import httpx
 import pytest
 
-from quorate import Balancer, Breaker, BreakerOpen, Here, Instance, ManualClock, RateLimited, Registration, Service, Unavailable
+from quorate import (
+    Balancer,
+    BreakerOpen,
+    CircuitBreaker,
+    InMemoryBackend,
+    Instance,
+    ManualClock,
+    RateLimited,
+    Registration,
+    ServiceClient,
+    Unavailable,
+)
 from tests.support.clocks import spin
 from tests.support.waiting import PATIENCE_S, until
 
@@ -33,15 +44,15 @@ async def servers() -> AsyncIterator[dict[str, Process]]:
             await process.wait()
 
 
-async def register(entered: AsyncExitStack, here: Here, addresses: list[str]) -> None:
+async def register(entered: AsyncExitStack, here: InMemoryBackend, addresses: list[str]) -> None:
     for address in addresses:
         await entered.enter_async_context(Registration("billing", address=address, on=here))
 
 
 async def test_callers_see_nothing_of_an_instance_that_is_killed_and_one_that_is_slow(servers: dict[str, Process]) -> None:
-    here = Here()
+    here = InMemoryBackend()
     dead, slow, fast = servers
-    billing = Service("billing", on=here, rng=Random(1))
+    billing = ServiceClient("billing", on=here, rng=Random(1))
     may_answer, held = asyncio.Event(), []
 
     class Network(httpx.AsyncHTTPTransport):
@@ -81,9 +92,9 @@ async def test_callers_see_nothing_of_an_instance_that_is_killed_and_one_that_is
 
 
 async def test_aiohttp_reaches_the_living_instances_with_a_connection_for_each(servers: dict[str, Process]) -> None:
-    here = Here()
+    here = InMemoryBackend()
     dead, *others = servers
-    billing = Service("billing", on=here, rng=Random(1))
+    billing = ServiceClient("billing", on=here, rng=Random(1))
     async with AsyncExitStack() as entered:
         await register(entered, here, [*servers])
         servers[dead].kill()
@@ -96,8 +107,8 @@ async def test_aiohttp_reaches_the_living_instances_with_a_connection_for_each(s
 
 
 async def test_instances_get_calls_as_soon_as_they_are_registered_and_none_after_that() -> None:
-    here = Here()
-    billing, canary = Service("billing", on=here), Service("billing", on=here, tag="v2")
+    here = InMemoryBackend()
+    billing, canary = ServiceClient("billing", on=here), ServiceClient("billing", on=here, tag="v2")
     second = Instance("10.0.0.2:80", weight=2, zone="a", tags=("v2",))
     async with Registration("billing", address="10.0.0.1:80", on=here):
         assert ["10.0.0.1:80"] == [str(each) for each in await billing.instances()]
@@ -119,7 +130,7 @@ async def fetch(instance: Instance) -> str:
 
 
 async def test_a_call_that_may_have_happened_is_repeated_only_if_it_is_idempotent() -> None:
-    billing = Service("billing", on=["a:1", "b:1", "c:1"], clock=ManualClock(), rng=Random(1))
+    billing = ServiceClient("billing", on=["a:1", "b:1", "c:1"], clock=ManualClock(), rng=Random(1))
     asked: list[str] = []
 
     async def breaks(instance: Instance) -> None:
@@ -143,7 +154,7 @@ async def test_a_call_that_may_have_happened_is_repeated_only_if_it_is_idempoten
     assert ["a:1", "b:1", "c:1"] == sorted(asked)
 
 
-async def patiently(billing: Service, call: Coroutine[object, object, object], error: type[Exception]) -> None:
+async def patiently(billing: ServiceClient, call: Coroutine[object, object, object], error: type[Exception]) -> None:
     """Let the pauses between attempts pass."""
     calling = asyncio.ensure_future(call)
     await until(lambda: calling.done() or billing._timing.advance(0.1))
@@ -152,11 +163,11 @@ async def patiently(billing: Service, call: Coroutine[object, object, object], e
 
 
 async def test_instances_behind_an_open_breaker_are_passed_over_and_say_so_if_there_is_no_other() -> None:
-    billing = Service(
+    billing = ServiceClient(
         "billing",
         on=["a:1", "b:1"],
         attempts=1,
-        breaker=lambda name: Breaker(name, minimum=1, window=1),
+        breaker=lambda name: CircuitBreaker(name, minimum=1, window=1),
         balancer=Balancer(eject_after=0, rng=Random(1)),
     )
 
@@ -183,7 +194,7 @@ async def test_an_answer_that_says_that_the_instance_is_unable_is_replaced_by_a_
     async def answer(request: httpx.Request) -> httpx.Response:
         return httpx.Response(503 if request.url.host == "a" else 200, text=request.headers["Host"])
 
-    billing = Service("billing", on=["a:1", "b:1"], balancer=Balancer(policy="round-robin"))
+    billing = ServiceClient("billing", on=["a:1", "b:1"], balancer=Balancer(policy="round-robin"))
     async with httpx.AsyncClient(transport=billing.httpx(httpx.MockTransport(answer))) as http:
         got = [(await http.get("http://billing/")).status_code for _ in range(4)]
         posts = [(await http.post("http://billing/")).status_code for _ in range(2)]
@@ -205,7 +216,7 @@ async def test_an_answer_that_nobody_gets_gives_its_connection_back() -> None:
     async def answer(request: httpx.Request) -> httpx.Response:
         return httpx.Response(503, stream=Content())
 
-    billing = Service("billing", on=["a:1"], breaker=lambda name: Breaker(name, minimum=1, window=1))
+    billing = ServiceClient("billing", on=["a:1"], breaker=lambda name: CircuitBreaker(name, minimum=1, window=1))
     async with httpx.AsyncClient(transport=billing.httpx(httpx.MockTransport(answer))) as http:
         with pytest.raises(BreakerOpen):
             await http.get("http://billing/")
@@ -214,7 +225,7 @@ async def test_an_answer_that_nobody_gets_gives_its_connection_back() -> None:
 
 
 async def test_a_limit_is_that_of_all_instances_together() -> None:
-    billing = Service("billing", on=["a:1", "b:1"], rate="2/s", timeout=0.001, attempts=1, clock=ManualClock())
+    billing = ServiceClient("billing", on=["a:1", "b:1"], rate="2/s", timeout=0.001, attempts=1, clock=ManualClock())
 
     assert {"a:1", "b:1"} >= {await billing.call(fetch), await billing.call(fetch)}
     with pytest.raises(RateLimited, match="billing allows 2/s"):

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 from prometheus_client import CollectorRegistry
 
-from quorate import BadRequest, Changed, Died, Gossip, Joined, Left, ManualClock, NameTaken, Service, TooLarge
+from quorate import BadRequest, Gossip, ManualClock, NameTaken, PeerChanged, PeerDied, PeerJoined, PeerLeft, ServiceClient, TooLarge
 from quorate.primitives.gossip.metrics import export
 from quorate.primitives.gossip.sockets import Sockets
 from quorate.protocols.gossip import Event
@@ -60,29 +60,29 @@ async def test_programs_are_told_who_comes_changes_and_leaves() -> None:
     async with gossip("watcher") as watcher:
         events = watcher.events()
         async with gossip("short", watcher) as short:
-            assert "short" == await until_told(events, Joined)
+            assert "short" == await until_told(events, PeerJoined)
             short.retag({"zone": "b"})
-            assert "short" == await until_told(events, Changed)
+            assert "short" == await until_told(events, PeerChanged)
             assert {"zone": "b"} == watcher.members["short"].tags
-        assert "short" == await until_told(events, Left)
+        assert "short" == await until_told(events, PeerLeft)
 
 
 async def test_programs_are_told_who_dies_and_comes_back() -> None:
     cable = Cable()
     async with gossip("watcher", options=FAST) as watcher, gossip("cut", watcher, options=FAST, network=cable):
         events = watcher.events()
-        assert "cut" == await until_told(events, Joined)
+        assert "cut" == await until_told(events, PeerJoined)
         cable.is_out = True
-        assert "cut" == await until_told(events, Died)
+        assert "cut" == await until_told(events, PeerDied)
         cable.is_out = False
-        assert "cut" == await until_told(events, Joined)
+        assert "cut" == await until_told(events, PeerJoined)
 
 
 async def test_who_begins_to_read_late_is_told_first_who_is_there() -> None:
     async with gossip("one") as one, gossip("two", one):
         await until(lambda: len(one.members) == 2)
 
-        assert "two" == await until_told(one.events(), Joined)
+        assert "two" == await until_told(one.events(), PeerJoined)
 
 
 async def test_a_value_that_fits_no_datagram_arrives_too() -> None:
@@ -252,7 +252,7 @@ async def test_an_application_can_export_it_to_prometheus() -> None:
 
 def test_a_member_and_its_service_can_be_declared_first_and_run_in_two_event_loops() -> None:
     member = gossip("one", tags={"billing": "10.0.0.1:80"})
-    billing = Service("billing", on=member)
+    billing = ServiceClient("billing", on=member)
 
     async def run() -> None:
         async with member, gossip("two", member, tags={"billing": "10.0.0.2:80"}) as other:

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from quorate import Maglev, Rendezvous, Ring
+from quorate import HashRing, Maglev, Rendezvous
 
 
 def test_another_process_places_keys_in_the_same_way():
@@ -11,4 +11,4 @@ def test_another_process_places_keys_in_the_same_way():
     code = f"from quorate import Maglev, Rendezvous, Ring; print([kind({names}).node('x') for kind in (Ring, Rendezvous, Maglev)])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
 
-    assert str([kind(names).node("x") for kind in (Ring, Rendezvous, Maglev)]) == done.stdout.strip()
+    assert str([kind(names).node("x") for kind in (HashRing, Rendezvous, Maglev)]) == done.stdout.strip()

@@ -2,10 +2,10 @@
 
 import asyncio
 
-from quorate import Limiter
+from quorate import RateLimiter
 
 
 async def test_waiting_in_real_time_works_on_any_loop() -> None:
-    limiter = Limiter("search", rate="1000/s", burst=1)
+    limiter = RateLimiter("search", rate="1000/s", burst=1)
 
     await asyncio.gather(*(limiter.wait() for _ in range(20)))

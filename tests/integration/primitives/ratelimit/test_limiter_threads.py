@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from quorate import BulkheadFull, ConcurrencyLimiter, Limiter, ManualClock
+from quorate import BulkheadFull, ConcurrencyLimiter, ManualClock, RateLimiter
 from quorate.primitives.ratelimit.limiter import ALGORITHMS
 from tests.support.forks import in_child
 from tests.support.waiting import PATIENCE_S, wait_until
@@ -43,7 +43,7 @@ def in_threads(work: Callable[[], int]) -> int:
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_threads_together_get_exactly_the_limit(algorithm: str) -> None:
     warm_up = 1 if algorithm == "warm-up" else None
-    limiter = Limiter("api", rate="6/min", algorithm=algorithm, warm_up=warm_up, clock=ManualClock())
+    limiter = RateLimiter("api", rate="6/min", algorithm=algorithm, warm_up=warm_up, clock=ManualClock())
     keys = [str(number) for number in range(5)]
 
     admitted = in_threads(lambda: sum(limiter.allow(key) + limiter.take(key).allowed for key in keys))
@@ -52,7 +52,7 @@ def test_threads_together_get_exactly_the_limit(algorithm: str) -> None:
 
 
 def test_waiters_in_several_event_loops_all_get_their_turn() -> None:
-    limiter = Limiter("api", rate="2000/s", burst=1)
+    limiter = RateLimiter("api", rate="2000/s", burst=1)
 
     async def wait() -> int:
         async with asyncio.timeout(PATIENCE_S):
@@ -64,7 +64,7 @@ def test_waiters_in_several_event_loops_all_get_their_turn() -> None:
 
 def test_a_waiter_whose_event_loop_was_closed_blocks_nobody() -> None:
     clock = ManualClock()
-    limiter = Limiter("api", rate="1/s", clock=clock)
+    limiter = RateLimiter("api", rate="1/s", clock=clock)
     limiter.require()
     loop = asyncio.new_event_loop()
     loop.set_exception_handler(lambda *_: None)
@@ -79,7 +79,7 @@ def test_a_waiter_whose_event_loop_was_closed_blocks_nobody() -> None:
 
 
 def test_log_handlers_run_while_other_threads_can_use_the_limiter(caplog: pytest.LogCaptureFixture) -> None:
-    limiter = Limiter("api", rate="1/h")
+    limiter = RateLimiter("api", rate="1/h")
     answers = []
 
     def ask_from_another_thread(record: logging.LogRecord) -> bool:
@@ -112,7 +112,7 @@ def test_threads_never_exceed_a_concurrency_limit() -> None:
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_child_forked_while_another_thread_uses_the_limiters_can_use_them() -> None:
-    limiter, concurrency = Limiter("api", rate="2/h"), ConcurrencyLimiter("api", initial=1, most=1)
+    limiter, concurrency = RateLimiter("api", rate="2/h"), ConcurrencyLimiter("api", initial=1, most=1)
     limiter.require()
     held, forked = threading.Event(), threading.Event()
 

@@ -12,7 +12,7 @@ import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from quorate import Here, ManualClock, Registration, Service, SharedLimiter, connect
+from quorate import DistributedRateLimiter, InMemoryBackend, ManualClock, Registration, ServiceClient, connect
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.forks import in_child
 from tests.support.waiting import PATIENCE_S, until
@@ -39,9 +39,9 @@ def billing_address() -> Iterator[str]:
 def declare(endpoint: str, billing_address: str) -> FastAPI:
     """What an application's module does when it is imported."""
     client = connect(endpoint, timeout=PATIENCE_S)
-    limiters = {mode: SharedLimiter(mode, rate="6/h", on=client, mode=mode, timeout=PATIENCE_S, fallback=False) for mode in MODES}
+    limiters = {mode: DistributedRateLimiter(mode, rate="6/h", on=client, mode=mode, timeout=PATIENCE_S, fallback=False) for mode in MODES}
     registration = Registration("billing", address=billing_address, on=client)
-    billing = Service("billing", on=client, rate="1000/s", concurrency=2)
+    billing = ServiceClient("billing", on=client, rate="1000/s", concurrency=2)
     http = httpx.AsyncClient(transport=billing.httpx())
 
     @asynccontextmanager
@@ -82,7 +82,7 @@ async def test_an_application_runs_twice_under_a_test_client(tmp_path: Path, bil
 
 def test_uses_in_memory_expire_after_their_event_loop_has_ended() -> None:
     clock = ManualClock()
-    limiter = SharedLimiter("api", rate="1/min", on=Here(clock=clock), mode="strict")
+    limiter = DistributedRateLimiter("api", rate="1/min", on=InMemoryBackend(clock=clock), mode="strict")
 
     assert [True, False] == [asyncio.run(limiter.take()).allowed for _ in range(2)]
     clock.advance(61)
@@ -95,5 +95,5 @@ async def test_workers_forked_after_the_import_count_as_separate_processes(tmp_p
         return limiter._share.parts
 
     async with running(config := alone(tmp_path)):
-        limiter = SharedLimiter("api", rate="6/h", on=connect(config.client.listen), mode="local", timeout=PATIENCE_S)
+        limiter = DistributedRateLimiter("api", rate="6/h", on=connect(config.client.listen), mode="local", timeout=PATIENCE_S)
         assert [1, 2] == [await asyncio.to_thread(in_child, run_worker) for _ in range(2)]

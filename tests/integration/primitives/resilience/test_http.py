@@ -14,7 +14,7 @@ import uvicorn
 from fastapi import Depends, FastAPI
 from fastapi.responses import StreamingResponse
 
-from quorate import Balancer, Breaker, Bulkhead, BulkheadFull, Guard, ManualClock, Service, retry
+from quorate import Balancer, Bulkhead, BulkheadFull, CircuitBreaker, Guard, ManualClock, ServiceClient, retry
 from tests.support.waiting import PATIENCE_S, until
 
 
@@ -75,9 +75,9 @@ def streams_under(bulkhead, breaker):
     return {each.__name__: each for each in (async_block, sync_block, async_decorated, sync_decorated)}
 
 
-@pytest.mark.parametrize("kind", streams_under(Bulkhead(concurrency=1), Breaker()))
+@pytest.mark.parametrize("kind", streams_under(Bulkhead(concurrency=1), CircuitBreaker()))
 async def test_a_streaming_response_frees_its_slot_when_it_ends_and_when_its_client_disconnects(kind, without_garbage_collection):
-    app, bulkhead, breaker = FastAPI(), Bulkhead("x", concurrency=1, queue=0), Breaker("x")
+    app, bulkhead, breaker = FastAPI(), Bulkhead("x", concurrency=1, queue=0), CircuitBreaker("x")
     stream = streams_under(bulkhead, breaker)[kind]
 
     @app.get("/")
@@ -146,10 +146,10 @@ async def silent_server(on_request):
 @pytest.mark.parametrize("setting", ["timeout", "attempt_timeout"])
 @pytest.mark.parametrize("library", ["httpx", "aiohttp"])
 async def test_an_instance_that_accepts_requests_and_never_answers_fails(library, setting):
-    clock, breaker = ManualClock(), Breaker("x")
+    clock, breaker = ManualClock(), CircuitBreaker("x")
     balancer = Balancer(eject_after=1, ejected_share=1, clock=clock, rng=Random(1))
     async with silent_server(lambda: clock.advance(1)) as address:
-        service = Service("x", on=[address], attempts=1, balancer=balancer, breaker=lambda _: breaker, clock=clock, **{setting: 1})
+        service = ServiceClient("x", on=[address], attempts=1, balancer=balancer, breaker=lambda _: breaker, clock=clock, **{setting: 1})
         http = httpx.AsyncClient(transport=service.httpx()) if library == "httpx" else aiohttp.ClientSession(connector=service.aiohttp())
         async with http:
             with pytest.raises(TimeoutError, match="took longer than 1 s"):
@@ -161,9 +161,9 @@ async def test_an_instance_that_accepts_requests_and_never_answers_fails(library
 
 
 async def test_a_timeout_of_aiohttp_itself_is_a_failure_too():
-    breaker = Breaker("x")
+    breaker = CircuitBreaker("x")
     async with silent_server(lambda: None) as address:
-        service = Service("x", on=[address], breaker=lambda _: breaker, rng=Random(1))
+        service = ServiceClient("x", on=[address], breaker=lambda _: breaker, rng=Random(1))
         async with aiohttp.ClientSession(connector=service.aiohttp(), timeout=aiohttp.ClientTimeout(sock_read=0.01)) as http:
             with pytest.raises(TimeoutError):
                 await http.get("http://x/")

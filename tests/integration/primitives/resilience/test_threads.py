@@ -12,7 +12,7 @@ from threading import Barrier, Event
 
 import pytest
 
-from quorate import Balancer, Breaker, BreakerOpen, Bulkhead, BulkheadFull, Guard, ManualClock, RetryBudget, Throttle, Throttled
+from quorate import Balancer, BreakerOpen, Bulkhead, BulkheadFull, CircuitBreaker, Guard, ManualClock, RetryBudget, Throttle, Throttled
 from quorate.primitives.threads import STATE_LOCK
 from tests.support.waiting import PATIENCE_S
 
@@ -65,7 +65,7 @@ def interleavings(make, operation, *, event="opcode"):
 
 def test_two_threads_never_both_get_the_only_trial_of_a_breaker():
     def due_for_a_trial():
-        breaker = Breaker("x", open_for=1, clock=(clock := ManualClock()))
+        breaker = CircuitBreaker("x", open_for=1, clock=(clock := ManualClock()))
         breaker.switch("open")
         clock.advance(1)
         return breaker
@@ -83,7 +83,7 @@ def test_two_threads_that_fail_together_open_a_breaker_once():
         with suppress(ValueError, BreakerOpen), breaker:
             raise ValueError
 
-    for breaker, _ in interleavings(lambda: Breaker("x", minimum=1, open_for=lambda time: time, clock=ManualClock()), fail):
+    for breaker, _ in interleavings(lambda: CircuitBreaker("x", minimum=1, open_for=lambda time: time, clock=ManualClock()), fail):
         assert 1 == breaker.retry_after
 
 
@@ -136,7 +136,7 @@ def test_event_loops_and_plain_threads_share_a_bulkhead():
 
 @pytest.mark.parametrize("window", [{"window": 9_999}, {"period": 9_999}])
 def test_a_breaker_counts_every_call(window):
-    breaker = Breaker("x", failure_rate=1, minimum=9_999, **window)
+    breaker = CircuitBreaker("x", failure_rate=1, minimum=9_999, **window)
 
     def work(_):
         for number in range(500):
@@ -150,7 +150,7 @@ def test_a_breaker_counts_every_call(window):
 
 
 async def test_the_changes_of_a_breaker_arrive_in_order_whichever_thread_makes_them():
-    breaker = Breaker("x")
+    breaker = CircuitBreaker("x")
     events = breaker.events()
     first = asyncio.ensure_future(anext(events))
     await asyncio.sleep(0)
@@ -214,7 +214,7 @@ def test_a_balancer_changes_while_threads_call(policy):
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_inherits_neither_the_lock_nor_the_calls_of_other_threads():
-    bulkhead, breaker = Bulkhead("x", concurrency=1), Breaker("x", minimum=1)
+    bulkhead, breaker = Bulkhead("x", concurrency=1), CircuitBreaker("x", minimum=1)
     balancer = Balancer(["a"], policy="least-connections")
     is_inside, is_forking, has_forked = Event(), Event(), Event()
     os.register_at_fork(before=is_forking.set)

@@ -17,7 +17,7 @@ from starlette.middleware import Middleware
 from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.routing import Route
 
-from quorate.transactions import Join
+from quorate.transactions import TransactionMiddleware
 from quorate.transactions.client import responses
 from tests.support.databases import Server, postgresql
 from tests.support.transactions.web_shop import TIMEOUT_S, Order, WebShop, check_scenarios
@@ -89,7 +89,7 @@ async def test_a_starlette_middleware_may_hold_the_transaction(shop: WebShop) ->
         return PlainTextResponse("ordered")
 
     passing_on = Middleware(BaseHTTPMiddleware, dispatch=lambda request, call_next: call_next(request))
-    middleware = [Middleware(Join, coordinator=shop.tx), passing_on, Middleware(transactional)]
+    middleware = [Middleware(TransactionMiddleware, coordinator=shop.tx), passing_on, Middleware(transactional)]
     async with shop.in_process(Starlette(routes=[Route("/", order)], middleware=middleware)):
         assert (500, []) == ((await shop.client.get("/?code=1")).status_code, await shop.ids())
         assert (200, [0, 1]) == ((await shop.client.get("/?code=2")).status_code, await shop.ids())
@@ -124,7 +124,7 @@ async def test_a_statement_in_flight_when_the_response_starts_rolls_the_transact
         await in_flight.wait()
         return response
 
-    app.add_middleware(Join, coordinator=shop.tx)
+    app.add_middleware(TransactionMiddleware, coordinator=shop.tx)
     async with shop.in_process(app):
         assert (500, []) == ((await shop.client.get("/")).status_code, await shop.ids())
 
@@ -162,7 +162,7 @@ async def test_the_response_does_not_cut_short_a_block_that_ends_by_itself(shop:
             await send(message)
 
         scope["asgi"]["spec_version"] = "2.4"  # From this version on, Starlette streams in the task of the request.
-        await Join(app, shop.tx)(scope, receive, observe)
+        await TransactionMiddleware(app, shop.tx)(scope, receive, observe)
 
     async with shop.in_process(server):
         await shop.client.get("/")
@@ -190,7 +190,7 @@ async def test_an_http_middleware_may_begin_the_transaction_whose_session_a_depe
             return await call_next(request)
 
     if has_join:
-        app.add_middleware(Join, coordinator=shop.tx)
+        app.add_middleware(TransactionMiddleware, coordinator=shop.tx)
     async with shop.in_process(app), asyncio.timeout(PATIENCE_S):
         assert (500, []) == ((await shop.client.get("/1")).status_code, await shop.ids())
         assert (200, [1, 2]) == ((await shop.client.get("/2")).status_code, await shop.ids())

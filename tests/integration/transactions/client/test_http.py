@@ -17,7 +17,7 @@ from starlette.routing import Route
 
 from quorate.cluster.embedded import embedded
 from quorate.errors import QuorateError
-from quorate.transactions import Coordinator, Join, NotJoined, Outcome, RolledBack
+from quorate.transactions import Coordinator, NotJoined, Outcome, RolledBack, TransactionMiddleware
 from quorate.transactions.client.joining import invite, take_answer
 from quorate.transactions.header import HEADER
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
@@ -59,7 +59,7 @@ class World:
             return PlainTextResponse("taken")
 
         routes = [Route("/take/{amount}", take, methods=["POST"])]
-        return Starlette(routes=routes, middleware=[Middleware(Join, coordinator=self.stock_tx)])
+        return Starlette(routes=routes, middleware=[Middleware(TransactionMiddleware, coordinator=self.stock_tx)])
 
 
 @pytest.fixture
@@ -130,7 +130,7 @@ async def test_a_service_that_fails_before_it_answers_is_told_apart(world: World
     async def fail(request: Request) -> PlainTextResponse:
         raise LookupError
 
-    app = Starlette(routes=[Route("/", fail)], middleware=[Middleware(Join, coordinator=world.stock_tx)])
+    app = Starlette(routes=[Route("/", fail)], middleware=[Middleware(TransactionMiddleware, coordinator=world.stock_tx)])
     transport = httpx.ASGITransport(app=app, raise_app_exceptions=False)
     async with httpx.AsyncClient(transport=transport, event_hooks=dict(world.shop_tx.httpx)) as client:
         with pytest.raises(NotJoined, match=r"http://stock answered 500, .* it failed, or lacks the middleware"):

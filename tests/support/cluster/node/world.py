@@ -11,12 +11,12 @@ from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import QuorateError
 from quorate.protocols.core import (
-    Change,
     Configuration,
     Effects,
     Entry,
     Kind,
     Member,
+    MembershipChange,
     Message,
     NodeId,
     Progress,
@@ -72,7 +72,7 @@ class ScriptedCore:
     def read(self, token: Token, *, lease: bool = False) -> None:
         self._told("read", token, lease)
 
-    def reconfigure(self, change: Change, token: Token) -> None:
+    def reconfigure(self, change: MembershipChange, token: Token) -> None:
         self._told("reconfigure", change, token)
 
     def transfer(self, to: NodeId, token: Token) -> None:

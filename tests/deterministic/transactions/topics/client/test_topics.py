@@ -11,7 +11,7 @@ from quorate.cluster.client import Client
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared.sessions import Status
 from quorate.transactions.encoding import Answer
-from quorate.transactions.topics.client.topics import COMMAND_BYTES, COMMANDS_MAX, Consuming, Message, Topics
+from quorate.transactions.topics.client.topics import COMMAND_BYTES, COMMANDS_MAX, Consuming, TopicMessage, Topics
 from quorate.transactions.topics.operations import Join, Operation, Send
 from tests.support.waiting import until
 
@@ -105,9 +105,9 @@ async def test_what_was_said_of_a_message_before_its_group_was_replayed_does_not
     consuming = Consuming(topics, "t", "g", 1, 60)
     row = [7, 0, "id", "", packb("body")]
 
-    before = consuming.hand_out(Message(consuming, row, 0))
+    before = consuming.hand_out(TopicMessage(consuming, row, 0))
     consuming.go_on_with(1)
-    again = consuming.hand_out(Message(consuming, row, 0))
+    again = consuming.hand_out(TopicMessage(consuming, row, 0))
     await before.done()
     assert [7] == list(consuming.unanswered)
     await again.again(reason="no file \udc80")
@@ -132,7 +132,7 @@ async def test_the_outcome_of_a_transaction_that_was_forgotten_is_not_decided_an
 
 async def test_a_delay_that_cannot_be_leaves_the_message_unanswered() -> None:
     consuming = Consuming(new_topics(Log()), "t", "g", 1, 60)
-    message = consuming.hand_out(Message(consuming, [7, 0, "id", "", packb("body")], 0))
+    message = consuming.hand_out(TopicMessage(consuming, [7, 0, "id", "", packb("body")], 0))
 
     with pytest.raises(BadRequest, match="at most"):
         await message.again(delay=float("inf"))
