@@ -2,7 +2,7 @@
 #   docker-compose --file docker-compose.proxy.yml up --build --detach     (or: docker compose --file ...)
 #   export QUORATE_ENDPOINTS=127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
 #   curl -X PUT localhost:8474/faults -d '{"id": "cut", "ttl_s": 10, "faults": [{"shape": {"kind": "isolate", "node": "leader"}}]}'
-# docs/proxy.md has the faults. Data survives `down` and `up`; `down --volumes` throws it away.
+# docs/testing/fault-proxy.md has the faults. Data survives `down` and `up`; `down --volumes` throws it away.
 version: "3.8"
 
 x-image: &image
@@ -19,7 +19,7 @@ x-node: &node
 # A node dials its peers at the proxy's ports for just that pair (routes), and is known to clients by the proxy's published ports.
 x-environment: &environment
   QUORATE_CLUSTER: compose
-  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/security.md.
+  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/operations/security.md.
   QUORATE_INSECURE: "true"
   QUORATE_MEMBERS: >-
     {"n1": {"number": 1, "peer": "n1:7101", "client": "127.0.0.1:${QUORATE_PORT_1:-7001}"},

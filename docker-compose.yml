@@ -15,7 +15,7 @@ x-node: &node
 # A peer reaches a node by its service name. A client stands outside, so the client addresses are the published ones.
 x-environment: &environment
   QUORATE_CLUSTER: compose
-  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/security.md.
+  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/operations/security.md.
   QUORATE_INSECURE: "true"
   QUORATE_MEMBERS: >-
     {"n1": {"number": 1, "peer": "n1:7101", "client": "127.0.0.1:${QUORATE_PORT_1:-7001}"},

@@ -1,4 +1,4 @@
-# Three nodes with TLS and access control, in the namespace `quorate`. docs/deployment.md says how to make the image and the Secret.
+# Three nodes with TLS and access control, in the namespace `quorate`. docs/operations/deployment.md says how to make the image and the Secret.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: quorate, namespace: quorate}

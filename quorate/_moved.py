@@ -1,6 +1,6 @@
 """Keeps the import paths and `python -m` targets of earlier releases working after their modules have moved.
 
-An old path yields the module that replaced it, so classes and module state exist only once. docs/compatibility.md lists
+An old path yields the module that replaced it, so classes and module state exist only once. docs/reference/compatibility.md lists
 those that the manual of a release named; the others are used by tools that inspect or check Quorate.
 """
 

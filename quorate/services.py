@@ -1,9 +1,10 @@
-"""What a service of one's own is made of: see docs/services.md."""
+"""What a service of one's own is made of: see docs/internals/writing-a-service.md."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
+from quorate import _renamed
 from quorate.cluster.http.samples import Distribution, Sample
 from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.wire.needs import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Permission, Verb, audited
@@ -57,3 +58,5 @@ if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every n
         from quorate.cluster.replica.replica import Replica
 
         return Replica
+
+    __getattr__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)

@@ -230,10 +230,10 @@ def _next_steps(path: Path, cluster: "LocalCluster", invocation: Invocation) -> 
     elsewhere = "From elsewhere on this machine: export " + " ".join(f"{name}={shlex.quote(value)}" for name, value in variables.items())
     page = f"See it in a browser: {'https' if cluster.credentials.authority else 'http'}://{cluster.http_address(cluster.names[0])}/"
     if cluster.credentials.authority:
-        page += " (it asks for a password: docs/security.md#http)"
+        page += " (it asks for a password: docs/operations/security.md#http)"
     steps = f"Try, in another terminal: quorate put greeting hello{where}\n{elsewhere}\n{page}"
     proxy = cluster.record.proxy
-    return f"{steps}\nFault proxy between the nodes: http://{proxy.control} (docs/proxy.md)" if proxy is not None else steps
+    return f"{steps}\nFault proxy between the nodes: http://{proxy.control} (docs/testing/fault-proxy.md)" if proxy is not None else steps
 
 
 def _short(path: Path) -> str:

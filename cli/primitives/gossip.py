@@ -112,7 +112,12 @@ def _rows(claims: "Sequence[Claim]") -> list[list[str]]:
 
 
 def _event_json(event: "Event") -> dict[str, Json]:
-    return {"event": type(event).__name__.lower(), "name": event.peer.name, "address": event.peer.address, "tags": dict(event.peer.tags)}
+    return {
+        "event": type(event).__name__.removeprefix("Peer").lower(),
+        "name": event.peer.name,
+        "address": event.peer.address,
+        "tags": dict(event.peer.tags),
+    }
 
 
 def _shown(text: str) -> str:

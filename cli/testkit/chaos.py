@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 HELP = """Break a cluster on purpose, and check what its clients were told.
 
 A run breaks a cluster under load and ends in a verdict. By hand: links fail in the fault proxy (`quorate up --proxy`), disks and clocks
-in the nodes (`quorate up --faults`); every fault has a time to live, 30 s or `--for`. docs/chaos.md has all of it.
+in the nodes (`quorate up --faults`); every fault has a time to live, 30 s or `--for`. docs/testing/chaos-runs.md has all of it.
 
 Examples:
 

@@ -27,7 +27,8 @@ def proxy(
     """Stand between nodes, and delay, lose, double, reorder, damage or cut what they say.
 
     Prints one port for each ordered pair of nodes: source reaches destination there, and nowhere else. Without a fault it only relays.
-    Faults are set over HTTP, each for a limited time; docs/proxy.md has them all. When the proxy stops, nodes see closed connections.
+    Faults are set over HTTP, each for a limited time; docs/testing/fault-proxy.md has them all. When the proxy stops, nodes see closed
+    connections.
 
     A file:
 

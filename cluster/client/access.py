@@ -77,7 +77,9 @@ class AccessAdministration:
         """BadRequest if the cluster has no users."""
         security = SecurityStatus.decode(await client.call("security", repeatable=True))
         if security.access == "open":
-            raise BadRequest('this cluster has no users: set access.mode to "observe" or "required" on every node (docs/security.md)')
+            raise BadRequest(
+                'this cluster has no users: set access.mode to "observe" or "required" on every node (docs/operations/security.md)'
+            )
         return AccessAdministration(client, security.administrators, timeout)
 
     async def read(self) -> tuple[dict[str, UserInfo], dict[str, list[Grant]]]:

@@ -15,7 +15,9 @@ All conditions hold, or `otherwise` runs: one write, one revision. Each operatio
 """
 
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
+from quorate import _renamed
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import (
     Comparison,
@@ -139,3 +141,7 @@ class KeyValueTransaction:
     async def commit(self) -> TxnResult:
         """One write; its errors are those of every write."""
         return await self._commit(self._comparisons, self._then, self._otherwise)
+
+
+if not TYPE_CHECKING:  # A type checker would accept any name, even a misspelled one, in a module with __getattr__.
+    __getattr__, __all__ = _renamed.with_old_exports(__name__, __all__)

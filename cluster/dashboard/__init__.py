@@ -1,1 +1,1 @@
-"""The dashboard: the web pages at the HTTP port of every node. See docs/dashboard.md."""
+"""The dashboard: the web pages at the HTTP port of every node. See docs/operations/dashboard.md."""

@@ -20,7 +20,7 @@ NAMES_SHOWN = 5
 
 
 class Runbook(Enum):
-    """The anchors of the sections of docs/runbooks.md."""
+    """The anchors of the sections of docs/operations/runbooks.md."""
 
     NO_LEADER = "no-leader"
     NODE_DOWN = "a-node-is-down"

@@ -1,5 +1,6 @@
-"""Serves docs/runbooks.md as a page. templates/runbooks.md is a symbolic link to that file, and a copy of it in a wheel."""
+"""Serves docs/operations/runbooks.md as a page. templates/runbooks.md is a symbolic link to that file, and a copy of it in a wheel."""
 
+import posixpath
 import re
 from functools import cache
 from itertools import pairwise
@@ -10,7 +11,7 @@ from markupsafe import Markup
 from quorate.cluster.dashboard import layout
 from quorate.cluster.http import templating
 
-LINK_TO_OTHER_PAGE = re.compile(r"\[([^\]]+)\]\(([\w-]+\.md)[^)]*\)")
+LINK_TO_OTHER_PAGE = re.compile(r"\[([^\]]+)\]\(([\w./-]+\.md)[^)]*\)")
 
 
 def render(node: str) -> str:
@@ -22,7 +23,7 @@ def render(node: str) -> str:
 def _converted() -> tuple[Markup, dict[str, str]]:
     """Returns the HTML, and the title of each runbook by its anchor. The node lacks the manual's other pages, so links name their file."""
     markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
-    tokens = markdown.parse(LINK_TO_OTHER_PAGE.sub(r"\1 (*docs/\2*)", templating.source("runbooks.md", layout.PACKAGE)))
+    tokens = markdown.parse(LINK_TO_OTHER_PAGE.sub(_as_file_name, templating.source("runbooks.md", layout.PACKAGE)))
     sections = {}
     for token, following in pairwise(tokens):
         if token.type == "heading_open":
@@ -31,3 +32,7 @@ def _converted() -> tuple[Markup, dict[str, str]]:
             if token.tag == "h3":
                 sections[anchor] = following.content
     return Markup(markdown.renderer.render(tokens, markdown.options, {})), sections
+
+
+def _as_file_name(link: re.Match[str]) -> str:
+    return f"{link[1]} (*{posixpath.normpath(f'docs/operations/{link[2]}')}*)"

@@ -27,7 +27,7 @@ BARRIER_S, BARRIER_PAUSE_S = 5.0, 0.1
 ALARM_S = 14 * 86_400
 """A certificate that ends so soon is an alarm on the page, as it is in deploy/alerts.yaml."""
 CURES = (
-    'set tls.mode and access.mode to "required" (docs/security.md), listen on 127.0.0.1, '
+    'set tls.mode and access.mode to "required" (docs/operations/security.md), listen on 127.0.0.1, '
     "or set insecure = true if only machines that you trust reach it"
 )
 

@@ -150,7 +150,9 @@ class WiredNode(ServingNode):
                 )
             methods |= own
         if unguarded := [name for name, method in methods.items() if method.needs is None]:
-            raise BadRequest(f"the method {unguarded[0]!r} does not say who may call it: give its Method `needs` (docs/services.md)")
+            raise BadRequest(
+                f"the method {unguarded[0]!r} does not say who may call it: give its Method `needs` (docs/internals/writing-a-service.md)"
+            )
         return methods
 
     def _activity_readings(self) -> Readings:

@@ -39,7 +39,7 @@ x-node: &node
 x-node-environment: &node-environment
   QUORATE_ENDPOINTS: n1:7001,n2:7001,n3:7001  # of the commands that are typed in a node's container
   QUORATE_CLUSTER: shop
-  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/security.md.
+  # No TLS and no users: only these containers and the loopback of this machine reach the nodes. Else see docs/operations/security.md.
   QUORATE_INSECURE: "true"
   QUORATE_DATA: /data
   QUORATE_CLIENT__LISTEN: 0.0.0.0:7001

@@ -1,1 +1,1 @@
-"""Load balancing inside the client: which of several instances gets the next call. See docs/balancing.md."""
+"""Load balancing inside the client: which of several instances gets the next call. See docs/guides/load-balancing.md."""

@@ -1,1 +1,1 @@
-"""Who serves what, at which address, and calls to it. See docs/discovery.md."""
+"""Who serves what, at which address, and calls to it. See docs/guides/service-discovery.md."""

@@ -1,1 +1,1 @@
-"""Gossip on real sockets: `Gossip` over protocols/gossip. It needs no cluster, and imports no client of one. See docs/gossip.md."""
+"""Gossip on real sockets: `Gossip` over protocols/gossip. It needs no cluster, and imports no client of one. See docs/guides/gossip.md."""

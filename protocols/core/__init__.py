@@ -1,5 +1,8 @@
 """The one interface between consensus engines and whoever drives them."""
 
+from typing import TYPE_CHECKING
+
+from quorate import _renamed
 from quorate.protocols.core.interface import (
     Core,
     CoreFactory,
@@ -104,3 +107,6 @@ __all__ = [
     "original",
     "proposed_again",
 ]
+
+if not TYPE_CHECKING:  # A type checker would accept any name, even a misspelled one, in a module with __getattr__.
+    __getattr__, __all__ = _renamed.with_old_exports(__name__, __all__)

@@ -1,6 +1,6 @@
 """The one interface: events in, effects out. Every engine is a Core; the driver and the simulator drive any of them.
 
-The rules that make it safe are in docs/writing-an-engine.md; each has an ablation test.
+The rules that make it safe are in docs/internals/writing-an-engine.md; each has an ablation test.
 """
 
 from collections.abc import Callable, Mapping

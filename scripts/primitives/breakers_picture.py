@@ -1,4 +1,5 @@
-"""Draws docs/breakers.svg: a service that fails for a while, and what a breaker makes of the calls to it. From a run in virtual time.
+"""Draws docs/images/breakers.svg: a service that fails for a while, and what a breaker makes of the calls to it. From a run in virtual
+time.
 
 python scripts/primitives/breakers_picture.py
 """
@@ -11,7 +12,7 @@ from pictures import picture
 from quorate import BreakerOpen, CircuitBreaker, ManualClock
 from quorate.testkit.reports.svg import axis, box, text
 
-PAGE = Path(__file__).parents[2] / "docs" / "breakers.svg"
+PAGE = Path(__file__).parents[2] / "docs/images/breakers.svg"
 STEP_S = 0.5
 END_S = 70.0
 DOWN_S = (12.0, 48.0)

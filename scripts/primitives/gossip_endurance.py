@@ -64,7 +64,7 @@ class Member:
                 self.sees_all.set()
                 continue
             self.suspicions = said["suspicions"]
-            if said["event"] in ("Died", "Left"):
+            if said["event"] in ("PeerDied", "PeerLeft"):
                 self.deaths[said["peer"]] = said["at_s"]
                 self.has_seen_a_death.set()
 

@@ -1,6 +1,6 @@
-"""How a death spreads through 100 gossiping nodes, in virtual time, as the picture of docs/gossip.md.
+"""How a death spreads through 100 gossiping nodes, in virtual time, as the picture of docs/guides/gossip.md.
 
-python scripts/primitives/gossip_spread.py > docs/gossip.svg
+python scripts/primitives/gossip_spread.py > docs/images/gossip.svg
 """
 
 from collections.abc import Sequence

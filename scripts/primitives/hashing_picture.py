@@ -1,4 +1,4 @@
-"""Draws docs/hashing.svg: a ring of three nodes, and what is left of it without one of them.
+"""Draws docs/images/hashing.svg: a ring of three nodes, and what is left of it without one of them.
 
 python scripts/primitives/hashing_picture.py
 """
@@ -11,7 +11,7 @@ from pictures import picture
 from quorate import HashRing
 from quorate.testkit.reports.svg import element, text
 
-PAGE = Path(__file__).parents[2] / "docs" / "hashing.svg"
+PAGE = Path(__file__).parents[2] / "docs/images/hashing.svg"
 NODES = ("a", "b", "c")
 WEIGHT = 0.1
 """16 points a node can be told apart; a node of weight 1 has 160."""

@@ -1,4 +1,4 @@
-"""Draws docs/limits.svg: the same requests before each algorithm, and what it lets through. From a run of the limiters, in no time.
+"""Draws docs/images/limits.svg: the same requests before each algorithm, and what it lets through. From a run of the limiters, in no time.
 
 python scripts/primitives/limits_picture.py
 """
@@ -8,7 +8,7 @@ from pathlib import Path
 from quorate import ManualClock, RateLimiter
 from quorate.testkit.reports.svg import axis, box, element, figure, line, text
 
-PAGE = Path(__file__).parents[2] / "docs" / "limits.svg"
+PAGE = Path(__file__).parents[2] / "docs/images/limits.svg"
 COUNT = 10
 PERIOD_MS = 1_000
 ASKED_MS = [*range(700, 2_400, 20), *range(3_200, 4_300, 20)]

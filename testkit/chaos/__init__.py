@@ -1,4 +1,5 @@
-"""Chaos testing: faults injected into a live cluster, and runs that judge what its clients were told. docs/chaos.md is the manual.
+"""Chaos testing: faults injected into a live cluster, and runs that judge what its clients were told. docs/testing/chaos-runs.md is the
+manual.
 
     from quorate.testkit.chaos import FaultInjector, parse
     from quorate.cluster.local import LocalCluster

@@ -16,7 +16,9 @@ BETWEEN_S_DEFAULT = (1.0, 4.0)
 STABLE_S_DEFAULT = 1.0
 TOGETHER_DEFAULT = 2
 RECOVERY_TIMEOUTS = 10.0
-"""Election timeouts: a split vote or two, a client's search for the leader, and a busy machine. See docs/chaos.md for what was measured."""
+"""Election timeouts: a split vote or two, a client's search for the leader, and a busy machine. See docs/testing/chaos-runs.md for what was
+measured.
+"""
 CONVERGE_S = 30.0
 """For a node that was down for the whole run to start, fetch a snapshot and catch up."""
 

@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 import quorate
+from quorate._renamed import EXPORTS
 
 LIBRARIES = {"aiohttp": aiohttp, "httpx": httpx}
 """Imported by quorate when they are used; their names stand in annotations."""
@@ -57,4 +58,4 @@ def test_every_public_name_leads_to_what_type_checkers_see(package: str) -> None
             assert alias.name == alias.asname, "Type checkers export only the form `name as name`."
             declared[alias.name] = getattr(import_module(f".{node.module}", package), alias.name)
 
-    assert declared == {name: getattr(module, name) for name in module.__all__}
+    assert declared == {name: getattr(module, name) for name in module.__all__ if name not in EXPORTS.get(package, ())}

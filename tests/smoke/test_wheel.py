@@ -38,7 +38,9 @@ def test_the_wheel_holds_exactly_the_tracked_package_files(wheel: Path) -> None:
     names = zipfile.ZipFile(wheel).namelist()
 
     assert expected == sorted(name for name in names if ".dist-info/" not in name)
-    assert (ROOT / "docs/runbooks.md").read_bytes() == zipfile.ZipFile(wheel).read("quorate/cluster/dashboard/templates/runbooks.md")
+    assert (ROOT / "docs/operations/runbooks.md").read_bytes() == zipfile.ZipFile(wheel).read(
+        "quorate/cluster/dashboard/templates/runbooks.md"
+    )
     assert {"quorate"} == {top for name in names if not (top := name.partition("/")[0]).endswith(".dist-info")}
 
 

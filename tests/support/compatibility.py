@@ -144,7 +144,9 @@ def _describe_value(name: str, value: Any, *, takes_self: bool = False) -> Promi
 def _describe_class(path: str, kind: type, package: str) -> Iterator[Promise]:
     """Members that are inherited from the standard library are left out."""
     bases = [base.__name__ for base in kind.__mro__[1:-1] if not base.__name__.startswith("_") and base.__module__ not in ("abc", "typing")]
-    yield Promise(path, "class", " ".join(base for base in bases if base != "ReprEnum"))
+    exported = import_module(path.rpartition(".")[0]) if path.startswith("quorate.") and path.count(".") == 1 else None
+    aliases = [name for name in getattr(exported, "__all__", ()) if any(getattr(exported, name) is base for base in kind.__mro__[1:-1])]
+    yield Promise(path, "class", " ".join(base for base in dict.fromkeys([*bases, *aliases]) if base != "ReprEnum"))
     fields = [field.name for field in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else list(getattr(kind, "_fields", ()))
     if fields:
         yield Promise(path, "tuple" if issubclass(kind, tuple) else "fields", " ".join(fields))
@@ -163,7 +165,8 @@ def _describe_class(path: str, kind: type, package: str) -> Iterator[Promise]:
     for name in {name for base in own_classes for name in _assigned_by_constructor(base)} - {*fields, *declared}:
         yield Promise(f"{path}.{name}", "attribute")
     for name in getattr(kind, "__abstractmethods__", ()):
-        yield Promise(f"{path}.{name}", "abstract")
+        same = [other for other in kind.__abstractmethods__ if other != name and getattr(kind, other) is getattr(kind, name)]
+        yield Promise(f"{path}.{name}", "abstract", " ".join(sorted(same)))
 
 
 def _assigned_by_constructor(kind: type) -> Iterator[str]:
@@ -238,7 +241,9 @@ def breaking_changes(recorded: Iterable[Promise], current: Iterable[Promise]) ->
         else:
             found.append(f"{name}: is no longer {'an' if kind == 'attribute' else 'a'} {kind}")
     for (name, kind), detail in new.items():
-        is_demand = kind == "abstract" or (kind in ("option", "setting") and "required" in detail.split())
+        # A renamed abstract method lists its other name. A subclass that implements that name still works.
+        is_renamed = kind == "abstract" and any((f"{_owner(name, kind)}.{other}", kind) in old for other in detail.split())
+        is_demand = (kind == "abstract" and not is_renamed) or (kind in ("option", "setting") and "required" in detail.split())
         if is_demand and (name, kind) not in old and _owner(name, kind) in {*old_names, "[]"}:
             found.append(f"{name}: is new and {'abstract' if kind == 'abstract' else 'required'}")
     return sorted(set(found))

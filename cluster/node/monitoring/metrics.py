@@ -1,4 +1,4 @@
-"""The metrics of a node for Prometheus. docs/metrics.md lists them, which a test compares with METRICS.
+"""The metrics of a node for Prometheus. docs/reference/metrics.md lists them, which a test compares with METRICS.
 
 The rule: names follow the conventions of Prometheus, that is base units and the suffixes reserved for them; counters get `_total` when they
 are written out. A name of the release before stands beside the one that replaced it (OLD_NAMES).

@@ -236,7 +236,7 @@ def explain(server: str, error: Exception) -> QuorateError:
         return Forbidden(f"{server} refuses the user name or password: {said}")
     # Before Redis 7, every error inside a script has the code ERR.
     if isinstance(error, exceptions.NoPermissionError) or "user executing the script" in said or "ACL failure" in said:
-        return Forbidden(f"{server} denies this user a right that locks need: {said}; see the ACL rules in docs/locks-backends.md")
+        return Forbidden(f"{server} denies this user a right that locks need: {said}; see the ACL rules in docs/guides/lock-backends.md")
     if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in said:
         return Refused(f"{server} is a read-only replica (READONLY), and locks need the primary: {said}")
     if isinstance(error, exceptions.OutOfMemoryError) or "OOM" in said:

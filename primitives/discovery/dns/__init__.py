@@ -1,1 +1,1 @@
-"""A DNS server for registered instances. See docs/discovery.md."""
+"""A DNS server for registered instances. See docs/guides/service-discovery.md."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 
-from aiobreaker import CircuitBreaker
+from aiobreaker import CircuitBreaker as AioBreaker
 from circuitbreaker import circuit
 from hyx.circuitbreaker import consecutive_breaker
 from purgatory import AsyncCircuitBreakerFactory
@@ -41,7 +41,7 @@ CONTESTS = [
             "circuitbreaker": called(circuit(answer)),
             "hyx": called(consecutive_breaker(exceptions=(Exception,), failure_threshold=5, recovery_time_secs=30)(answer)),
             "purgatory": called(AsyncCircuitBreakerFactory()("bench")(answer)),
-            "aiobreaker": called(CircuitBreaker()(answer)),
+            "aiobreaker": called(AioBreaker()(answer)),
         },
         times_as_fast=1.8,
     )

@@ -6,7 +6,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ketama import Ketama as LibKetama
-from uhashring import HashRing
+from uhashring import HashRing as UHashRing
 from xxhash import xxh64_intdigest
 
 from benchmarks.local.contest import Contest, Work
@@ -45,7 +45,7 @@ CONTESTS = [
         "ring: look-up",
         {
             "quorate": looked_up(HashRing(NODES).node),
-            "uhashring": looked_up(HashRing(NODES).get_node),
+            "uhashring": looked_up(UHashRing(NODES).get_node),
         },
         times_as_fast=3,
     ),

@@ -1,4 +1,5 @@
-"""The links of a live cluster: a client of the fault proxy's control API (docs/proxy.md), and the injector of faults of links.
+"""The links of a live cluster: a client of the fault proxy's control API (docs/testing/fault-proxy.md), and the injector of faults of
+links.
 
 Each fault is one transaction of the proxy. What it touched is what the proxy counted on its links from its beginning to its end; where two
 faults overlap, both count what happened on the links that they share, though only the newer one acted there.

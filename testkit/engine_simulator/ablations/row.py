@@ -37,7 +37,7 @@ class Row:
     safeguard: str
     """What is taken out, in words."""
     source: str
-    """Where it is asked for: a section of the paper, or a rule of docs/writing-an-engine.md."""
+    """Where it is asked for: a section of the paper, or a rule of docs/internals/writing-an-engine.md."""
     invariants: tuple[str, ...]
     """Any of these may be seen first: once one is broken, others break too."""
     seed: int | None

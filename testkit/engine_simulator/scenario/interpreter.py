@@ -1,8 +1,9 @@
 """Reads a scenario: blocks of commands, each followed by the output that it must give.
 
 Nothing happens by itself. No clock runs, no message arrives and no snapshot is streamed unless a command says so; only disks sync at once,
-unless told otherwise. All invariants are checked all the time; a broken one is a line that begins with VIOLATION. docs/scenarios.md says
-how to write one, and lists the verbs of the modules beside this one."""
+unless told otherwise. All invariants are checked all the time; a broken one is a line that begins with VIOLATION. docs/testing/scenarios.md
+says how to write one, and lists the verbs of the modules beside this one.
+"""
 
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation

@@ -17,7 +17,7 @@ from tests.support.cli.command import Command
 from tests.support.paths import ROOT
 from tests.support.testkit.checkers.made import history, operation, write_skew
 
-HISTORIES = ROOT / "docs" / "histories"
+HISTORIES = ROOT / "docs/testing/histories"
 VALID, INVALID = str(HISTORIES / "register-valid.jsonl"), str(HISTORIES / "register-invalid.jsonl")
 HARD = 24
 """So many concurrent writes, then two reads that contradict each other: every subset of the writes must be tried."""

@@ -11,7 +11,7 @@ import quorate
 from quorate._moved import MOVED
 from tests.support.paths import ROOT
 
-ROWS = re.findall(r"^\| `(quorate\S+)` \|(.*)\| `(\S+)` \|$", (ROOT / "docs" / "compatibility.md").read_text("utf-8"), re.MULTILINE)
+ROWS = re.findall(r"^\| `(quorate\S+)` \|(.*)\| `(\S+)` \|$", (ROOT / "docs/reference/compatibility.md").read_text("utf-8"), re.MULTILINE)
 
 
 @pytest.mark.parametrize(("earlier", "names", "current"), ROWS, ids=[row[0] for row in ROWS])

@@ -11,17 +11,17 @@ from tests.support.paths import ROOT
 ALERTS = ROOT / "deploy" / "alerts.yaml"
 
 
-@pytest.mark.parametrize("file", ["deploy/alerts.yaml", "deploy/grafana.json", "docs/runbooks.md"])
+@pytest.mark.parametrize("file", ["deploy/alerts.yaml", "deploy/grafana.json", "docs/operations/runbooks.md"])
 def test_only_metrics_are_used_that_there_are(file: str) -> None:
-    """Other tests compare docs/metrics.md with the nodes."""
+    """Other tests compare docs/reference/metrics.md with the nodes."""
     used = {name.removesuffix("_bucket") for name in re.findall(r"quorate_\w+", page(file))}
 
     assert used
-    assert set() == used - set(re.findall(r"quorate_\w+", page("docs/metrics.md")))
+    assert set() == used - set(re.findall(r"quorate_\w+", page("docs/reference/metrics.md")))
 
 
 def test_each_alert_has_a_runbook_that_names_it() -> None:
-    sections = {text.splitlines()[0].lower().replace(" ", "-"): text for text in page("docs/runbooks.md").split("\n### ")}
+    sections = {text.splitlines()[0].lower().replace(" ", "-"): text for text in page("docs/operations/runbooks.md").split("\n### ")}
 
     for rule in yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]:
-        assert f"`{rule['alert']}`" in sections[rule["annotations"]["runbook"].removeprefix("docs/runbooks.md#")]
+        assert f"`{rule['alert']}`" in sections[rule["annotations"]["runbook"].removeprefix("docs/operations/runbooks.md#")]

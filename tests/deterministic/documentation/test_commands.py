@@ -1,4 +1,4 @@
-"""docs/commands.md has every command with its options, as `--help` tells them; and every command on every page is one.
+"""docs/reference/commands.md has every command with its options, as `--help` tells them; and every command on every page is one.
 
 `QUORATE_REWRITE=1 scripts/test tests/deterministic/documentation/test_commands.py` writes the page's list anew.
 """
@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 if TYPE_CHECKING:
     from typer._click import Command, Context, Parameter
 
-PAGE = "docs/commands.md"
+PAGE = "docs/reference/commands.md"
 BEGIN, END = "<!-- written by tests/deterministic/documentation/test_commands.py -->\n", "<!-- end -->\n"
 ONCE = ("endpoints", "data", "timeout", "json")
 add_plugins()
@@ -29,7 +29,9 @@ SHARED = {(option.name, option.help) for option in ROOT_COMMAND.commands["put"].
 
 
 OF_EXAMPLES = {"counter"}
-"""Commands that the service of docs/services.md adds, where it is installed: tests/full/documentation/test_services.py runs them."""
+"""Commands that the service of docs/internals/writing-a-service.md adds, where it is installed: tests/full/documentation/test_services.py
+runs them.
+"""
 
 
 def commands(command: "Command", path: str) -> Iterator[tuple[str, "Command"]]:

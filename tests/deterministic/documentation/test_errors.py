@@ -1,4 +1,4 @@
-"""docs/errors.md has every error that can be imported from quorate, and docs/commands.md every exit code."""
+"""docs/reference/errors.md has every error that can be imported from quorate, and docs/reference/commands.md every exit code."""
 
 import re
 from types import ModuleType
@@ -21,7 +21,7 @@ def errors(module: ModuleType) -> dict[str, bool]:
 def test_every_error_is_listed_with_what_its_flag_says() -> None:
     of_client, of_transactions = (
         {cells[0].strip("`"): DEFINITE[cells[1]] for cells in rows(part) if cells[0].startswith("`")}
-        for part in page("docs/errors.md").split("## Transactions\n")
+        for part in page("docs/reference/errors.md").split("## Transactions\n")
     )
 
     assert errors(quorate) == {"QuorateError": True, **of_client}
@@ -31,7 +31,7 @@ def test_every_error_is_listed_with_what_its_flag_says() -> None:
 def test_every_exit_code_is_listed_as_the_commands_define_it() -> None:
     assert exits.__doc__
     defined = re.findall(r"^ *(\d+)  (.+)$", exits.__doc__, re.MULTILINE)
-    listed = [(cells[0], cells[1]) for cells in rows(page("docs/commands.md")) if cells[0].isdigit()]
+    listed = [(cells[0], cells[1]) for cells in rows(page("docs/reference/commands.md")) if cells[0].isdigit()]
 
     assert defined == listed
     assert {int(code) for code, _ in listed} == set(Exit) - {Exit.BUG}

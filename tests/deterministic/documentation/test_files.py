@@ -14,26 +14,38 @@ from tests.support.documentation.pages import PAGES, blocks, page
 from tests.support.documentation.tours import TOURS
 from tests.support.paths import ROOT
 
-HISTORIES, LOCKS, SERVICES, TRANSACTIONS = "docs/histories.md", "docs/locks.md", "docs/services.md", "docs/transactions-operation.md"
+HISTORIES, LOCKS, SERVICES, TRANSACTIONS = (
+    "docs/testing/history-checking.md",
+    "docs/guides/locks.md",
+    "docs/internals/writing-a-service.md",
+    "docs/operations/transactions.md",
+)
 """Pages whose examples have a test file of their own."""
 TESTED = {
     "console": (*TOURS, *COMMANDS, *PROGRAMS, HISTORIES, SERVICES, TRANSACTIONS),
-    "python": ("docs/locks-backends.md", *TOURS, *SESSIONS, *PROGRAMS, HISTORIES, LOCKS, SERVICES),
-    "toml": ("docs/configuration.md", "docs/groups.md", "docs/proxy.md", "docs/security.md", SERVICES, TRANSACTIONS),
-    "yaml": ("docs/chaos.md",),
+    "python": ("docs/guides/lock-backends.md", *TOURS, *SESSIONS, *PROGRAMS, HISTORIES, LOCKS, SERVICES),
+    "toml": (
+        "docs/reference/configuration.md",
+        "docs/operations/groups.md",
+        "docs/testing/fault-proxy.md",
+        "docs/operations/security.md",
+        SERVICES,
+        TRANSACTIONS,
+    ),
+    "yaml": ("docs/testing/chaos-runs.md",),
     "json": (HISTORIES,),
-    "scenario": ("docs/scenarios.md",),
+    "scenario": ("docs/testing/scenarios.md",),
 }
 """In which pages something runs the blocks of a language. Those in `sh` are parsed wherever they are, see test_commands."""
 UNTESTED = {
     ("CONTRIBUTING.md", "text"): "the map, which test_references.py compares with the packages",
-    ("docs/locks.md", "sql"): "for a table of the reader's",
-    ("docs/locks.md", "text"): "a deadlock, as an illustration",
-    ("docs/logs.md", "text"): "for logrotate and systemd",
-    ("docs/metrics.md", "yaml"): "for Prometheus",
-    ("docs/operation.md", "ini"): "for systemd",
-    ("docs/chaos.md", "text"): "an error, as an illustration",
-    ("docs/writing-an-engine.md", ""): "a drawing",
+    ("docs/guides/locks.md", "sql"): "for a table of the reader's",
+    ("docs/guides/locks.md", "text"): "a deadlock, as an illustration",
+    ("docs/operations/logging.md", "text"): "for logrotate and systemd",
+    ("docs/reference/metrics.md", "yaml"): "for Prometheus",
+    ("docs/operations/cluster.md", "ini"): "for systemd",
+    ("docs/testing/chaos-runs.md", "text"): "an error, as an illustration",
+    ("docs/internals/writing-an-engine.md", ""): "a drawing",
     ("examples/shop/README.md", "text"): "what tests/full/docker/test_shop.py gets, and checks",
 }
 
@@ -47,17 +59,17 @@ def test_every_example_is_tested(path: Path) -> None:
 
 
 def settings() -> dict[str, object]:
-    [block] = blocks(page("docs/configuration.md"), "toml")
+    [block] = blocks(page("docs/reference/configuration.md"), "toml")
     return tomllib.loads(block.body)
 
 
-@pytest.mark.parametrize("text", [block.body for block in blocks(page("docs/groups.md"), "toml")])
+@pytest.mark.parametrize("text", [block.body for block in blocks(page("docs/operations/groups.md"), "toml")])
 def test_the_groups_of_the_page_are_accepted(text: str) -> None:
     assert {"orders", "users"} == set(load(None, settings() | tomllib.loads(text)).groups)
 
 
 def test_the_files_for_the_fault_proxy_are_accepted(tmp_path: Path) -> None:
-    routes, proxy = (block.body for block in blocks(page("docs/proxy.md"), "toml"))
+    routes, proxy = (block.body for block in blocks(page("docs/testing/fault-proxy.md"), "toml"))
     (tmp_path / "cluster.toml").write_text(proxy, "utf-8")
 
     assert {"n2", "n3"} == set(load(None, settings() | tomllib.loads(routes)).routes)
@@ -65,7 +77,7 @@ def test_the_files_for_the_fault_proxy_are_accepted(tmp_path: Path) -> None:
 
 
 def test_the_scenarios_of_chaos_runs_are_accepted() -> None:
-    whole, random = (block.body for block in blocks(page("docs/chaos.md"), "yaml"))
+    whole, random = (block.body for block in blocks(page("docs/testing/chaos-runs.md"), "yaml"))
 
     assert 2 == len(scenario_files.from_text(whole, "the page").schedule)
     drawn = scenario_files.from_text(textwrap.dedent("name: drawn\ndoc: Faults that a seed draws.\n") + random, "the page")

@@ -1,4 +1,4 @@
-"""docs/configuration.md lists every setting with its default and what it accepts, as the code has them."""
+"""docs/reference/configuration.md lists every setting with its default and what it accepts, as the code has them."""
 
 import re
 import tomllib
@@ -47,7 +47,9 @@ def accepted(field: FieldInfo) -> str | None:
 
 def test_every_setting_is_listed_with_its_default_and_what_it_accepts() -> None:
     listed = {
-        cells[0].strip("`"): cells[1:3] for cells in rows(page("docs/configuration.md")) if len(cells) == 4 and cells[0].startswith("`")
+        cells[0].strip("`"): cells[1:3]
+        for cells in rows(page("docs/reference/configuration.md"))
+        if len(cells) == 4 and cells[0].startswith("`")
     }
     known = dict(settings())
 
@@ -62,7 +64,7 @@ def test_every_setting_is_listed_with_its_default_and_what_it_accepts() -> None:
 
 
 def test_the_configuration_file_is_accepted(tmp_path: Path) -> None:
-    [block] = blocks(page("docs/configuration.md"), "toml")
+    [block] = blocks(page("docs/reference/configuration.md"), "toml")
     file = tmp_path / "n1.toml"
     file.write_text(block.body, "utf-8")
 
@@ -70,7 +72,7 @@ def test_the_configuration_file_is_accepted(tmp_path: Path) -> None:
 
 
 def test_the_timings_for_slow_networks_are_accepted(tmp_path: Path) -> None:
-    text = page("docs/configuration.md")
+    text = page("docs/reference/configuration.md")
     [block] = blocks(text, "toml")
     file = tmp_path / "n1.toml"
     file.write_text(block.body, "utf-8")
@@ -80,6 +82,6 @@ def test_the_timings_for_slow_networks_are_accepted(tmp_path: Path) -> None:
 
 
 def test_the_sections_for_security_are_those_of_the_configuration_file() -> None:
-    [whole], [sections] = (blocks(page(f"docs/{name}.md"), "toml") for name in ("configuration", "security"))
+    [whole], [sections] = (blocks(page(f"docs/{name}.md"), "toml") for name in ("reference/configuration", "operations/security"))
 
     assert {name: tomllib.loads(whole.body)[name] for name in ("tls", "access")} == tomllib.loads(sections.body)

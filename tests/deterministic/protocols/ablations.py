@@ -1,5 +1,5 @@
 """The hunt for seeds: `python -m tests.deterministic.protocols.ablations hunt raft [seeds [name ...]]`, and then `... write` for
-docs/ablations.md.
+docs/internals/ablations.md.
 
 Do both after changing the simulator or an engine, for the seeds mean other worlds then; what the hunt prints goes into the engine's
 table in testkit/engine_simulator/ablations.
@@ -12,7 +12,7 @@ from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, TABLES, rows_o
 from tests.support.paths import ROOT
 from tests.support.protocols.ablation_report import document, hunt
 
-PAGE = ROOT / "docs" / "ablations.md"
+PAGE = ROOT / "docs/internals/ablations.md"
 
 
 def search(engine: str, seeds_max: int, wanted: list[str]) -> None:

@@ -1,7 +1,7 @@
 """Every safeguard is needed: without it a seed of the ordinary random workload breaks an invariant that was expected to break.
 
 The tables keep the seeds that were found, so that this is fast. They mean other worlds when the simulator or the engine changes:
-then `python -m tests.deterministic.protocols.ablations` finds new ones and writes docs/ablations.md anew.
+then `python -m tests.deterministic.protocols.ablations` finds new ones and writes docs/internals/ablations.md anew.
 """
 
 from functools import cache

@@ -1,7 +1,7 @@
 """Every scenario of tests/scenarios, played on the engine that its name begins with, gives the output that its file shows.
 QUORATE_REWRITE=1 writes what it gives instead.
 
-How to write one: docs/scenarios.md, whose own examples are played here too.
+How to write one: docs/testing/scenarios.md, whose own examples are played here too.
 """
 
 import os
@@ -17,7 +17,7 @@ from tests.support.paths import ROOT
 
 FOLDER = ROOT / "tests" / "scenarios"
 FILES = sorted(FOLDER.glob("*.txt"))
-GUIDE = ROOT / "docs" / "scenarios.md"
+GUIDE = ROOT / "docs/testing/scenarios.md"
 EXAMPLE = re.compile(r"```scenario\n(.*?)```\n", re.DOTALL)
 
 
@@ -54,7 +54,7 @@ def test_every_example_of_the_guide_gives_what_it_shows() -> None:
         GUIDE.write_text(played)
         text = played
 
-    assert text == played, "docs/scenarios.md: if the new output is right, QUORATE_REWRITE=1 writes it"
+    assert text == played, "docs/testing/scenarios.md: if the new output is right, QUORATE_REWRITE=1 writes it"
 
 
 def used(texts: list[str]) -> set[str]:

@@ -17,7 +17,7 @@ from tests.support.testkit.checkers.made import history, operation, stale_read, 
 reason = missing()
 pytestmark = pytest.mark.skipif(bool(reason), reason=f"browser: {reason}")
 
-HISTORIES = ROOT / "docs" / "histories"
+HISTORIES = ROOT / "docs/testing/histories"
 EVIL = '"><script>document.title = "owned"</script><img src="http://127.0.0.1:9/x" onerror="document.title = 1">'
 
 

@@ -1,4 +1,4 @@
-"""The kubectl commands of docs/deployment.md against a real control plane, and what its controllers make of the manifest."""
+"""The kubectl commands of docs/operations/deployment.md against a real control plane, and what its controllers make of the manifest."""
 
 import base64
 import tomllib
@@ -11,7 +11,7 @@ from tests.support.kubernetes import ControlPlane, control_plane  # noqa: F401
 from tests.support.paths import ROOT
 from tests.support.waiting import until
 
-INSTALL, RENEW = [block.body for block in blocks(page("docs/deployment.md")) if "kubectl" in block.body]
+INSTALL, RENEW = [block.body for block in blocks(page("docs/operations/deployment.md")) if "kubectl" in block.body]
 PODS = ["quorate-0", "quorate-1", "quorate-2"]
 NAMESPACE = "/api/v1/namespaces/quorate"
 BUDGET = "/apis/policy/v1/namespaces/quorate/poddisruptionbudgets/quorate"

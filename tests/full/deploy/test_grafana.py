@@ -55,7 +55,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def prometheus(cluster: LocalCluster, tmp_path: Path) -> Iterator[httpx.Client]:
-    """With the job that docs/deployment.md describes."""
+    """With the job that docs/operations/deployment.md describes."""
     job = {
         "job_name": "quorate",
         "scrape_interval": "2s",

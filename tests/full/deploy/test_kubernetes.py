@@ -47,7 +47,7 @@ def passes(pod: str, probe: str) -> bool:
 
 async def test_the_pods_form_a_cluster_and_stay_alive_without_a_quorum(tmp_path: Path) -> None:
     tour = Tour(tmp_path)
-    [commands] = [block.body for block in blocks(page("docs/deployment.md")) if "kubectl apply" in block.body]
+    [commands] = [block.body for block in blocks(page("docs/operations/deployment.md")) if "kubectl apply" in block.body]
     tour.run(commands.partition("kubectl")[0], codes=[0])
     with ExitStack() as running:
         pods = [running.enter_context(start_pod(name, tour)) for name in ADDRESSES]

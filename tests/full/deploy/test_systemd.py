@@ -44,7 +44,7 @@ def test_manual_restarts_are_not_limited_and_a_failing_node_is_restarted_slowly(
 
 
 def test_the_installation_works_twice_and_keeps_the_unit_if_the_settings_are_wrong(tmp_path: Path) -> None:
-    [block] = [block.body for block in blocks(page("docs/deployment.md")) if "useradd" in block.body]
+    [block] = [block.body for block in blocks(page("docs/operations/deployment.md")) if "useradd" in block.body]
     fakes = 'id() { test -e user; }; useradd() { mkdir user; }; systemctl() { echo "systemctl $1"; }'
     commands = f"{fakes}\n{block.replace('/etc/quorate/', '').replace('/etc/systemd/system/', '')}"
     tour, config, unit = Tour(tmp_path), tmp_path / "n1.toml", tmp_path / "quorate.service"

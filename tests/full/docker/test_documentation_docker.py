@@ -1,4 +1,4 @@
-"""The Docker commands of docs/operation.md, word for word, on the ports that they name."""
+"""The Docker commands of docs/operations/cluster.md, word for word, on the ports that they name."""
 
 import os
 import re
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.timeout(TEST_S), pytest.mark.skipif(bool(reason), reas
 
 
 def test_the_docker_commands_of_the_page_do_what_it_says() -> None:
-    found = re.search(r"## With Docker\n+```sh\n(.*?)```", (ROOT / "docs" / "operation.md").read_text("utf-8"), re.DOTALL)
+    found = re.search(r"## With Docker\n+```sh\n(.*?)```", (ROOT / "docs/operations/cluster.md").read_text("utf-8"), re.DOTALL)
     assert found is not None
     environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"

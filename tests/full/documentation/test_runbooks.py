@@ -1,4 +1,6 @@
-"""Every block of docs/runbooks.md, typed twice into a plain shell, on one cluster with TLS that meets one trouble after the other."""
+"""Every block of docs/operations/runbooks.md, typed twice into a plain shell, on one cluster with TLS that meets one trouble after the
+other.
+"""
 
 import json
 import shutil
@@ -17,7 +19,7 @@ pytestmark = [pytest.mark.timeout(600)]
 
 BLOCKS = {
     (section.splitlines()[0], number): block.body
-    for section in page("docs/runbooks.md").split("\n### ")
+    for section in page("docs/operations/runbooks.md").split("\n### ")
     for number, block in enumerate(blocks(section))
 }
 
@@ -63,7 +65,7 @@ async def while_all_nodes_run(operator: Operator) -> None:
     operator.follow("Transactions do not finish")
     assert "is whole" in operator.follow("No recent backup")
     assert 2 == len(list(operator.folder.glob("cluster-*.backup")))
-    for block in blocks(page("docs/operation.md").partition("## Backups")[2].partition("###")[0]):
+    for block in blocks(page("docs/operations/cluster.md").partition("## Backups")[2].partition("###")[0]):
         for _ in range(2):
             assert "is whole" in operator.run(block.body, codes=[0])
         assert "is whole" not in operator.run(f"export QUORATE_CERTIFICATE=missing.pem\n{block.body}", codes=range(1, 7))

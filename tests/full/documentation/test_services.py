@@ -1,4 +1,6 @@
-"""docs/services.md is true: its service is installed, configured, called and followed on a real cluster as the page says."""
+"""docs/internals/writing-a-service.md is true: its service is installed, configured, called and followed on a real cluster as the page
+says.
+"""
 
 import os
 import re
@@ -15,7 +17,7 @@ __all__ = ["tour"]
 
 
 async def test_the_counter_of_the_page_works_as_shown(tour: Tour) -> None:
-    text = page("docs/services.md")
+    text = page("docs/internals/writing-a-service.md")
     programs = {step.command: step.program for step in steps(text) if step.program}
     package, start = (block.body for block in blocks(text, "toml", "sh"))
     install(tour.folder, "counter", programs["counter.py"], tomllib.loads(package)["project"]["entry-points"])

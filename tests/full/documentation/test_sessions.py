@@ -70,7 +70,7 @@ def test_the_commands_print_what_the_page_says(name: str, cluster: LocalCluster,
 
 
 def test_the_fault_proxy_takes_the_faults_of_its_page(cluster: LocalCluster, control: str) -> None:
-    commands = [block.body for block in blocks(page("docs/proxy.md"), "sh") if block.body.startswith("curl")]
+    commands = [block.body for block in blocks(page("docs/testing/fault-proxy.md"), "sh") if block.body.startswith("curl")]
     assert commands
     for command in commands:
         done = subprocess.run(["bash", "-c", command.replace(FIXED_CONTROL, control)], capture_output=True, text=True, timeout=60)

@@ -1,4 +1,4 @@
-"""One service in several worker processes of uvicorn and gunicorn, as docs/transactions-services.md describes it."""
+"""One service in several worker processes of uvicorn and gunicorn, as docs/guides/transactions/across-services.md describes it."""
 
 import asyncio
 import os

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.paths import ROOT
 
-HISTORIES = ROOT / "docs" / "histories"
+HISTORIES = ROOT / "docs/testing/histories"
 VALID, INVALID = str(HISTORIES / "register-valid.jsonl"), str(HISTORIES / "register-invalid.jsonl")
 
 

@@ -11,4 +11,4 @@ def test_the_picture_is_from_a_run() -> None:
     script = ROOT / "scripts" / "primitives" / "gossip_spread.py"
     drawn = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, check=True, timeout=120).stdout
 
-    assert drawn == page("docs/gossip.svg"), "python scripts/primitives/gossip_spread.py > docs/gossip.svg"
+    assert drawn == page("docs/images/gossip.svg"), "python scripts/primitives/gossip_spread.py > docs/images/gossip.svg"

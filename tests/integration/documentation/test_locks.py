@@ -11,11 +11,11 @@ __all__ = ["redis_server", "zookeeper_server"]
 
 
 @pytest.mark.parametrize(
-    ("place", "fixture"), [("RedisPlace", "redis_server"), pytest.param("ZooKeeperPlace", "zookeeper_server", marks=pytest.mark.full)]
+    ("place", "fixture"), [("RedisBackend", "redis_server"), pytest.param("ZooKeeperBackend", "zookeeper_server", marks=pytest.mark.full)]
 )
 async def test_the_example_prints_what_the_page_says(place: str, fixture: str, request: pytest.FixtureRequest) -> None:
     server: Server = request.getfixturevalue(fixture)
-    [code] = [block.body for block in blocks(page("docs/locks-backends.md"), "python") if f"{place}(" in block.body]
+    [code] = [block.body for block in blocks(page("docs/guides/lock-backends.md"), "python") if f"{place}(" in block.body]
     assert ELSEWHERE.search(code)
     addressed = code.replace("port=6379", f"port={server.port}").replace(":2181", f":{server.port}")
 

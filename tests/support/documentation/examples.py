@@ -8,25 +8,25 @@ import types
 from contextlib import redirect_stdout
 
 SESSIONS = (
-    "docs/balancing.md",
-    "docs/breakers.md",
-    "docs/client.md",
-    "docs/coordination.md",
-    "docs/discovery.md",
-    "docs/elections.md",
-    "docs/groups.md",
-    "docs/hashing.md",
-    "docs/limits.md",
-    "docs/locks.md",
-    "docs/queues.md",
-    "docs/chaos.md",
-    "docs/chaos-report.md",
-    "docs/proxy.md",
+    "docs/guides/load-balancing.md",
+    "docs/guides/circuit-breakers.md",
+    "docs/guides/key-value.md",
+    "docs/guides/latches-barriers-counters.md",
+    "docs/guides/service-discovery.md",
+    "docs/guides/leader-election.md",
+    "docs/operations/groups.md",
+    "docs/guides/consistent-hashing.md",
+    "docs/guides/rate-limiting.md",
+    "docs/guides/locks.md",
+    "docs/guides/work-queues.md",
+    "docs/testing/chaos-runs.md",
+    "docs/testing/chaos-report.md",
+    "docs/testing/fault-proxy.md",
 )
-COMMANDS = ("docs/errors.md",)
+COMMANDS = ("docs/reference/errors.md",)
 """Pages whose commands ask a cluster that runs."""
 PRINTED = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
-ELSEWHERE = re.compile(r"\b(Redis|ZooKeeper)Place\(")
+ELSEWHERE = re.compile(r"\b(Redis|ZooKeeper)Backend\(")
 """In examples that need a server of somebody else: test_locks has one."""
 
 
@@ -41,8 +41,8 @@ async def run(code: str, names: dict[str, object]) -> str:
     return printed.getvalue()
 
 
-EMBEDDED = tuple(f"docs/transactions{mode}.md" for mode in ("", "-at", "-tcc", "-saga", "-messages", "-outbox", "-databases"))
+EMBEDDED = tuple(f"docs/guides/transactions/{name}.md" for name in ("overview", "at", "tcc", "saga", "messages", "outbox", "databases"))
 """Their programs need no server."""
-ON_A_CLUSTER = ("docs/transactions-xa.md", "docs/transactions-keys.md")
-SERVICES = "docs/transactions-services.md"
+ON_A_CLUSTER = ("docs/guides/transactions/xa.md", "docs/guides/transactions/keys.md")
+SERVICES = "docs/guides/transactions/across-services.md"
 PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, SERVICES)

@@ -16,12 +16,12 @@ from tests.support.waiting import TimedOut
 
 TOURS = (
     "README.md",
-    "docs/quickstart.md",
-    "docs/embedded.md",
-    "docs/gossip.md",
-    "docs/operation.md",
-    "docs/security.md",
-    "docs/writing-an-engine.md",
+    "docs/start/quickstart.md",
+    "docs/guides/embedded.md",
+    "docs/guides/gossip.md",
+    "docs/operations/cluster.md",
+    "docs/operations/security.md",
+    "docs/internals/writing-an-engine.md",
 )
 """Pages whose commands begin and end with a cluster of their own, or need none."""
 COMMAND_S = 120

@@ -1,4 +1,4 @@
-"""The tables of ablations as documentation: docs/ablations.md is what `document` gives, and a test says so.
+"""The tables of ablations as documentation: docs/internals/ablations.md is what `document` gives, and a test says so.
 
 Every figure comes from a run of the row at its pinned seed, none from memory."""
 

@@ -161,7 +161,7 @@ def _verify(capture: Capture, table: Table, group: Sequence[Restoration]) -> Ite
 def _trigger_may_set(table: Table, name: str, previous: object, actual: object, *, is_assigned: bool) -> bool:
     """Whether a trigger may have stored `actual` instead of the restored value, so that the undo still counts as complete.
 
-    `previous` is the value before the undo. docs/transactions-at.md lists the same cases."""
+    `previous` is the value before the undo. docs/guides/transactions/at.md lists the same cases."""
     if not table.has_triggers:
         return False
     if _is_current_time(actual):

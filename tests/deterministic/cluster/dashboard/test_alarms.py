@@ -81,7 +81,7 @@ def test_every_alert_has_a_case_unless_no_node_is_left_to_know_it():
 @pytest.mark.parametrize("alert", CASES)
 def test_an_alert_is_an_alarm_with_the_same_runbook(alert):
     view, activities, beginning = CASES[alert]
-    link = RULES[alert]["annotations"]["runbook"].replace("docs/runbooks.md", "/dashboard/runbooks")
+    link = RULES[alert]["annotations"]["runbook"].replace("docs/operations/runbooks.md", "/dashboard/runbooks")
 
     assert [link] == [found for text, found in alarms(view, activities) if text.startswith(beginning)]
 

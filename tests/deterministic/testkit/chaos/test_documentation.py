@@ -1,4 +1,4 @@
-"""docs/chaos.md and the vocabulary say the same."""
+"""docs/testing/chaos-runs.md and the vocabulary say the same."""
 
 import re
 
@@ -7,7 +7,7 @@ import pytest
 from quorate.testkit.chaos.faults.vocabulary import VERBS, check_nodes, parse
 from tests.support.paths import ROOT
 
-DOCUMENT = ROOT / "docs" / "chaos.md"
+DOCUMENT = ROOT / "docs/testing/chaos-runs.md"
 PLACEHOLDERS = {"NODE": "n1", "TYPE": "Append", "N": "2"}
 NAMES = ("n1", "n2", "n3")
 

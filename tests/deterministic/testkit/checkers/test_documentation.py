@@ -1,4 +1,5 @@
-"""docs/histories.md is true: its commands print what it shows, its programs run, its models and functions are those that there are.
+"""docs/testing/history-checking.md is true: its commands print what it shows, its programs run, its models and functions are those that
+there are.
 
 `QUORATE_REWRITE=1` puts what the commands print into the page; read it as you would review code.
 """
@@ -17,7 +18,7 @@ from quorate.testkit.checkers.histories.files import read_stream
 from quorate.testkit.checkers.models import MODELS
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs" / "histories.md"
+PAGE = ROOT / "docs/testing/history-checking.md"
 BLOCK = re.compile(r"```(?P<language>\w+)\n(?P<body>.*?)```\n", re.DOTALL)
 SECONDS = re.compile(r'(\bseconds"?:?) [\d.e-]+')
 

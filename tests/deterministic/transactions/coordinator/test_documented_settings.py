@@ -1,11 +1,11 @@
-"""The settings in docs/transactions-operation.md are accepted."""
+"""The settings in docs/operations/transactions.md are accepted."""
 
 import tomllib
 
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from tests.support.documentation.pages import blocks, page
 
-PAGE = "docs/transactions-operation.md"
+PAGE = "docs/operations/transactions.md"
 
 
 def test_the_settings_of_the_page_are_accepted() -> None:

@@ -1,4 +1,4 @@
-"""The program of docs/elections.md in eight processes, and the script that measures how soon a lock passes on."""
+"""The program of docs/guides/leader-election.md in eight processes, and the script that measures how soon a lock passes on."""
 
 import os
 import re
@@ -36,7 +36,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def test_of_eight_workers_one_runs_the_jobs_and_another_after_its_death(cluster: LocalCluster, tmp_path: Path) -> None:
-    [program] = [block.body for block in blocks(page("docs/elections.md"), "python") if block.body.startswith("# worker.py")]
+    [program] = [block.body for block in blocks(page("docs/guides/leader-election.md"), "python") if block.body.startswith("# worker.py")]
     assert 'Election("scheduler", on=client)' in program
     faster = program.replace("on=client)", "on=client, ttl=5)").replace("asyncio.sleep(1)", "asyncio.sleep(0.02)")
     (tmp_path / "worker.py").write_text(faster)

@@ -17,7 +17,7 @@ class Stop(Exception):
 async def test_a_user_with_the_listed_privileges_commits_and_rolls_back(ledger: Ledger, way: str, request: pytest.FixtureRequest) -> None:
     server = request.getfixturevalue(request.node.callspec.params["ledger"])
     mode = "local" if way == "action" else way
-    table = rows(page("docs/transactions-databases.md").partition("## Required privileges")[2])
+    table = rows(page("docs/guides/transactions/databases.md").partition("## Required privileges")[2])
     grants = [grant.split("`")[1] for modes, kind, grant in table if mode in modes.split(", ") and kind.lower() in ("all", server.kind)]
     async with ledger.application(way):  # The administrator creates the tables.
         pass

@@ -19,7 +19,7 @@ from tests.support.cluster.node.single_node import alone, running
 from tests.support.cluster.node.world import World
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs" / "metrics.md"
+PAGE = ROOT / "docs/reference/metrics.md"
 OF_PEERS = {"peer_up", "peer_messages_dropped", "match_index", "certificate_expiry_timestamp_seconds"}
 """There only where there are peers, or TLS."""
 

@@ -1,4 +1,6 @@
-"""Random settings, and whether a node starts with them and warns, judged as docs/security.md says. No address is bound or dialled."""
+"""Random settings, and whether a node starts with them and warns, judged as docs/operations/security.md says. No address is bound or
+dialled.
+"""
 
 from pathlib import Path
 from random import Random

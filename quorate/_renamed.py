@@ -1,0 +1,126 @@
+"""Keeps the public names of earlier releases working after a class, member or keyword argument has been renamed.
+
+The three tables are the only place where the old names are defined. docs/reference/compatibility.md lists them.
+"""
+
+import inspect
+from collections.abc import Callable
+from functools import wraps
+from importlib import import_module
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_MEMBERSHIP_CHANGES = {
+    "Change": "MembershipChange",
+    "Move": "MoveMember",
+    "Promote": "PromoteLearner",
+    "PromoteByHand": "ForcePrimary",
+    "Remove": "RemoveMember",
+}
+EXPORTS = {
+    "quorate": {
+        "Admission": "BaseLock",
+        "Breaker": "CircuitBreaker",
+        "BreakerChanged": "CircuitBreakerStateChanged",
+        "Call": "CircuitBreakerCall",
+        "Changed": "PeerChanged",
+        "Connecting": "AwaitableClient",
+        "Decision": "RateLimitDecision",
+        "Died": "PeerDied",
+        "Here": "InMemoryBackend",
+        "Hold": "LockHandle",
+        "Joined": "PeerJoined",
+        "Left": "PeerLeft",
+        "Limiter": "RateLimiter",
+        "LimiterCutOff": "LimiterDisconnected",
+        "Pick": "BalancerPick",
+        "Place": "Backend",
+        "RateLimit": "RateLimitMiddleware",
+        "RedisPlace": "RedisBackend",
+        "Ring": "HashRing",
+        "Service": "ServiceClient",
+        "SharedLimiter": "DistributedRateLimiter",
+        "Term": "LeaderTerm",
+        "Transaction": "KeyValueTransaction",
+        "Wanted": "LockRequest",
+        "ZooKeeperPlace": "ZooKeeperBackend",
+        "jump": "jump_hash",
+        **_MEMBERSHIP_CHANGES,
+    },
+    "quorate.cluster.client.transaction": {"Transaction": "KeyValueTransaction"},  # This module is `quorate.txn`.
+    "quorate.protocols.core": {"Refused": "RequestRefused", **_MEMBERSHIP_CHANGES},
+    "quorate.services": {"Need": "Permission"},
+    "quorate.transactions": {"Join": "TransactionMiddleware", "Joined": "JoinedTransaction", "Message": "TopicMessage"},
+}
+"""For each public module, the old names that it exported, with the current name of each."""
+
+MEMBERS: dict[str, dict[str, str]] = {
+    # cluster/
+    # primitives/
+    # testkit/
+    # transactions/
+}
+"""For each subclass of `RenamedMembers`, the old names of its methods and attributes, with the current name of each."""
+
+ARGUMENTS: dict[str, dict[str, str]] = {
+    # primitives/
+    # transactions/
+}
+"""For each function that is decorated with `renamed_arguments`, its old keyword-only arguments, with the current name of each."""
+
+
+def with_old_exports(module: str, names: list[str], lookup: Callable[[str], Any] | None = None) -> tuple[Callable[[str], Any], list[str]]:
+    """Returns a module's `__getattr__` and `__all__`, extended by its old names. `lookup` is the `__getattr__` that it had before."""
+
+    def get(name: str) -> Any:
+        if name in EXPORTS[module]:
+            return getattr(import_module(module), EXPORTS[module][name])
+        if lookup is None:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return lookup(name)
+
+    return get, [*names, *EXPORTS[module]]
+
+
+class RenamedMembers:
+    """Gives a class in MEMBERS, and its subclasses, both names of each renamed member. A subclass may override either name."""
+
+    __slots__ = ()
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        defined = dict(vars(cls))
+        for base in cls.__mro__:
+            for old, new in MEMBERS.get(base.__name__, {}).items() if RenamedMembers in base.__bases__ else ():
+                # A method is copied rather than forwarded, so that an override can call `super()` under either name.
+                if old in defined:
+                    setattr(cls, new, defined.get(new, defined[old]))
+                elif inspect.isfunction(defined.get(new)):
+                    setattr(cls, old, defined[new])
+                elif base is cls:
+                    setattr(cls, old, _forwarding_property(new))
+
+
+def _forwarding_property(name: str) -> property:
+    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+
+
+def renamed_arguments(function: Callable[P, T]) -> Callable[P, T]:
+    """Makes a function in ARGUMENTS accept its old keyword arguments. A constructor is listed under the name of its class."""
+    name = function.__qualname__.removesuffix(".__init__")
+    renamed = ARGUMENTS[name]
+
+    @wraps(function)
+    def wrapper(*arguments: P.args, **keywords: P.kwargs) -> T:
+        for old in renamed.keys() & keywords.keys():
+            if renamed[old] in keywords:
+                raise TypeError(f"{name}() got both {renamed[old]} and its old name {old}; pass only {renamed[old]}")
+            keywords[renamed[old]] = keywords.pop(old)
+        return function(*arguments, **keywords)
+
+    signature = inspect.signature(function)
+    old_parameters = [signature.parameters[new].replace(name=old) for old, new in renamed.items()]
+    vars(wrapper)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), *old_parameters])
+    return wrapper
