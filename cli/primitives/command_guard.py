@@ -1,8 +1,9 @@
-"""Ends a process group in time, whatever becomes of the process that started it: it may be killed, or stand still.
+"""Terminates a process group at its deadline, even if the process that started it is killed or paused.
 
-A program of its own, which imports nothing of quorate and so starts at once. Each line of its standard input is `GROUP TERM_AT KILL_AT`, in
-milliseconds of the boot clock, and replaces the last one. It says on standard output which signals it has sent. When its input ends, the
-process that held the other end is dead: the group is killed, unless the last line named group 0.
+This is a separate program that imports nothing from quorate, so it starts quickly. Each line of its standard input has the form `GROUP
+TERM_AT KILL_AT`, with times in milliseconds on the boot clock, and replaces the previous line. The program writes the name of each signal
+that it sends to standard output. The end of its input means that the parent process has died. The group is then killed, unless the last
+line named group 0.
 """
 
 import os
@@ -15,10 +16,10 @@ CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def end(group: int, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError, PermissionError):  # it has ended, or runs as another user by now
+    with suppress(ProcessLookupError, PermissionError):  # The group has exited, or now runs as another user.
         os.killpg(group, number)
-        os.killpg(group, signal.SIGCONT)  # one that stands still would not see it
-    with suppress(BrokenPipeError):  # nobody is left to be told
+        os.killpg(group, signal.SIGCONT)  # A stopped process would not handle the signal.
+    with suppress(BrokenPipeError):  # The parent has exited.
         os.write(1, f"{number.name}\n".encode())
 
 

@@ -1,4 +1,4 @@
-"""`quorate service` and `quorate dns`: who serves what, for shell scripts and for programs that only know DNS."""
+"""`quorate service` and `quorate dns`: service discovery for shell scripts and for programs that only support DNS."""
 
 import os
 from contextlib import suppress
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from quorate.primitives.discovery.directory import Services
     from quorate.primitives.discovery.records import Record
 
-SERVICE_HELP = """Where the instances of services are: registered while their process runs.
+SERVICE_HELP = """Register and list service instances. An instance is registered while its process runs.
 
 Examples:
 
@@ -30,7 +30,9 @@ Examples:
 - `quorate service list`
 """
 service_app = typer.Typer(no_args_is_help=True, help=SERVICE_HELP, rich_markup_mode="markdown")
-ServiceArgument = Annotated[str, typer.Argument(metavar="[NAME]", show_default=False, help="Default: every service.")]
+ServiceArgument = Annotated[
+    str, typer.Argument(metavar="[NAME]", show_default=False, help="The name of the service. Default: all services.")
+]
 COLUMNS = (
     Column("SERVICE"),
     Column("ADDRESS"),
@@ -46,22 +48,32 @@ COLUMNS = (
 @common_options(timeout=None, json=False)
 def register(
     invocation: Invocation,
-    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="Of the service, as a host is called.")],
-    address: Annotated[str, typer.Argument(metavar="HOST:PORT", show_default=False, help="Where callers reach this instance.")],
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name of the service. It must be a valid host name.")],
+    address: Annotated[
+        str, typer.Argument(metavar="HOST:PORT", show_default=False, help="The address at which clients reach this instance.")
+    ],
+    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="The command to run, after --.")],
     check: Annotated[
-        str | None, typer.Option("--check", metavar="URL", show_default=False, help="Found only while this URL answers with 2xx.")
+        str | None,
+        typer.Option(
+            "--check",
+            metavar="URL",
+            show_default=False,
+            help="A health check. The instance is discoverable only while this URL returns 2xx.",
+        ),
     ] = None,
-    tag: Annotated[list[str] | None, typer.Option("--tag", metavar="TAG", show_default=False, help="May be repeated.")] = None,
-    zone: Annotated[str, typer.Option("--zone", metavar="ZONE", show_default=False, help="Where it runs.")] = "",
-    weight: Annotated[float, typer.Option("--weight", min=0.01, metavar="N", help="Its share of calls, beside 1 of others.")] = 1,
+    tag: Annotated[
+        list[str] | None, typer.Option("--tag", metavar="TAG", show_default=False, help="A tag for the instance. May be repeated.")
+    ] = None,
+    zone: Annotated[str, typer.Option("--zone", metavar="ZONE", show_default=False, help="The zone in which the instance runs.")] = "",
+    weight: Annotated[float, typer.Option("--weight", min=0.01, metavar="N", help="The relative load balancing weight.")] = 1,
 ) -> None:
-    """Run a command, which can be found as an instance of a service while it runs.
+    """Run a command, and register it as an instance of a service while it runs.
 
-    Signals are passed on to it. It goes on while the cluster cannot be reached, and is registered again afterwards. If this process is
-    killed, so is the command, and it is no longer found ten seconds later.
+    Signals are forwarded to the command. It keeps running while the cluster is unreachable, and is registered again afterwards. If this
+    process is killed, the command is killed too, and its registration expires ten seconds later.
 
-    Exit codes: the command's; 125 no cluster, 126 and 127 the command cannot be run or found.
+    Exit codes: the command's own; 125 if the cluster is unreachable; 126 if the command cannot be run; 127 if it is not found.
 
     Examples:
 
@@ -94,7 +106,7 @@ def register(
 @service_app.command("list")
 @common_options()
 def list_services(invocation: Invocation, name: ServiceArgument = "") -> None:
-    """Show the instances that are registered, also those whose checks fail.
+    """List the registered instances, including those whose health checks fail.
 
     Example:
 
@@ -114,9 +126,9 @@ def list_services(invocation: Invocation, name: ServiceArgument = "") -> None:
 @service_app.command("watch")
 @common_options()
 def watch_services(invocation: Invocation, name: ServiceArgument = "") -> None:
-    """Print the instances that are registered, and each change, until Ctrl-C.
+    """Print the registered instances and then each change, until Ctrl-C is pressed.
 
-    A line has + or -, the service, the address and the state.
+    Each line has a sign (+ or -), the service, the address and the state.
 
     Example:
 
@@ -139,7 +151,7 @@ def watch_services(invocation: Invocation, name: ServiceArgument = "") -> None:
 
     from quorate.primitives.discovery.records import Record
 
-    with suppress(KeyboardInterrupt):  # the normal end
+    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
         invocation.with_client(work)
 
 
@@ -147,20 +159,24 @@ def watch_services(invocation: Invocation, name: ServiceArgument = "") -> None:
 @common_options(timeout=None, json=False)
 def dns(
     invocation: Invocation,
-    listen: Annotated[str, typer.Option("--listen", metavar="IP:PORT", help="For UDP and TCP.")] = "127.0.0.1:5353",
-    domain: Annotated[str, typer.Option("--domain", metavar="NAME", help="Whose names it answers; no others.")] = "internal",
+    listen: Annotated[
+        str, typer.Option("--listen", metavar="IP:PORT", help="The address to listen on, for both UDP and TCP.")
+    ] = "127.0.0.1:5353",
+    domain: Annotated[str, typer.Option("--domain", metavar="NAME", help="The domain to serve. Other names are refused.")] = "internal",
     ttl: Annotated[
         list[str] | None,
         typer.Option(
             "--ttl",
             metavar="[SERVICE=]SECONDS",
             show_default=False,
-            help="How long answers may be remembered. Default: 5. May be repeated.",
+            help="How long resolvers may cache a response. Default: 5. May be repeated.",
         ),
     ] = None,
-    stale: Annotated[float, typer.Option("--stale", min=5, metavar="SECONDS", help="Answer so long without the cluster.")] = 30,
+    stale: Annotated[
+        float, typer.Option("--stale", min=5, metavar="SECONDS", help="How long to keep responding while the cluster is unreachable.")
+    ] = 30,
 ) -> None:
-    """Answer DNS queries with the instances that are registered, until Ctrl-C.
+    """Serve the registered instances over DNS, until Ctrl-C is pressed.
 
     Names: SERVICE.internal, TAG.SERVICE.internal, _SERVICE._tcp.internal, NODE.node.internal.
 
@@ -175,7 +191,7 @@ def dns(
         try:
             ttls[name.strip()] = parse_whole_duration(seconds, "s")
         except ValueError as error:
-            raise UsageError(f"--ttl takes SECONDS or SERVICE=SECONDS: {error}") from None
+            raise UsageError(f"--ttl must be SECONDS or SERVICE=SECONDS: {error}") from None
     usual = ttls.pop("", 5)
 
     async def work(client: "Client") -> None:
@@ -184,13 +200,13 @@ def dns(
         from quorate.primitives.discovery.dns.server import DnsServer
 
         async with DnsServer(domain, listen=listen, on=client, ttl=usual, ttls=ttls, stale_max=stale) as server:
-            output.error_line(f"answering for {domain} on {server.address}; Ctrl-C ends it")
+            output.error_line(f"serving {domain} on {server.address}; press Ctrl-C to stop")
             await asyncio.Event().wait()
 
     try:
         invocation.with_client(work)
     except KeyboardInterrupt:
-        pass  # the normal end
+        pass  # Ctrl-C is the normal way to exit.
     except ModuleNotFoundError as error:
         raise UsageError(str(error)) from None
 
@@ -200,7 +216,7 @@ def _show(services: "Services", *, json: bool) -> None:
     if json:
         output.document([_record_json(record) for record in records])
     elif not records:
-        output.line("no instance is registered")
+        output.line("no instances are registered")
     else:
         output.table(COLUMNS, [_row(record) for record in records])
 
@@ -237,7 +253,7 @@ def _state(record: "Record") -> str:
 
 
 def _shown(text: str) -> str:
-    """Without control characters that a terminal would interpret."""
+    """Escapes the control characters that a terminal would interpret."""
     return visible(text.encode("utf-8", "surrogatepass"))
 
 

@@ -1,4 +1,4 @@
-"""`quorate gossip`: who is there, as a member sees it."""
+"""`quorate gossip`: lists the members of a gossip cluster, as one member sees them."""
 
 import sys
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from quorate.protocols.gossip import Claim, Event
 
 REFRESH_S = 1.0
-"""As often as members ask each other."""
+"""The refresh interval, which equals the probe interval of the members."""
 COLUMNS = (Column("NAME"), Column("ADDRESS"), Column("STATE"), Column("TAGS"))
 STYLES = {"alive": "", "suspect": "yellow", "dead": "red", "left": "dim"}
 
@@ -29,15 +29,21 @@ STYLES = {"alive": "", "suspect": "yellow", "dead": "red", "left": "dim"}
 def gossip(
     join: Annotated[
         list[str],
-        typer.Option("--join", "-j", metavar="HOST:PORT", show_default=False, help="A member. May be repeated: one has to answer."),
+        typer.Option(
+            "--join",
+            "-j",
+            metavar="HOST:PORT",
+            show_default=False,
+            help="The address of a member. May be repeated; at least one must respond.",
+        ),
     ],
-    key_file: Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="The keys that the members have.")] = None,
+    key_file: Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="The file with the members' encryption keys.")] = None,
     json: JsonOption = False,
 ) -> None:
-    """Show the members of a gossip, until Ctrl-C. In a pipe: once.
+    """Show the members of a gossip cluster until Ctrl-C is pressed. If the output is piped, print them once.
 
-    With --json, a line for each member that is there, and then one whenever a member joins, leaves, dies or changes. It only asks, and
-    becomes no member itself.
+    With --json, print one line for each current member, and then one whenever a member joins, leaves, dies or changes. This command only
+    queries a member and does not join the cluster.
 
     Examples:
 
@@ -66,7 +72,7 @@ def gossip(
         finally:
             observer.close()
 
-    with suppress(KeyboardInterrupt):  # the normal end
+    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
         asyncio.run(work())
 
 
@@ -80,7 +86,7 @@ async def _watch(observer: "Observer") -> None:
     def shown(claims: "Sequence[Claim]") -> Group:
         rows = _rows(claims)
         count = sum(claim.is_live for claim in claims)
-        heading = Text(f"{counted(count, 'member')}, as {observer.asked} sees them; Ctrl-C ends this view")
+        heading = Text(f"{counted(count, 'member')}, as seen by {observer.asked}; press Ctrl-C to exit")
         return Group(heading, output.rich_table(COLUMNS, rows, [STYLES[row[2]] for row in rows]))
 
     with Live(shown(await observer.look()), auto_refresh=False) as live:
@@ -121,7 +127,7 @@ def _event_json(event: "Event") -> dict[str, Json]:
 
 
 def _shown(text: str) -> str:
-    """Without control characters that a terminal would interpret."""
+    """Escapes the control characters that a terminal would interpret."""
     return visible(text.encode("utf-8", "surrogatepass"))
 
 

@@ -1,7 +1,8 @@
-"""A command that runs only while something is held.
+"""Runs a command only while a lock is held.
 
-The rule: no process of it runs on when somebody else may be in. It is told to end before the lease can end (SIGTERM), and killed when that
-does. A guard process sees to it (command_guard), because this one may be killed or stand still.
+Invariant: no process of the command is still running when another holder may have acquired the lock. The command gets SIGTERM before the
+lease can expire, and SIGKILL when it expires. A guard process (command_guard.py) sends the signals, because this process may be killed or
+paused.
 """
 
 import asyncio
@@ -21,34 +22,35 @@ from quorate.primitives.backends.keys.recipe import KeyHold
 
 PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 TO_END_SHARE = 1 / 4
-"""Of the ttl is left when the command is told to end. By then two renewals have failed."""
+"""The fraction of the TTL that remains when the command gets SIGTERM. By then two renewals have failed."""
 LOOK_SHARE = 1 / 20
-"""Of the ttl passes between two looks at how long the lease lives."""
+"""The interval between two checks of the lease's remaining time, as a fraction of the TTL."""
 NEVER_MS = 1 << 38
-"""By the boot clock: years. What is much longer is too long for select()."""
+"""A deadline on the boot clock that is years away. A much larger value would overflow select()."""
 PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
 
 
 class Ended(NamedTuple):
     code: int
-    """As a shell has it: 128 and more is a signal."""
+    """The exit code as a shell reports it. A code of 128 or more indicates a signal."""
     is_lost: bool
-    """It was told to end, or ended when somebody else may have been in."""
+    """True if the guard signalled the command, or if the lock may have been lost before the command exited."""
 
 
 class Signals:
-    """In its block signals to this process go to the command that runs, with all of its processes. Without one they cancel the task."""
+    """A context manager that forwards signals to the running command's process group. If no command runs, a signal cancels the task."""
 
     def __init__(self) -> None:
         self.group = 0
         self.received = 0
-        """The one that has cancelled the task."""
+        """The number of the signal that cancelled the task, or 0."""
 
     def __enter__(self) -> "Signals":
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
-        self._handled = [number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN]  # nohup's are ignored below it too
+        # A signal that nohup has set to be ignored stays ignored in the command too.
+        self._handled = [number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN]
         for number in self._handled:
             self._loop.add_signal_handler(number, self._on_signal, number)
         return self
@@ -66,7 +68,7 @@ class Signals:
 
 
 class Deadlines:
-    """When a command has to be told to end, and when it has to be killed, by the boot clock."""
+    """Computes the times at which a command must get SIGTERM and SIGKILL, on the boot clock."""
 
     def __init__(self, hold: KeyHold, ttl: float) -> None:
         self._hold = hold
@@ -75,17 +77,18 @@ class Deadlines:
         self._kill_at = 0
 
     def now(self) -> tuple[int, int]:
-        now = self._clock.now_ms()  # before `left_ms`: should this process stand still in between, it is too early and not too late
+        # The clock is read before `left_ms`, so that a pause between the two makes the deadline early rather than late.
+        now = self._clock.now_ms()
         if left_ms := self._hold.left_ms:
             self._kill_at = now + left_ms
             term_at = self._kill_at - self._to_end_ms
-        else:  # taken away, or over
+        else:  # The lock was force-released or has expired.
             term_at, self._kill_at = now, min(self._kill_at, now + self._to_end_ms)
         return term_at, self._kill_at
 
 
 async def run_held(words: Sequence[str], hold: KeyHold, *, ttl: float, environment: Mapping[str, str], signals: Signals) -> Ended:
-    """Run a command until it ends. An OSError if it cannot be started."""
+    """Runs a command until it exits or the lock is lost. Raises OSError if the command cannot be started."""
     deadlines = Deadlines(hold, ttl)
     has_terminal = _has_terminal()
     with _guard() as guard:
@@ -98,7 +101,7 @@ async def run_held(words: Sequence[str], hold: KeyHold, *, ttl: float, environme
                 await asyncio.wait([ending], timeout=ttl * LOOK_SHARE)
                 if has_terminal:
                     _wake(command.pid)
-                with suppress(BrokenPipeError):  # it has killed the command
+                with suppress(BrokenPipeError):  # The guard has killed the command and exited.
                     guard.stdin.write(b"%d %d %d\n" % (command.pid, *deadlines.now()))
         finally:
             signals.group = 0
@@ -109,13 +112,13 @@ async def run_held(words: Sequence[str], hold: KeyHold, *, ttl: float, environme
             guard.stdin.write(b"0 0 0\n")
         said, _ = guard.communicate()
     if said:
-        _signal(command.pid, signal.SIGKILL)  # what it has left behind
+        _signal(command.pid, signal.SIGKILL)  # Kill any child processes that the command has left behind.
     code = ending.result()
     return Ended(code if code >= 0 else 128 - code, is_lost=bool(said) or not is_certain)
 
 
 async def run_bound(words: Sequence[str], *, environment: Mapping[str, str], signals: Signals) -> int:
-    """Run a command that ends with this process, and needs no lease; its exit code. An OSError if it cannot be started."""
+    """Runs a command that needs no lease but dies with this process. Returns its exit code, or raises OSError if it cannot be started."""
     has_terminal = _has_terminal()
     with _guard() as guard:
         assert guard.stdin is not None
@@ -127,7 +130,7 @@ async def run_bound(words: Sequence[str], *, environment: Mapping[str, str], sig
             signals.group = 0
             if has_terminal:
                 _take_terminal()
-        with suppress(BrokenPipeError):  # somebody has killed it
+        with suppress(BrokenPipeError):  # The guard has been killed.
             guard.stdin.write(b"0 0 0\n")
     return code if code >= 0 else 128 - code
 
@@ -138,8 +141,8 @@ def _signal(group: int, number: int) -> None:
 
 
 def _wake(command: int) -> None:
-    """Ctrl-Z has stopped it, and the shell does not know: the terminal would hang."""
-    with suppress(ChildProcessError):  # it has ended
+    """Resumes a command that Ctrl-Z has stopped. The shell is unaware of the stop, so the terminal would otherwise hang."""
+    with suppress(ChildProcessError):  # The command has exited.
         if os.waitid(os.P_PID, command, os.WSTOPPED | os.WNOHANG) is not None:
             _signal(command, signal.SIGCONT)
 
@@ -147,7 +150,7 @@ def _wake(command: int) -> None:
 @contextmanager
 def _guard() -> Iterator["subprocess.Popen[bytes]"]:
     program = [sys.executable, "-I", "-S", str(Path(__file__).with_name("command_guard.py"))]
-    # In a session of its own, so that what ends this process or its terminal does not end the guard.
+    # The guard runs in its own session, so that it survives signals to this process and the loss of the terminal.
     with subprocess.Popen(
         program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0, start_new_session=True
     ) as guard:
@@ -160,10 +163,11 @@ def _start(
     parent = os.getpid()
 
     def prepare() -> None:
-        os.write(guard, b"%d %d %d\n" % (os.getpid(), *deadlines))  # before it is the command: this process may be killed at any moment
+        # The guard is notified before the exec, because the parent may be killed at any moment.
+        os.write(guard, b"%d %d %d\n" % (os.getpid(), *deadlines))
         _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:
-            os._exit(128 + signal.SIGKILL)  # it was too late for the signal
+            os._exit(128 + signal.SIGKILL)  # The parent died before the death signal was set up.
         if takes_terminal:
             _take_terminal()
 
@@ -171,7 +175,7 @@ def _start(
 
 
 def _has_terminal() -> bool:
-    """Whether this process is the one that its terminal talks to."""
+    """Returns whether this process is in the foreground process group of its terminal."""
     try:
         return os.tcgetpgrp(0) == os.getpgrp()
     except OSError:
@@ -179,7 +183,7 @@ def _has_terminal() -> bool:
 
 
 def _take_terminal() -> None:
-    """Only the group in front may read from the terminal, and gets Ctrl-C."""
+    """Moves this process group to the foreground. Only the foreground group may read from the terminal and receives Ctrl-C."""
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
     with suppress(OSError):
         os.tcsetpgrp(0, os.getpgrp())

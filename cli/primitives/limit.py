@@ -1,4 +1,4 @@
-"""`quorate limit`: commands of shell scripts no more often than so many a second, on all machines together."""
+"""`quorate limit`: applies a cluster-wide rate limit to the commands of shell scripts."""
 
 import os
 import signal
@@ -26,28 +26,45 @@ def limit(
     rate: Annotated[
         str,
         typer.Option(
-            "--rate", "-r", metavar="RATE", show_default=False, help="10/s, '100 per minute', 1000/15min. All callers must give the same."
+            "--rate",
+            "-r",
+            metavar="RATE",
+            show_default=False,
+            help="The rate, such as 10/s, '100 per minute' or 1000/15min. All callers must use the same rate.",
         ),
     ],
     command: Annotated[
-        list[str] | None, typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --. Without one: only wait.")
+        list[str] | None,
+        typer.Argument(metavar="COMMAND", show_default=False, help="The command to run, after --. If omitted, only wait for the limit."),
     ] = None,
     burst: Annotated[
         int | None,
-        typer.Option("--burst", min=1, metavar="N", show_default=False, help="So many at once after a pause. Default: a period's."),
+        typer.Option(
+            "--burst",
+            min=1,
+            metavar="N",
+            show_default=False,
+            help="The number of calls allowed at once after an idle time. Default: the count of one period.",
+        ),
     ] = None,
     timeout: Annotated[
         float | None,
         typer.Option(
-            "--timeout", "-t", min=0, max=86_400, metavar="SECONDS", help="Wait so long for the turn; 0: not at all. Default: for ever."
+            "--timeout",
+            "-t",
+            min=0,
+            max=86_400,
+            metavar="SECONDS",
+            help="How long to wait for the limit; 0 does not wait. Default: forever.",
         ),
     ] = None,
 ) -> None:
-    """Run a command once the limit has room for it: of all that use this name on the cluster, so many in a period.
+    """Run a command as soon as a rate limit allows it. The limit is shared by all callers that use this name on the cluster.
 
-    The leader counts, in its memory: a new leader begins with nothing used.
+    The leader counts the calls in memory, so the count restarts from zero when the leader changes.
 
-    Exit codes: the command's; 124 there was no room in time, 125 no cluster, 126 and 127 the command cannot be run or found.
+    Exit codes: the command's own; 124 if the wait timed out; 125 if the cluster is unreachable; 126 if the command cannot be run; 127 if it
+    is not found.
 
     Examples:
 
@@ -56,7 +73,7 @@ def limit(
     """
     from quorate.primitives.ratelimit.rate import parse_rate
 
-    parsed = parse_rate(rate)  # before connecting, so that a typo is reported even without a cluster
+    parsed = parse_rate(rate)  # The rate is parsed before connecting, so that a typo is reported even without a cluster.
 
     async def wait(client: "Client") -> None:
         from quorate.primitives.ratelimit.shared import DistributedRateLimiter
@@ -79,9 +96,9 @@ def limit(
 
 
 def _become(command: list[str]) -> None:
-    """This process is the command from here on: its signals, terminal and exit code are nobody else's business."""
+    """Replaces this process with the command, so that signals, the terminal and the exit code need no forwarding."""
     sys.stdout.flush()
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # which Python ignores, and a command would inherit that
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE, and the command would inherit that.
     try:
         os.execvp(command[0], command)
     except OSError as error:

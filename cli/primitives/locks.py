@@ -1,6 +1,6 @@
-"""`quorate lock`, `locks` and `elect`: locks and elections for shell scripts, and for whoever looks after a cluster.
+"""`quorate lock`, `locks` and `elect`: locks and leader elections for shell scripts and operators.
 
-Exit codes of `lock` and `elect` are those of timeout(1): a script tells by them whether its command ran.
+`lock` and `elect` use the exit codes of timeout(1), so that a script can tell whether its command ran.
 """
 
 import os
@@ -31,17 +31,19 @@ if TYPE_CHECKING:
     from quorate.primitives.coordination.survey import Line, Wait
 
 TTL_S = 10.0
-"""As in programs."""
+"""The default TTL, which is the same as in the Python API."""
 TTL_S_MIN = 1.0
-"""In less than that a command can hardly be told to end and do so."""
+"""A shorter TTL would leave a command too little time to exit after SIGTERM."""
 TASK = "QUORATE_TASK"
-"""Commands that a locked command starts wait in its name, so that deadlocks between scripts are found."""
+"""The environment variable through which nested `quorate lock` commands inherit a task ID, so that deadlocks between scripts
+are detected.
+"""
 NAMED_MAX = 3
-"""Of those who wait, in the table."""
+"""The maximum number of waiters that the table names for each lock."""
 
 
 class Ran(IntEnum):
-    """Instead of the command's own code."""
+    """The exit codes that replace the command's own exit code after a failure."""
 
     NOT_OBTAINED = 124
     NO_LOCK = 125
@@ -49,11 +51,15 @@ class Ran(IntEnum):
     NOT_FOUND = 127
 
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="Whatever its users agree on.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name, which all participants must agree on.")]
 TtlOption = Annotated[
     float,
     typer.Option(
-        "--ttl", min=TTL_S_MIN, max=3600, metavar="SECONDS", help="How long it outlives this process if that is cut off or killed."
+        "--ttl",
+        min=TTL_S_MIN,
+        max=3600,
+        metavar="SECONDS",
+        help="The time until the lease expires if this process is disconnected or killed.",
     ),
 ]
 
@@ -62,26 +68,32 @@ TtlOption = Annotated[
 def lock(
     invocation: Invocation,
     name: NameArgument,
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --.")],
+    command: Annotated[list[str], typer.Argument(metavar="COMMAND", show_default=False, help="The command to run, after --.")],
     timeout: Annotated[
         float | None,
         typer.Option(
-            "--timeout", "-t", min=0, max=86_400, metavar="SECONDS", help="Wait so long for the lock; 0: not at all. Default: for ever."
+            "--timeout",
+            "-t",
+            min=0,
+            max=86_400,
+            metavar="SECONDS",
+            help="How long to wait for the lock; 0 does not wait. Default: forever.",
         ),
     ] = None,
     ttl: TtlOption = TTL_S,
     permits: Annotated[
-        int | None, typer.Option("--permits", min=1, metavar="N", show_default=False, help="A semaphore: N commands run at once.")
+        int | None,
+        typer.Option("--permits", min=1, metavar="N", show_default=False, help="Use a semaphore that lets N commands run at once."),
     ] = None,
-    shared: Annotated[bool, typer.Option("--shared", help="Beside other shared holders, but never beside one that is not.")] = False,
+    shared: Annotated[bool, typer.Option("--shared", help="Acquire a shared (read) lock, which excludes only exclusive holders.")] = False,
 ) -> None:
-    """Run a command under a lock of the cluster, one at a time in the order in which they came.
+    """Run a command while holding a distributed lock. Waiters acquire the lock in order of arrival.
 
-    The command finds its fencing token in $QUORATE_FENCE. Signals are passed on to it and its children. When the lock can no longer be
-    renewed, they get SIGTERM before it can end and SIGKILL when it does, also if this process is killed or stands still.
+    The command receives its fencing token in $QUORATE_FENCE. Signals are forwarded to the command and its children. If the lock can no
+    longer be renewed, they get SIGTERM before it can expire and SIGKILL when it expires, even if this process is killed or paused.
 
-    Exit codes: the command's; 124 the lock was not free in time, 125 no cluster or the lock was lost, 126 and 127 the command cannot be run
-    or found.
+    Exit codes: the command's own; 124 if the wait for the lock timed out; 125 if the cluster is unreachable or the lock was lost; 126 if
+    the command cannot be run; 127 if it is not found.
 
     Examples:
 
@@ -90,7 +102,7 @@ def lock(
     - `quorate lock gpu --permits 4 -- python train.py`
     """
     if shared and permits is not None:
-        raise UsageError("--shared or --permits, not both: a semaphore has no shared holders")
+        raise UsageError("--shared and --permits cannot be combined, because a semaphore has no shared holders")
 
     def enter(place: "KeyPlace") -> "Awaitable[Grant]":
         from quorate.primitives.coordination.locks import BaseLock, Lock, ReadWriteLock, Semaphore
@@ -109,16 +121,20 @@ def lock(
 def elect(
     invocation: Invocation,
     name: NameArgument,
-    command: Annotated[list[str] | None, typer.Argument(metavar="COMMAND", show_default=False, help="What to run, after --.")] = None,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Run nothing: print who leads, and each new leader.")] = False,
+    command: Annotated[
+        list[str] | None, typer.Argument(metavar="COMMAND", show_default=False, help="The command to run, after --.")
+    ] = None,
+    watch: Annotated[
+        bool, typer.Option("--watch", "-w", help="Print the current leader and each new one instead of running a command.")
+    ] = False,
     ttl: TtlOption = TTL_S,
 ) -> None:
-    """Run a command while this process leads: of all that stand under this name, one at a time.
+    """Run a command while this process is the leader of an election. Only one candidate leads at a time.
 
-    Should the leadership be lost, the command is ended as under `quorate lock`, and runs again once it is won again. When the command ends
-    by itself, so does this one, with its exit code, and another may lead.
+    If leadership is lost, the command is terminated as under `quorate lock`, and it is started again when this process is re-elected. When
+    the command exits on its own, this process exits with the same code, and another candidate can become the leader.
 
-    Exit codes: the command's; 125 no cluster, 126 and 127 the command cannot be run or found.
+    Exit codes: the command's own; 125 if the cluster is unreachable; 126 if the command cannot be run; 127 if it is not found.
 
     Examples:
 
@@ -126,7 +142,7 @@ def elect(
     - `quorate elect scheduler --watch`
     """
     if watch == bool(command):
-        raise UsageError("give a command after --, or --watch")
+        raise UsageError("specify either a command after -- or --watch")
 
     def campaign(place: "KeyPlace") -> "Awaitable[Grant]":
         from quorate.primitives.coordination.election import Election
@@ -140,13 +156,13 @@ def elect(
             if invocation.json:
                 output.document(None if leader is None else _contender_json(leader))
             elif leader is None:
-                output.line("nobody leads")
+                output.line("no leader")
             else:
                 output.line(f"{leader.token:>8}  {_shown(leader.who)}{f'  {_shown(leader.note)}' if leader.note else ''}")
 
     if command:
         _run(invocation, campaign, command, ttl, repeats=True)
-    with suppress(KeyboardInterrupt):  # the normal end
+    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
         invocation.with_client(look)
 
 
@@ -155,14 +171,16 @@ def locks(
     invocation: Invocation,
     take: Annotated[
         str | None,
-        typer.Option("--break", metavar="NAME", help="Take this one away from whoever holds it; the next one gets in.", show_default=False),
+        typer.Option("--break", metavar="NAME", help="Force-release this lock, so that the next waiter acquires it.", show_default=False),
     ] = None,
-    kind: Annotated[str | None, typer.Option("--kind", metavar="lock|semaphore|election", help="Only these.", show_default=False)] = None,
+    kind: Annotated[
+        str | None, typer.Option("--kind", metavar="lock|semaphore|election", help="Include only this kind.", show_default=False)
+    ] = None,
 ) -> None:
-    """Show who holds which lock, semaphore or leadership, since when, and who waits. Deadlocks are shown as circles.
+    """List the holders and waiters of all locks, semaphores and elections, and any deadlocks among them.
 
-    A holder whose lock is taken away is told within about a second. Until then it may go on: only its token keeps it from doing harm.
-    Exit code 1 if there is nothing to take away.
+    The holder of a force-released lock is notified within about a second. Until then it may keep working, and only its fencing token
+    protects the resource. With --break, the exit code is 1 if the lock is not held.
 
     Examples:
 
@@ -173,14 +191,14 @@ def locks(
     from quorate.primitives.coordination.survey import KINDS, LISTED_MAX, circles, survey, take_away
 
     if kind not in (None, *KINDS):
-        raise UsageError(f"--kind is one of {', '.join(KINDS)}, not {kind!r}")
+        raise UsageError(f"--kind must be one of {', '.join(KINDS)}, got {kind!r}")
 
     async def work(client: "Client") -> "tuple[list[Line], bool]":
         lines, has_more = await survey(ClientStore(client))
         lines = [line for line in lines if kind in (None, line.kind) and take in (None, line.name)]
         if take is not None:
             if len(lines) > 1:
-                raise UsageError(f"{' and '.join(line.kind for line in lines)} have that name: say which one with --kind")
+                raise UsageError(f"the name exists as {' and '.join(line.kind for line in lines)}; choose one with --kind")
             for line in lines:
                 await take_away(ClientStore(client), line)
         return lines, has_more
@@ -197,12 +215,12 @@ def locks(
     elif lines:
         _show(lines)
     else:
-        output.line("nobody holds a lock")
+        output.line("no locks are held")
     if not invocation.json:
         for circle in found:
             output.line("deadlock: " + "; ".join(_wait_text(wait) for wait in circle))
     if has_more:
-        output.error_line(f"only the first {LISTED_MAX:,} that hold or wait are shown")
+        output.error_line(f"only the first {LISTED_MAX:,} holders and waiters are shown")
 
 
 def _run(
@@ -213,7 +231,7 @@ def _run(
     *,
     repeats: bool = False,
 ) -> NoReturn:
-    """Run it once entered, and end with its exit code, or with that of what went wrong. `repeats`: enter again after a loss."""
+    """Runs the command once `acquire` returns, and exits with its exit code or a failure code. `repeats` reacquires after a loss."""
 
     async def working(client: "Client") -> int:
         import asyncio
@@ -255,7 +273,7 @@ def _run(
 
 
 async def _run_under(grant: "Grant", command: list[str], ttl: float, task: str, signals: "Signals") -> int | None:
-    """Its exit code; None if it was ended because the lock was lost, or nearly so."""
+    """Returns the command's exit code, or None if the command was terminated because the lock was lost or about to expire."""
     from quorate.cli.primitives.held_command import run_held
     from quorate.primitives.backends.keys.recipe import KeyHold
 
@@ -266,7 +284,7 @@ async def _run_under(grant: "Grant", command: list[str], ttl: float, task: str, 
         if not ended.is_lost:
             return ended.code
         loss = grant.loss() if not grant.hold.is_certain else f"{grant.name} could not be renewed in time"
-        output.error_line(f"error: {loss}\n  next: the command was ended where it stood; see how far it came")
+        output.error_line(f"error: {loss}\n  next: the command was interrupted; check how much of its work it completed")
         return None
     finally:
         await grant.release()
@@ -298,7 +316,9 @@ def _tell_taken(lines: "list[Line]", name: str, *, json: bool) -> None:
     if json:
         output.document({"taken_from": [_contender_json(holder) for holder in taken]})
     else:
-        output.line(f"taken from {' and '.join(_shown(holder.who) for holder in taken)}" if taken else f"nobody holds {_shown(name)}")
+        output.line(
+            f"force-released from {' and '.join(_shown(holder.who) for holder in taken)}" if taken else f"{_shown(name)} is not held"
+        )
     if not taken:
         raise ExitWith(Exit.NO)
 
@@ -321,7 +341,7 @@ def _wait_text(wait: "Wait") -> str:
 
 
 def _shown(text: str) -> str:
-    """Without control characters that a terminal would interpret."""
+    """Escapes the control characters that a terminal would interpret."""
     return visible(text.encode("utf-8", "surrogatepass"))
 
 

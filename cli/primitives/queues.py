@@ -1,4 +1,4 @@
-"""`quorate queue`: the state of a work queue, and its dead letters."""
+"""`quorate queue`: inspects a work queue and manages its dead letters."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SHOWN_LENGTH = 60
-"""The characters of a job or an error that a table shows."""
+"""The maximum number of characters of a job or an error that a table shows."""
 
 HELP = """Inspect a work queue, and list, requeue or discard its dead letters.
 
@@ -60,7 +60,7 @@ def dead(
     invocation: Invocation,
     name: NameArgument,
     after: Annotated[int, typer.Option("--after", min=0, metavar="NUMBER", help="List only dead letters with a larger number.")] = 0,
-    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="List at most this many.")] = 100,
+    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="The maximum number of dead letters to list.")] = 100,
 ) -> None:
     """List the dead letters of a queue: the jobs that have used up their attempts.
 
@@ -78,7 +78,7 @@ def dead(
     else:
         output.line("no dead letters")
     if len(found) > limit:
-        output.error_line(f"there are more: continue with --after {letters[-1].number}")
+        output.error_line(f"there are more dead letters; continue with --after {letters[-1].number}")
 
 
 @queue_app.command("retry")

@@ -1,4 +1,4 @@
-"""`quorate ring`: which node a key belongs to, for shell scripts."""
+"""`quorate ring`: maps keys to nodes with consistent hashing, for shell scripts."""
 
 from typing import TYPE_CHECKING, Annotated
 
@@ -14,15 +14,19 @@ if TYPE_CHECKING:
 
 
 def ring(
-    nodes: Annotated[list[str], typer.Argument(metavar="NODE", show_default=False, help="A name, or NAME=WEIGHT.")],
-    key: Annotated[list[str] | None, typer.Option("--key", "-k", metavar="KEY", show_default=False, help="May be repeated.")] = None,
-    count: Annotated[int, typer.Option("--count", "-n", min=1, metavar="N", help="So many different nodes, for replicas.")] = 1,
-    ketama: Annotated[bool, typer.Option("--ketama", help="Place keys as the clients of libketama do.")] = False,
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE", show_default=False, help="A node, as NAME or NAME=WEIGHT.")],
+    key: Annotated[
+        list[str] | None, typer.Option("--key", "-k", metavar="KEY", show_default=False, help="A key to look up. May be repeated.")
+    ] = None,
+    count: Annotated[
+        int, typer.Option("--count", "-n", min=1, metavar="N", help="The number of distinct nodes for each key, for replicas.")
+    ] = 1,
+    ketama: Annotated[bool, typer.Option("--ketama", help="Map keys as libketama clients do.")] = False,
     json: JsonOption = False,
 ) -> None:
-    """Say which node a key belongs to, on a hash ring. Programs that use `HashRing` with the same nodes agree.
+    """Print the node that owns a key on a hash ring. The result matches that of `HashRing` with the same nodes.
 
-    Without a key: which part of all keys each node has. When a node is added or removed, only its own keys move.
+    Without a key, print each node's share of the key space. When a node is added or removed, only the keys of that node move.
 
     Examples:
 
@@ -50,7 +54,7 @@ def _weighted(node: str) -> tuple[str, float]:
     try:
         return name, float(weight)
     except ValueError:
-        raise UsageError(f"{node}: after = comes a weight, such as 2") from None
+        raise UsageError(f"{node}: the weight after = must be a number, such as 2") from None
 
 
 def _show_shares(ring: "HashRing", *, json: bool) -> None:
