@@ -1,4 +1,5 @@
-"""Coordination, resilience and discovery for applications. `quorate` exports the public names.
+"""Coordination, resilience and service discovery for applications. `quorate` exports the public names.
 
-Imports point one way: discovery; then balancing, coordination and gossip; resilience; ratelimit; backends and hashing.
+The sub-packages form layers, and each imports only from later ones: discovery; balancing, coordination and gossip; resilience; ratelimit;
+backends and hashing.
 """

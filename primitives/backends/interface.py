@@ -1,9 +1,10 @@
-"""What every place for locks does: let one contender in, or so many, and tell when that may be over.
+"""The interface of a lock backend, which admits a limited number of holders and reports when a lock may have been lost.
 
-The rules, which a place keeps or says that it does not:
-- whoever enters gets a token larger than all before it under that name, for ever;
-- whoever stops waiting, for whatever reason, leaves nothing behind that others wait for;
-- a holder that cannot be reached is out after `ttl` seconds, and knows that by its own clock before anybody else is let in.
+A backend provides these guarantees, unless its `caveat` says otherwise:
+
+- Each holder gets a fencing token that is larger than all earlier tokens for the same name.
+- A contender that stops waiting, for any reason, leaves nothing behind that blocks others.
+- An unreachable holder loses the lock after `ttl` seconds. It detects this by its own clock before another contender acquires the lock.
 """
 
 import asyncio
@@ -18,36 +19,37 @@ from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest
 
 PREFIX = "_quorate/"
-"""Of all keys that primitives keep."""
+"""The prefix of all keys that the primitives store."""
 SUBSCRIBE, UNSUBSCRIBE, ANNOUNCE, DESCRIBE = "locks_subscribe", "locks_unsubscribe", "locks_announce", "locks_describe"
 """The RPC methods in keys/handover/rpc_methods.py."""
 DELETED = 0
 """Reported in place of a token when a waiter's key has left its queue."""
 OBSERVE_S = 1.0
-"""A place that does not tell of changes is asked so often."""
+"""The polling interval for a backend that does not report changes."""
 COUNT_MAX = (1 << 31) - 1
-"""More than any cluster can hold, and small enough for sums in 64 bits and for the numbers of Redis's Lua."""
+"""The largest count. It exceeds the capacity of any cluster, but is small enough for 64-bit sums and for Lua numbers in Redis."""
 
 
 @dataclass(frozen=True, slots=True)
 class LockRequest:
-    """What a contender asks for."""
+    """The parameters of one attempt to acquire a lock, a semaphore or leadership from a `Backend`."""
 
     kind: str
-    """"lock", "semaphore", "election": names of one kind do not meet those of another."""
+    """The kind of primitive, such as "lock", "semaphore" or "election". Each kind has its own namespace."""
     name: str
+    """The name of the lock."""
     ttl: float
-    """Seconds that it outlives a dead holder."""
+    """The time in seconds after which the lock of a dead holder expires."""
     timeout: float | None
-    """Seconds to wait; None: as long as it takes."""
+    """The maximum time to wait in seconds, or None to wait forever."""
     permits: int = 1
-    """So many may be in at once."""
+    """The maximum number of concurrent holders."""
     is_shared: bool = False
-    """Together with others that are shared, as readers are."""
+    """True for a shared (read) lock, which can be held together with other shared locks."""
     delay: float = 0
-    """Seconds that nobody gets in after a holder that did not release it."""
+    """The lock delay: the time in seconds for which the lock stays unavailable after a holder has died without releasing it."""
     is_idle: bool = False
-    """It stands for work that has not come: nobody asks who has waited for how long, or takes it away."""
+    """True if the contender is only waiting for work. Its long waits are not logged, and it does not watch for a force-release."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
@@ -55,25 +57,28 @@ class LockRequest:
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """Who holds or waits, as others see it."""
+    """A holder or waiter of a lock, or a candidate in an election, as other processes see it."""
 
     who: str
-    """For people: "web-3 (pid 811)"."""
+    """A human-readable name of the process, such as "web-3 (pid 811)"."""
     token: int
+    """The fencing token, which also determines the position in the wait queue."""
     task: str = ""
-    """The same for all that one task holds and waits for."""
+    """The ID of the task. It is the same for all locks that one task holds or waits for."""
     is_shared: bool = False
+    """True if the contender requested a shared (read) lock."""
     asked_ms: int = 0
-    """Unix time at which it came, by its clock."""
+    """The Unix time in milliseconds at which the contender requested the lock, by its own clock."""
     entered_ms: int = 0
-    """Unix time at which it got in, where it had to wait and has noted that since; else 0."""
+    """The Unix time in milliseconds at which the contender acquired the lock, or 0 if it did not wait or has not recorded the time yet."""
     permits: int = 1
-    """As it understands the name: so many may be in at once."""
+    """The maximum number of concurrent holders that this contender specified."""
     note: str = ""
-    """What it wants others to know: a leader's address, for example."""
+    """The text that the contender has published, such as a leader's address."""
 
     @property
     def since_ms(self) -> int:
+        """The Unix time in milliseconds since which the contender has been holding or waiting."""
         return self.entered_ms or self.asked_ms
 
 
@@ -88,20 +93,31 @@ class QueueState(NamedTuple):
     first_description: bytes = b""
     first_token: int = 0
     token: int = 0
-    """The token of the contender that was asked about if its turn has come, and otherwise 0."""
+    """The token of the queried contender if it has been admitted, and otherwise 0."""
 
 
 class LockHandle(ABC):
-    """One entry, until it is released or lost."""
+    """A backend's handle for one acquisition of a lock, valid until the lock is released or lost.
+
+    Applications normally use the `Grant` that wraps it.
+
+    Args:
+        token: The fencing token.
+    """
 
     def __init__(self, token: int) -> None:
         self.token = token
         self.lost = asyncio.Event()
         self.why = ""
-        """It was lost."""
+        """The reason why the lock was lost, or an empty string."""
         self.on_lost: list[Callable[[], None]] = []
 
     def lose(self, why: str) -> None:
+        """Marks the lock as lost, sets `lost` and calls the `on_lost` callbacks. Further calls have no effect.
+
+        Args:
+            why: The reason, as a phrase that follows the name of the lock, such as "was not renewed for 10 s".
+        """
         if not self.lost.is_set():
             self.why = why
             self.lost.set()
@@ -111,34 +127,72 @@ class LockHandle(ABC):
     @property
     @abstractmethod
     def is_certain(self) -> bool:
-        """By the clock, now: a machine that slept has not run its timers yet."""
+        """True if the lock is certainly still held. The clock is read on each access, because timers are late after a machine
+        is suspended.
+        """
 
     @abstractmethod
     async def release(self) -> None:
-        """Let the next one in. Raises no QuorateError: what cannot be told now is told later, or ends with the ttl. A repetition does
-        nothing."""
+        """Releases the lock. A second call has no effect.
+
+        This method never raises a `QuorateError`. If the backend is unreachable, the release is retried in the background, or the lock
+        expires after its TTL.
+        """
 
     async def proclaim(self, note: str) -> None:
-        """Have others see this with the contender."""
-        raise BadRequest("this place keeps no notes of those that are in")
+        """Publishes a note, which other processes see as `Contender.note`.
+
+        Args:
+            note: The text to publish.
+
+        Raises:
+            BadRequest: The backend does not support notes.
+        """
+        raise BadRequest("this backend does not support notes")
 
 
 class Backend(ABC):
-    """A cluster, a Redis server, a ZooKeeper ensemble, or this process."""
+    """The base class for the storage of locks, semaphores and elections: a Quorate cluster, Redis, ZooKeeper or this process's memory.
+
+    Pass a backend as the `on` argument of a primitive. A `Client` can be passed directly, and stands for its cluster.
+    """
 
     promise = ""
-    """What cannot be relied on here, for `repr` and the manual; empty if everything can."""
+    """A description of the guarantees that this backend lacks, shown in `repr`. It is empty if the backend provides all of them."""
 
     @abstractmethod
     async def enter(self, wanted: LockRequest) -> LockHandle:
-        """Wait for the turn. Busy once the time is over, LockLost if the place in the queue was lost."""
+        """Waits until the lock is acquired.
+
+        Args:
+            wanted: The lock to acquire, with its TTL and timeout.
+
+        Returns:
+            The handle of the acquired lock.
+
+        Raises:
+            Busy: The timeout expired.
+            LockLost: The contender lost its position in the wait queue.
+        """
 
     @abstractmethod
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
-        """Who holds it, and then who waits, in order."""
+        """Returns the holders of a lock, followed by its waiters in order of arrival.
+
+        Args:
+            kind: "lock", "semaphore" or "election".
+            name: The name of the lock.
+        """
 
     async def observe(self, kind: str, name: str) -> AsyncIterator[Sequence[Contender]]:
-        """The same now, and again after each change. Short states may be left out, the last one never."""
+        """Yields the result of `contenders`, immediately and after each change.
+
+        Short-lived states may be skipped, but the latest state is always delivered.
+
+        Args:
+            kind: "lock", "semaphore" or "election".
+            name: The name of the lock.
+        """
         seen: Sequence[Contender] | None = None
         while True:
             found = await self.contenders(kind, name)
@@ -148,7 +202,14 @@ class Backend(ABC):
             await asyncio.sleep(OBSERVE_S)
 
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
-        """Yield the oldest contender, or None if there is none, now and after each change. A contender may be repeated."""
+        """Yields the oldest contender, or None if there is none, immediately and after each change.
+
+        The same contender may be yielded more than once.
+
+        Args:
+            kind: "lock", "semaphore" or "election".
+            name: The name of the lock.
+        """
         async for contenders in self.observe(kind, name):
             yield contenders[0] if contenders else None
 
@@ -156,14 +217,14 @@ class Backend(ABC):
 def prefix_of(kind: str, name: str) -> bytes:
     """Returns the prefix of the keys that hold this primitive in a cluster. Raises BadRequest if the name is empty or contains NUL."""
     if not name or "\0" in name:
-        raise BadRequest(f"the name of a {kind} is text without NUL, not {name!r:.80}")
-    if len(name) > KEY_BYTES_MAX:  # The check is skipped for ordinary names, because every acquisition comes here.
+        raise BadRequest(f"the {kind} name must be a non-empty string without NUL characters, got {name!r:.80}")
+    if len(name) > KEY_BYTES_MAX:  # The check is skipped for ordinary names, because this function runs on every acquisition.
         check_size(name, f"the name of a {kind}")
     return f"{PREFIX}{kind}/{name}\0".encode()
 
 
 def checked_count(argument: str, count: float, *, is_limit: bool = False) -> int:
-    """Returns the count, rounded up, or raises BadRequest. With `is_limit`, every number above COUNT_MAX, `inf` too, means COUNT_MAX."""
+    """Returns the count, rounded up, or raises BadRequest. With `is_limit`, numbers above COUNT_MAX, including `inf`, are capped."""
     if not hasattr(count, "__float__") or not count >= 1:  # NaN is refused too.
         raise BadRequest(f"{argument} must be a number of at least 1, got {count!r:.40}")
     if count > COUNT_MAX and not is_limit:

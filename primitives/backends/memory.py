@@ -1,6 +1,6 @@
-"""`InMemoryBackend()`: this process as the place, for tests of programs that use locks, and for nothing that several processes share.
+"""`InMemoryBackend`: a backend within one process, for testing programs that use locks. Processes cannot share it.
 
-It is the state machine of the key-value service without a log: the recipes on keys behave here as on a cluster.
+It runs the state machine of the key-value service without a log, so the primitives behave as they do on a cluster.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class MemoryLease:
-    """Lives until it is revoked."""
+    """A lease that stays valid until it is revoked."""
 
     def __init__(self, store: "MemoryStore", id: int, ttl_ms: int) -> None:
         self.id = id
@@ -55,7 +55,7 @@ class MemoryLease:
 
 
 class ExpiringLease(MemoryLease):
-    """Is renewed by the event loop, and so expires under blocking code exactly as a lease on a cluster does."""
+    """A lease that the event loop renews, so that it expires under blocking code exactly as a lease on a cluster does."""
 
     def __init__(self, store: "MemoryStore", id: int, ttl_ms: int) -> None:
         super().__init__(store, id, ttl_ms)
@@ -67,7 +67,7 @@ class ExpiringLease(MemoryLease):
         return 0 if self.lost.is_set() else max(0, self._expires_ms - self._store.timing.now_ms())
 
     def expire_if_abandoned(self) -> None:
-        """If the event loop that renewed the lease is closed, let the lease expire in the running one."""
+        """Schedules the expiry in the running event loop if the loop that renewed the lease is closed."""
         if self._loop.is_closed():
             self._loop = asyncio.get_running_loop()
             self._store.timing.call_later(self.left_ms, self.end)
@@ -84,7 +84,7 @@ class ExpiringLease(MemoryLease):
 
 
 class MemoryStore:
-    """A Store (see keys/store.py) on a key-value machine in this process."""
+    """A KeyStore (see keys/store.py) on a key-value machine in this process."""
 
     group_name = DEFAULT_GROUP
 
@@ -99,7 +99,7 @@ class MemoryStore:
         self._index = 0
 
     def __repr__(self) -> str:
-        return "this process alone"
+        return "InMemoryBackend"
 
     def write(self, operation: Operation) -> bytes:
         self._index += 1
@@ -149,7 +149,7 @@ class MemoryStore:
         return self._tracker.describe(prefix, key)
 
     def notify(self, method: str, *params: object) -> None:
-        """Does nothing: announcing a release saves no time where a write takes effect at once."""
+        """Does nothing, because announcing a release saves no time when writes take effect immediately."""
 
     def subscribe(self, method: str, *params: object, end: str) -> "MemorySubscription":
         _, lease = params
@@ -183,7 +183,7 @@ class MemoryStream(Generic[T]):
 
 
 class MemorySubscription(MemoryStream[list[object]]):
-    """The notifications about one lease."""
+    """A subscription to the notifications about one lease."""
 
     def __init__(self, tracker: TurnTracker, lease: int) -> None:
         super().__init__()
@@ -197,7 +197,7 @@ class MemorySubscription(MemoryStream[list[object]]):
 
 
 class MemoryWatch(MemoryStream[WatchEvent]):
-    """The changes in a range of keys."""
+    """A watch on a range of keys."""
 
     def __init__(self, hub: WatchHub, start: bytes, end: bytes, from_revision: int) -> None:
         super().__init__()
@@ -210,26 +210,49 @@ class MemoryWatch(MemoryStream[WatchEvent]):
         return True
 
     def end(self, error: QuorateError) -> None:
-        raise AssertionError(f"a watch in memory keeps up: {error}")
+        raise AssertionError(f"an in-memory watch cannot fall behind: {error}")
 
 
 class InMemoryBackend(KeyPlace):
-    """Each Here is a place of its own: share one among what is to meet. With `clock=ManualClock()` tests let time pass themselves."""
+    """A backend that keeps its state in the memory of this process, for tests.
 
-    promise = "in this process"
+    It supports the same primitives as a cluster. Each instance is independent, so primitives that should interact must share one instance.
+
+    Args:
+        clock: The clock for TTLs and timeouts. Pass a `ManualClock` to control time in a test.
+
+    Example:
+        ```python
+        backend = InMemoryBackend()
+        async with Lock("invoice/42", on=backend):
+            ...
+        ```
+    """
+
+    promise = "within this process only"
+    """A reminder, shown in `repr`, that other processes are not excluded."""
     rules = None
-    """Unused, and kept for compatibility."""
+    """An unused attribute that is kept for compatibility.
+
+    :meta private:
+    """
 
     def __init__(self, *, clock: Timing | None = None) -> None:
         self._memory = MemoryStore(clock or LoopTiming())
         super().__init__(self._memory, settled_ms=0)
         self.successors: dict[bytes, object] = {}
-        """Always empty, and kept for compatibility: the store tells a waiter when it is at the head of the queue."""
+        """An empty dictionary that is kept for compatibility. The store notifies a waiter when it reaches the head of the queue.
+
+        :meta private:
+        """
 
     def wake_successor(self, key: bytes, *, is_in: bool = False) -> None:
-        """Does nothing, and is kept for compatibility: the store tells a waiter when it is at the head of the queue."""
+        """Does nothing, and is kept for compatibility. The store notifies a waiter when it reaches the head of the queue.
+
+        :meta private:
+        """
 
     def cut_off(self) -> None:
-        """As if this process had not reached the cluster for longer than any ttl: what it holds is lost, and free for others."""
+        """Simulates a network partition that outlasts every TTL. All locks that are held are lost, and others can acquire them."""
         for lease in list(self._memory.leases):
             lease.end()

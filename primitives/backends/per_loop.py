@@ -8,7 +8,7 @@ T = TypeVar("T")
 
 
 class PerLoop(Generic[T]):
-    """Makes one value for each event loop that asks, and forgets the values of closed loops."""
+    """Creates one value for each event loop on demand, and discards the values of closed loops."""
 
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
@@ -30,5 +30,5 @@ class PerLoop(Generic[T]):
 
 
 def is_running(task: "asyncio.Task[None] | None") -> bool:
-    """Whether a background task still runs in this event loop. It does not after its client was closed, or in a forked child."""
+    """Returns whether a background task still runs in this event loop. It does not after its client was closed, or in a forked child."""
     return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()

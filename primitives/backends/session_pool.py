@@ -1,8 +1,8 @@
-"""The sessions of one process with one backend: leases on a Quorate cluster, connections to ZooKeeper.
+"""The sessions of one process with one backend: leases on a Quorate cluster, or connections to ZooKeeper.
 
-A session has one ttl, and everything with that ttl shares it. The number of sessions stays small when a program computes its ttls: unused
-sessions are closed, and further ttls are rounded down. A ttl is never rounded up, so a dead holder never blocks others for longer than it
-has asked for.
+A session has one TTL, and everything with that TTL shares it. The number of sessions stays small even if a program computes its TTLs,
+because unused sessions are closed and further TTLs are rounded down. A TTL is never rounded up, so a dead holder never blocks others for
+longer than it requested.
 """
 
 import asyncio
@@ -18,18 +18,18 @@ from quorate.errors import QuorateError, Unavailable
 from quorate.primitives.backends.per_loop import is_running
 
 EXACT_COUNT_MAX = 8
-"""Up to this many sessions have exactly the requested ttl. Programs with constant ttls rarely have more."""
+"""Up to this many sessions have exactly the requested TTL. Programs with constant TTLs rarely have more."""
 STEPS = (80, 60, 50, 40, 30, 25, 20, 15, 12, 10)
-"""The leading digits of a rounded ttl. Rounding removes less than a quarter, and leaves ten ttls per power of ten."""
+"""The leading digits of a rounded TTL. Rounding removes less than a quarter, and leaves ten TTLs per power of ten."""
 SWEEP_MS = 3_000
-"""A session is closed when two sweeps in a row find it unused."""
+"""The interval between sweeps. A session is closed when two consecutive sweeps find it unused."""
 
 
 class Dependent(Protocol):
-    """A holder, a waiter or anything else whose keys or nodes vanish with a session."""
+    """A holder, a waiter or any other object whose keys or nodes are deleted when its session ends."""
 
     def cut_off(self) -> None:
-        """Is called when the session is lost."""
+        """Handles the loss of the session."""
 
 
 class PooledSession(Protocol):
@@ -42,7 +42,7 @@ class PooledSession(Protocol):
         """False once the session has been lost or closed."""
 
     def retire(self) -> None:
-        """Close the session in the background, unless it is closed already."""
+        """Closes the session in the background, unless it is already closed."""
 
 
 S = TypeVar("S", bound=PooledSession)
@@ -50,7 +50,7 @@ S = TypeVar("S", bound=PooledSession)
 
 @dataclass(slots=True)
 class _Slot(Generic[S]):
-    """The session for one ttl, or the attempt to open it."""
+    """The session for one TTL, or the attempt to open it."""
 
     opening: "asyncio.Task[None] | None" = None
     session: S | None = None
@@ -75,14 +75,14 @@ class SessionPool(ABC, Generic[S]):
 
     @abstractmethod
     async def _open(self, ttl: float) -> S:
-        """Open a session with this ttl in seconds."""
+        """Opens a session with this TTL in seconds."""
 
     @property
     def sessions(self) -> list[S]:
         return [slot.session for slot in self._slots.values() if slot.session is not None]
 
     async def get(self, ttl: float) -> S:
-        """Return a session with this ttl or a slightly shorter one. Concurrent callers share one attempt to open it, and its error."""
+        """Returns a session with this TTL or a slightly shorter one. Concurrent callers share one attempt to open it, and its error."""
         if ttl not in self._slots and len(self._slots) >= EXACT_COUNT_MAX:
             ttl = round_down(ttl)
         slot = self._slots.get(ttl)
@@ -98,10 +98,10 @@ class SessionPool(ABC, Generic[S]):
             return slot.session
         if slot.error is None:
             raise Unavailable("the connection was closed while a session was being opened")
-        raise copy(slot.error) if isinstance(slot.error, QuorateError) else slot.error  # each caller gets its own traceback
+        raise copy(slot.error) if isinstance(slot.error, QuorateError) else slot.error  # Each caller gets its own traceback.
 
     def drain(self) -> list[S]:
-        """Empty the pool, and return its sessions for the caller to close."""
+        """Empties the pool, and returns its sessions for the caller to close."""
         sessions, slots, self._slots, self._latest = self.sessions, self._slots, {}, None
         for task in (self._sweeping, *(slot.opening for slot in slots.values())):
             if task is not None:
@@ -139,7 +139,7 @@ class SessionPool(ABC, Generic[S]):
 
 
 def round_down(ttl: float) -> float:
-    """Return the largest ttl of the fixed scale that does not exceed this one, in seconds."""
+    """Returns the largest TTL of the fixed scale that does not exceed this one, in seconds."""
     leading, unit_ms = round(ttl * 1000), 1
     while leading >= 100:
         leading, unit_ms = leading // 10, unit_ms * 10

@@ -1,6 +1,6 @@
-"""A time limit that expires when a server has stopped answering.
+"""An inactivity timeout, which expires when a server has stopped responding.
 
-A fixed time limit would also fail the last calls of a large burst, although the server is working through them.
+A fixed timeout would also fail the last calls of a large burst, although the server is still processing them.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -10,16 +10,17 @@ from quorate.clock import Cancellable, Timing, to_ms
 from quorate.primitives.blocks import BlockCancellation
 
 SILENCE_S = 2.0
-"""A Redis or ZooKeeper server that answers nothing for this long counts as unreachable."""
+"""A Redis or ZooKeeper server that sends no response for this long counts as unreachable."""
 CHECK_COUNT = 4
-"""The silence must span this many checks, so that one long pause of the event loop is not taken for it."""
+"""The inactivity must span this many checks, so that one long stall of the event loop is not mistaken for an outage."""
 
 
 class Watchdog(BlockCancellation):
-    """Cancels a block once `answer_count()` has not changed for CHECK_COUNT steps of `step_ms`."""
+    """Cancels a block once `response_count()` has not changed for CHECK_COUNT steps of `step_ms`."""
 
     def __init__(self, timing: Timing, step_ms: int, answer_count: Callable[[], int]) -> None:
-        BlockCancellation.__init__(self, may_yield=False)  # `super()` is slower, and every decision of a shared limiter comes here.
+        # `super()` is slower, and this runs for every decision of a distributed rate limiter.
+        BlockCancellation.__init__(self, may_yield=False)
         self._timing = timing
         self._step_ms = step_ms
         self._answer_count = answer_count
@@ -34,11 +35,11 @@ class Watchdog(BlockCancellation):
     def end(self, error: BaseException | None) -> bool:
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None  # The timer refers to this object, and a cycle would wait for the garbage collector.
+            self._timer = None  # The timer refers to this object, and only the garbage collector would free the cycle.
         return BlockCancellation.end(self, error)
 
     def _on_answered(self) -> bool:
-        """Is called by a check that finds new answers. Returns whether to cancel the block nevertheless."""
+        """Handles a check that finds new responses. Returns whether to cancel the block anyway."""
         return False
 
     def _check(self) -> None:
@@ -52,7 +53,7 @@ class Watchdog(BlockCancellation):
 
 @asynccontextmanager
 async def unless_silent(timing: Timing, answer_count: Callable[[], int]) -> AsyncIterator[None]:
-    """Raises TimeoutError after SILENCE_S without an answer. It is for calls that must not wait, such as `timeout=0` and a release."""
+    """Raises TimeoutError after SILENCE_S without a response. It is for calls that must not wait, such as `timeout=0` and a release."""
     watchdog = Watchdog(timing, to_ms(SILENCE_S / CHECK_COUNT), answer_count)
     try:
         yield

@@ -1,4 +1,4 @@
-"""What contenders do alike wherever they wait: the deadline, what others see of them, and why they did not get in."""
+"""The waiting logic that all backends share: the timeout, the description of a contender, and the errors of a failed acquisition."""
 
 import asyncio
 import json
@@ -18,10 +18,10 @@ from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import Busy, LockLost
 
 LONG_WAIT_MS = 30_000
-"""A wait that takes so long is logged, once."""
+"""A wait that lasts this long is logged once."""
 SETTLED_MS = 1_000
 """After this time a holder records when it acquired the lock, and watches for a force-release. Shorter holds cost nothing more."""
-TAKEN_AWAY = "was taken away by an operator"
+TAKEN_AWAY = "was force-released by an operator"
 
 DESCRIPTION_START = b'{"who": '
 """Every description of a contender begins with this."""
@@ -30,24 +30,24 @@ quoted = json.JSONEncoder().encode
 
 
 class Observer(Protocol):
-    """See metrics.py."""
+    """Receives the wait times of locks. metrics.py implements it."""
 
     def waited(self, wanted: LockRequest, seconds: float, hold: LockHandle | None) -> None: ...
 
 
 observer: Observer | None = None
-"""Told of everybody who waits in this process."""
+"""The observer that is notified of every lock wait in this process."""
 
 
 class Waiter(ABC):
-    """A contender until it is in."""
+    """A contender that is waiting to acquire a lock."""
 
     def __init__(self, wanted: LockRequest, timing: Timing, process: str) -> None:
         """`process` distinguishes the tasks of this process from those of others."""
         self.wanted = wanted
         self.note = ""
         self.entered_ms = 0
-        """Unix time, if it had to wait and is in."""
+        """The Unix time at which the lock was acquired after a wait, or 0."""
         self._timing = timing
         self._asked_ms = unix_ms()
         task = asyncio.current_task()
@@ -58,7 +58,7 @@ class Waiter(ABC):
         self._interruption = BlockCancellation(task, may_yield=False)
 
     def enter(self) -> Awaitable[LockHandle]:
-        """Waits for the turn, and raises Busy after the timeout. A wait that fails or is cancelled leaves nothing behind."""
+        """Waits for the lock, and raises Busy after the timeout. A wait that fails or is cancelled leaves nothing behind."""
         return self._enter() if observer is None else self._enter_observed(observer)
 
     async def _enter_observed(self, observer: Observer) -> LockHandle:
@@ -75,7 +75,7 @@ class Waiter(ABC):
         try:
             hold = await self._line_up()
         except GeneratorExit:
-            raise  # the event loop has gone without ending this task: nothing can be awaited
+            raise  # The event loop was closed without finishing this task, so nothing can be awaited.
         except BaseException as error:
             self._leave()
             if self._interruption.end(error):
@@ -90,35 +90,37 @@ class Waiter(ABC):
 
     @abstractmethod
     async def _line_up(self) -> LockHandle:
-        """Until the turn has come."""
+        """Joins the wait queue, and returns once the lock is acquired."""
 
     @abstractmethod
     def _leave(self) -> None:
-        """Take back what `_line_up` has written, whatever has become of its last request."""
+        """Removes the entry that `_join_and_wait` has written, regardless of the outcome of its last request."""
 
     def cut_off(self) -> None:
-        """Its place in the queue is gone, or will be."""
+        """Aborts the wait, because the position in the queue is lost or about to expire."""
         self._is_cut_off = True
         self._interruption.interrupt()
 
     def saw(self, first: Contender | None, ahead_count: int) -> None:
-        """Who holds it, and how many are in or came before."""
+        """Records the oldest holder and the number of contenders ahead, for the error message."""
         self._first, self._ahead_count = first, ahead_count
 
     def why_not(self) -> QuorateError:
         if self._is_cut_off:
-            return LockLost(f"{self.wanted}: this process was cut off for {self.wanted.ttl:g} s, and has lost its place in the queue")
+            return LockLost(
+                f"{self.wanted}: this process was disconnected for {self.wanted.ttl:g} s and lost its position in the wait queue"
+            )
         return busy(self.wanted, self._first, self._ahead_count)
 
     def _log_wait(self) -> None:
         if self.wanted.kind == "election" or self.wanted.is_idle:
-            return  # it may take as long as it likes
-        program_logger().warning("still waiting", reason=str(self.why_not()))
+            return  # Long waits are normal for these contenders.
+        program_logger().warning("still waiting for a lock", reason=str(self.why_not()))
 
     def description(self) -> str:
-        """What others are told of it, as JSON: see contender_of."""
+        """Returns the JSON description that other processes see. `contender_of` decodes it."""
         wanted = self.wanted
-        return (  # Encoding a dictionary takes four times as long, for every lock.
+        return (  # Encoding a dictionary would take four times as long, on every acquisition.
             f'{{"who": {quoted_text(this_process())}, "task": {quoted_text(self._task)}, '
             f'"shared": {"true" if wanted.is_shared else "false"}, "asked_ms": {self._asked_ms}, "entered_ms": {self.entered_ms}, '
             f'"permits": {wanted.permits}, "note": {quoted(self.note)}}}'
@@ -127,7 +129,7 @@ class Waiter(ABC):
 
 @cache
 def this_process() -> str:
-    """For people."""
+    """Returns a human-readable name for this process."""
     return f"{socket.gethostname()} (pid {os.getpid()})"
 
 
@@ -135,7 +137,7 @@ os.register_at_fork(after_in_child=this_process.cache_clear)
 
 
 def contender_of(description: str | bytes, token: int) -> Contender:
-    """Of another release's or a stranger's description what there is of it."""
+    """Decodes a description. Returns a placeholder if it is malformed, as that of another release or program may be."""
     try:
         value = json.loads(description)
         return Contender(
@@ -153,17 +155,17 @@ def contender_of(description: str | bytes, token: int) -> Contender:
 
 
 def busy(wanted: LockRequest, first: Contender | None, ahead_count: int) -> Busy:
-    """Says who is in the way."""
+    """Returns the Busy error for a timed-out acquisition, with the holder and the number of waiters ahead."""
     if first is None and not ahead_count:
-        return Busy(f"{wanted}: there was no answer in {wanted.timeout or 0:g} s")
+        return Busy(f"{wanted}: timed out after {wanted.timeout or 0:g} s without a response")
     waiting_count = ahead_count - wanted.permits
-    holder = "" if first is None else f" by {first.who} since {max(0, unix_ms() - first.since_ms) / 1000:.0f} s"
-    others = f"; {waiting_count} wait before you" if waiting_count > 0 else ""
+    holder = "" if first is None else f" by {first.who} (for {max(0, unix_ms() - first.since_ms) / 1000:.0f} s)"
+    others = f"; {waiting_count} {'waiter is' if waiting_count == 1 else 'waiters are'} ahead" if waiting_count > 0 else ""
     return Busy(f"{wanted} is held{holder}{others}")
 
 
 def refuse_what_only_clusters_have(wanted: LockRequest, place: str) -> None:
     if wanted.is_shared:
-        raise BadRequest(f"{wanted}: {place} has no read-write locks here; those need a Quorate cluster")
+        raise BadRequest(f"{wanted}: the {place} backend does not support read-write locks; use a Quorate cluster")
     if wanted.delay:
-        raise BadRequest(f"{wanted}: {place} cannot keep a lock closed after its holder died (delay); that needs a Quorate cluster")
+        raise BadRequest(f"{wanted}: the {place} backend does not support the delay argument (lock delay); use a Quorate cluster")

@@ -19,7 +19,7 @@ from quorate.primitives.backends.waiter import SETTLED_MS
 
 
 class KeyPlace(Backend):
-    """The backend of one client, or of one Here."""
+    """The lock backend on a key-value store: either a cluster, through one client, or the store of an InMemoryBackend."""
 
     def __init__(self, store: Store, *, settled_ms: int = SETTLED_MS) -> None:
         self.store = store
@@ -28,11 +28,11 @@ class KeyPlace(Backend):
         """Distinguishes the tasks of this process from those of others."""
         self.sessions = Sessions(store)
         self.kept: dict[object, object] = {}
-        """What others keep for as long as there is this place, each by a key of its own."""
+        """Objects that other modules cache for the lifetime of this backend, each under its own key."""
         call_in_forked_child(self)
 
     def _on_forked(self) -> None:
-        """Forked workers have tasks with equal names, which the search for deadlocks must tell apart."""
+        """Draws a new ID. Forked workers have tasks with equal names, which deadlock detection must distinguish."""
         self.id = token_hex(4)
 
     def __repr__(self) -> str:
@@ -61,7 +61,7 @@ class KeyPlace(Backend):
                             items[event.key] = event.current
                         yield [contender for _, contender in queue_of(found._replace(items=tuple(items.values())))]
             except Compacted:
-                continue  # it was cut off for long
+                continue  # The watch fell behind during a long disconnection, so the queue is read again.
 
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
         prefix = prefix_of(kind, name)
@@ -87,8 +87,8 @@ def place_of(on: Client | Backend) -> Backend:
 
 
 def key_place(on: Client | Backend) -> KeyPlace:
-    """Like `place_of`, for the primitives that need a key-value service. Raises BadRequest for any other backend."""
+    """Like `backend_of`, but for the primitives that need a key-value service. Raises BadRequest for any other backend."""
     place = place_of(on)
     if not isinstance(place, KeyPlace):
-        raise BadRequest(f"this lives in a cluster or in Here(), not on {place!r}")
+        raise BadRequest(f"this primitive requires a Quorate cluster or an InMemoryBackend, got {place!r}")
     return place

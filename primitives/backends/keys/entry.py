@@ -16,10 +16,10 @@ from quorate.primitives.errors import LockLost
 
 
 class QueueEntry:
-    """One contender's key, and the session whose lease it is on."""
+    """One contender's key, and the session whose lease the key is attached to."""
 
     session: Session
-    """Exists once `has_session` is true."""
+    """The current session. The attribute exists once `has_session` is true."""
 
     def __init__(self, store: Store, sessions: Sessions, wanted: LockRequest) -> None:
         self.store = store
@@ -48,7 +48,7 @@ class QueueEntry:
             sample = sample_query(self.prefix)
             put = commands.put(self.key, waiter.description(), lease=session.lease.id)
             try:
-                # The read comes first because the queue is nearly always empty then, which costs each node the least.
+                # The read comes first because the queue is nearly always empty before the write, which makes it cheapest for each node.
                 answer, self.writing = session.join(self.prefix, (put,), (sample,))
                 result = await answer
             except LeaseNotFound:
@@ -73,14 +73,14 @@ class QueueEntry:
             self.owner = None
 
     def withdraw(self) -> None:
-        """Deletes the key of a waiter in the background, whatever has become of the request that wrote it."""
+        """Deletes the key of a waiter in the background, regardless of the outcome of the request that wrote it."""
         if self.has_session:
             self.detach()
             self.session.write_later([], [commands.delete(self.key)], after=self.writing)
 
     @property
     def removal(self) -> list[Operation]:
-        """The operations that release the lock. A holder may add them to a transaction of its own, and then calls `KeyHold.end`."""
+        """The operations that release the lock. A holder may add them to its own transaction, and then calls `KeyHandle.end`."""
         return [commands.delete(self.key)]
 
     async def delete(self) -> bool:
@@ -88,7 +88,7 @@ class QueueEntry:
         try:
             deletion = (await self._send_removal()).results[0]
         except GeneratorExit:
-            raise  # The event loop has gone without ending this task, so no background task can be started.
+            raise  # The event loop was closed without finishing this task, so no background task can be started.
         except BaseException as error:
             self.session.write_later([], self.removal)
             if not isinstance(error, QuorateError):
@@ -101,4 +101,4 @@ class QueueEntry:
         return self.session.join(self.key, (commands.delete(self.key),))[0]
 
     def removed(self) -> LockLost:
-        return LockLost(f"{self.wanted}: somebody has removed this process from the queue")
+        return LockLost(f"{self.wanted}: this process was removed from the wait queue by another client")

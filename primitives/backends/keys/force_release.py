@@ -12,7 +12,7 @@ from quorate.primitives.backends.waiter import SETTLED_MS, TAKEN_AWAY
 
 
 class WatchedHold(KeyHold):
-    """A hold that starts to watch its key after `settled_ms`. A shorter hold finds out when it is released."""
+    """A handle that starts to watch its key after `settled_ms`. A holder that finishes sooner detects a force-release on release."""
 
     def __init__(self, waiter: KeyWaiter, token: int, settled_ms: int) -> None:
         super().__init__(waiter.entry, token)
@@ -31,7 +31,7 @@ class WatchedHold(KeyHold):
         timing = self.entry.store.timing
         began_ms = timing.now_ms()
         was_gone = await super()._delete()
-        # During a slow release the key can also go with its lease, or be deleted by the next holder: see HandedOverHold.
+        # During a slow release the key can also expire with its lease, or be deleted by the next holder: see ContendedHandle.
         if was_gone and self.left_ms and timing.now_ms() - began_ms < SETTLED_MS:
             self.lose(TAKEN_AWAY)
         return was_gone
@@ -43,7 +43,7 @@ class WatchedHold(KeyHold):
 
     @cached_property
     def _writing(self) -> asyncio.Lock:
-        """Each description replaces the previous one, so they are written in order."""
+        """The lock that orders the writes of descriptions, because each one replaces the previous one."""
         return asyncio.Lock()
 
     async def _write_description(self, *, is_unchanged: bool = False) -> TxnResult:

@@ -1,6 +1,6 @@
-"""Lock delay, as in Chubby: after a holder has died without releasing the lock, nobody acquires it for `delay` seconds.
+"""Lock delay, as in Chubby: after a holder has died without releasing the lock, the lock stays unavailable for `delay` seconds.
 
-A holder writes a mark beside its key and deletes both together. The mark is on no lease, so a dead holder leaves it behind.
+A holder writes a marker key next to its own key and deletes both together. The marker has no lease, so a dead holder leaves it behind.
 """
 
 from collections.abc import Awaitable
@@ -14,7 +14,7 @@ from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
 
 MARK = b"mark"
-"""Follows the prefix of the queue in place of a contender's ID."""
+"""The suffix of the marker key, which follows the prefix of the queue in place of a contender's ID."""
 
 
 class MarkedEntry(QueueEntry):
@@ -28,7 +28,7 @@ class MarkedEntry(QueueEntry):
 
 class DelayedWaiter(NotifiedWaiter):
     _may_have_mark = False
-    """False if the write of the key has shown that the queue had no other key, and therefore no mark."""
+    """False if the write of the key has shown that the queue had no other key, and therefore no marker."""
 
     async def _wait_for_turn(self, before: RangeResult) -> int:
         self._may_have_mark = True
@@ -39,7 +39,7 @@ class DelayedWaiter(NotifiedWaiter):
         store, key, mark = self.entry.store, self.entry.key, self.entry.prefix + MARK
         if self._may_have_mark and (await store.range(*commands.single(mark))).items:
             await sleep(store.timing, to_ms(self.wanted.delay))
-        # The mark has no lease to keep. The flag makes this a coordination command, which is accepted above the storage quota.
+        # The marker has no lease to keep. The flag makes this a coordination command, which is accepted above the storage quota.
         marking = commands.put(mark, key, keep_lease=True)
         # If an operator has deleted the key during the delay, the next waiter is about to acquire the lock.
         if not (await store.transaction([create_revision(key).equals(token)], [marking])).succeeded:

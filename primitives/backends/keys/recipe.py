@@ -1,8 +1,9 @@
-"""The lock recipe: enqueue a key on a lease, wait until the keys ahead allow it, hold, and delete the key. It follows ZooKeeper's recipe.
+"""The lock recipe: enqueue a key on a lease, wait for the keys ahead of it, hold the lock, and delete the key. It follows ZooKeeper's
+recipe.
 
 The revision that created a key is its position in the queue and its fencing token. The oldest key holds the lock, or the oldest `permits`
 keys do. One deletion therefore both releases the lock and admits the next waiter, and a dead process loses its keys with its lease.
-Subclasses add the hand-over shortcuts (handover/shortcuts.py), lock delay (lock_delay.py) and force-release (force_release.py).
+Subclasses add the handover shortcuts (handover/shortcuts.py), lock delay (lock_delay.py) and force-release (force_release.py).
 """
 
 from collections.abc import Awaitable
@@ -25,13 +26,13 @@ class KeyWaiter(Waiter):
         return self._hold(await self._acquire())
 
     async def _acquire(self) -> int:
-        """Enqueues the key, and returns its token when its turn has come."""
+        """Enqueues the key, and returns its token once the lock is acquired."""
         before = await self.entry.put_on_lease(self)
         is_free = before.total < self.wanted.permits and not self.entry.is_repeated
         return before.revision if is_free else await self._wait_for_turn(before)
 
     async def _wait_for_turn(self, before: RangeResult) -> int:
-        """Safeguard: nobody overtakes an older key, even if its owner seems to be dead."""
+        """Safeguard: a contender never overtakes an older key, even if that key's owner seems to be dead."""
         store, prefix = self.entry.store, self.entry.prefix
         found = await read_since(store, prefix, before.revision)
         while (split := split_at(found, self.entry.key)) is not None:
@@ -68,13 +69,13 @@ class KeyHold(LockHandle):
         self.lose(f"was not renewed for {self.entry.wanted.ttl:g} s")
 
     def end(self) -> None:
-        """Stops holding. The caller deletes the key."""
+        """Stops holding the lock. The caller deletes the key."""
         self.entry.detach()
 
     async def release(self) -> None:
         if self.entry.owner is self:
             self.end()
-            if not self.lost.is_set():  # Otherwise the key is gone, or goes with the lease, and the cluster may be unreachable.
+            if not self.lost.is_set():  # Otherwise the key is gone or will expire with the lease, and the cluster may be unreachable.
                 await self._delete()
 
     def _delete(self) -> Awaitable[bool]:

@@ -1,4 +1,4 @@
-"""The leases of a process: what dies with it is on one of these, and is told when it is cut off."""
+"""The leases of a process. Keys that must not outlive the process are attached to them, and their owners are notified of a loss."""
 
 import asyncio
 from collections.abc import Sequence
@@ -16,15 +16,15 @@ from quorate.primitives.backends.keys.store import Store, StoreLease
 from quorate.primitives.backends.session_pool import Dependent, SessionPool
 
 WRITE_AGAIN_MS = 200
-"""What could not be written is tried again for as long as its lease lives."""
+"""The backoff before a failed write is retried. Retries continue for as long as the lease is alive."""
 JOINED_MAX = 64
-"""Locks of one entry: it is applied without a pause, in less than a millisecond."""
+"""The maximum number of transactions in one batch. A node applies the batch without yielding, in less than a millisecond."""
 CROWDED_COUNT = LEASE_KEYS_MAX // 4
 """A session with this many dependents takes no more jobs. A job has two keys on the lease, so half of the lease remains for locks."""
 
 
 class Part(NamedTuple):
-    """One of several transactions that share an entry, and where its operations are."""
+    """One transaction in a batch, with the positions of its operations."""
 
     result: "asyncio.Future[TxnResult]"
     reads: slice
@@ -34,11 +34,11 @@ class Part(NamedTuple):
 def _fail(parts: list[Part], error: QuorateError) -> None:
     for part in parts:
         if not part.result.done():
-            part.result.set_exception(copy(error))  # each gets a traceback of its own
+            part.result.set_exception(copy(error))  # Each caller gets its own traceback.
 
 
 class Joined:
-    """Small transactions of one turn of the event loop, which become one entry of the log."""
+    """The small transactions of one event loop iteration, which are written as one log entry."""
 
     def __init__(self) -> None:
         self.names: set[bytes] = set()
@@ -49,20 +49,20 @@ class Joined:
 
 
 class Session:
-    """A lease that everything shares that one client holds with the same ttl."""
+    """A lease that is shared by everything that one client holds with the same TTL."""
 
     def __init__(self, store: Store, lease: StoreLease) -> None:
         self.lease = lease
         self.dependents: dict[Dependent, None] = {}
         self.turns = TurnSubscription(store, lease.id)
         self._store = store
-        self._loop = asyncio.get_running_loop()  # cached, because get_running_loop makes a system call
+        self._loop = asyncio.get_running_loop()  # The loop is cached, because get_running_loop makes a system call.
         self._joined = Joined()
         self._watching = store.background.start(self._watch())
 
     @property
     def is_usable(self) -> bool:
-        """False once the lease is lost, or its client or event loop has ended."""
+        """False once the lease is lost, or its client or event loop has been closed."""
         return self.lease.left_ms > 0 and not self._watching.done() and not self._loop.is_closed()
 
     def retire(self) -> None:
@@ -73,18 +73,20 @@ class Session:
 
     async def revoke(self) -> None:
         if self.is_usable:
-            with suppress(QuorateError):  # the lease then expires
+            with suppress(QuorateError):  # If the request fails, the lease expires.
                 await self.lease.revoke()
 
     def forget(self) -> None:
-        """Treat the lease as lost, which stops its renewal and notifies its dependents."""
-        with suppress(RuntimeError):  # a task of a closed event loop still waits for the event
+        """Treats the lease as lost, which stops its renewal and notifies its dependents."""
+        with suppress(RuntimeError):  # A task of a closed event loop may still be waiting for the event.
             self.lease.lost.set()
 
     def join(self, name: bytes, writes: Sequence[Operation], reads: Sequence[Operation] = ()) -> tuple["asyncio.Future[TxnResult]", Joined]:
-        """A transaction that shares its entry of the log with others of this moment, but with none of the same `name`: so the entry's
-        revision tells apart what it has written under one name. Its reads come before all writes. Whoever stops waiting for the result
-        does not stop the others."""
+        """Adds a transaction to the current batch, and returns the future of its result and the batch.
+
+        A batch never contains two transactions with the same `name`, so revisions order the writes under each name. All reads of a batch
+        come before its writes. Cancelling one future does not affect the other transactions.
+        """
         joined = self._joined
         if not joined.names or name in joined.names or len(joined.names) >= JOINED_MAX:
             joined = self._joined = Joined()
@@ -111,13 +113,13 @@ class Session:
         except (TooLarge, LimitReached, Forbidden) as error:
             if len(waiting) == 1:
                 _fail(waiting, error)
-            else:  # that of one says nothing about the others
+            else:  # The error may be caused by only one transaction, so each is retried separately.
                 for part in waiting:
                     await self._write_all(reads[part.reads], writes[part.writes], [Part(part.result, slice(None), slice(None))])
         except QuorateError as error:
             _fail(waiting, error)
         except asyncio.CancelledError:
-            _fail(waiting, Uncertain("the client was closed before there was an answer"))
+            _fail(waiting, Uncertain("the client was closed before the response arrived"))
             raise
         else:
             read, written = result.results[: len(reads)], result.results[len(reads) :]
@@ -128,7 +130,7 @@ class Session:
     async def write(
         self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None
     ) -> TxnResult | None:
-        """A transaction that may be repeated, until there is an answer; None once the lease has ended."""
+        """Retries an idempotent transaction until it gets a response. Returns None if the lease is lost first."""
         while not self.lease.lost.is_set():
             try:
                 return await self._store.transaction(comparisons, then, otherwise)
@@ -144,7 +146,7 @@ class Session:
         *,
         after: Joined | None = None,
     ) -> "asyncio.Task[None]":
-        """`write` in the background, once nothing of `after` can come any more."""
+        """Runs `write` in the background, once the batch `after` can no longer take effect."""
 
         async def write() -> None:
             if after is not None:
@@ -168,7 +170,7 @@ class Sessions(SessionPool[Session]):
         self._overflow: Sessions | None = None
 
     async def get_with_room(self, ttl: float) -> Session:
-        """Like `get`, but opens another lease with the same ttl when the session is crowded."""
+        """Like `get`, but opens another lease with the same TTL when the session has too many dependents."""
         session = await self.get(ttl)
         if len(session.dependents) < CROWDED_COUNT:
             return session
@@ -182,5 +184,5 @@ class Sessions(SessionPool[Session]):
         return Session(self._store, await self._store.lease(ttl=ttl))
 
     async def close(self) -> None:
-        """Revoke the leases, so that their keys are deleted now and not when the leases expire."""
+        """Revokes the leases, so that their keys are deleted immediately and not when the leases expire."""
         await asyncio.gather(*(session.revoke() for session in self.drain()))

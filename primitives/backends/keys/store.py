@@ -1,4 +1,4 @@
-"""The key-value service as the primitives use it, on a cluster or in Here, and the reads and waits that several of them share."""
+"""The key-value interface that the primitives use, on a cluster or in memory, and the reads and waits that several of them share."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -15,11 +15,11 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.errors import Compacted
 
 Changes = AbstractAsyncContextManager[AsyncIterator[WatchEvent]]
-"""A watch, which begins with the block."""
+"""A watch, which starts when its `async with` block is entered."""
 
 
 class StoreLease(Protocol):
-    """Keys on it vanish when it ends."""
+    """A lease. The keys that are attached to it are deleted when it expires or is revoked."""
 
     lost: asyncio.Event
 
@@ -28,7 +28,7 @@ class StoreLease(Protocol):
 
     @property
     def left_ms(self) -> int:
-        """So long it lives for certain, by this process's clock."""
+        """The time for which the lease is certain to remain valid, by this process's clock."""
 
     async def revoke(self) -> int: ...
 
@@ -79,7 +79,7 @@ class Store(Protocol):
 
 
 class ClientStore:
-    """A client as a Store."""
+    """Adapts a Client to the KeyStore protocol."""
 
     def __init__(self, client: Client) -> None:
         internals = internals_of(client)
@@ -104,7 +104,7 @@ async def read_range(
 
 
 async def change(store: Store, start: bytes, end: bytes, revision: int, is_awaited: Callable[[WatchEvent], bool]) -> bool:
-    """Waits for a change after `revision`. Returns False if those changes have been compacted, so that it may have happened already."""
+    """Waits for a matching change after `revision`. Returns False if the history was compacted, in which case it may have been missed."""
     with suppress(Compacted):
         async with store.watch(start=start, end=end, from_revision=revision + 1) as changes:
             async for event in changes:

@@ -19,7 +19,7 @@ from quorate.primitives.backends.keys.store import Store, read_range
 from quorate.primitives.backends.waiter import contender_of
 
 SAMPLE_COUNT = 2
-"""The keys that a newcomer reads together with the length of the queue. If there are more, it asks the leader about them."""
+"""The number of keys that a new contender reads together with the length of the queue. If there are more, it queries the leader."""
 
 
 @lru_cache(maxsize=128)
@@ -55,7 +55,7 @@ async def describe(store: Store, prefix: bytes, key: bytes = b"") -> QueueState:
     """Returns the current state of a queue, as the contender with this key sees it."""
     found = await store.range(prefix=prefix, limit=SAMPLE_COUNT)
     if found.more:
-        with suppress(BadRequest):  # a node of an older release
+        with suppress(BadRequest):  # The node runs an older release.
             reply = await store.call(DESCRIBE, store.group_name, prefix, key, repeatable=True)
             assert isinstance(reply, list | tuple), reply
             if (state := QueueState(*reply)).revision >= found.revision:
@@ -69,7 +69,7 @@ def first_of(state: QueueState) -> Contender | None:
 
 
 def in_order(found: RangeResult) -> list[KeyValue]:
-    """Returns the keys of the contenders that have not left, oldest first. The mark of a lock delay is no contender: it has no lease."""
+    """Returns the keys of the contenders that have not left, oldest first. The marker of a lock delay has no lease, and is skipped."""
     return sorted([item for item in found.items if item.lease and item.value], key=attrgetter("create_revision"))
 
 
@@ -84,7 +84,7 @@ def split_at(found: RangeResult, key: bytes) -> tuple[list[KeyValue], KeyValue] 
 
 
 def blocking_keys(older: Sequence[KeyValue], wanted: LockRequest) -> set[bytes]:
-    """Returns the older keys of which one has to leave before a contender's turn comes. The set is empty if its turn has come."""
-    if wanted.is_shared:  # Only a reader decodes the descriptions, because that takes long in a long queue.
+    """Returns the older keys, one of which must leave before a contender can acquire the lock. The set is empty if nothing blocks it."""
+    if wanted.is_shared:  # Only a reader decodes the descriptions, because decoding is slow in a long queue.
         return {item.key for item in older if not contender_of(item.value, item.create_revision).is_shared}
     return {item.key for item in older[-wanted.permits :]} if len(older) >= wanted.permits else set()

@@ -1,7 +1,7 @@
 """Locks in Redis: the backend, its waiters and its holders. The keys and scripts are in scripts.py.
 
-A holder or waiter renews its entry every third of its ttl. It counts the entry as lost one ttl after it sent the last renewal that was
-answered, which is before Redis removes the entry.
+A holder or waiter renews its entry every third of its TTL. It treats the entry as lost one TTL after it sent the last successful renewal,
+which is before Redis removes the entry.
 """
 
 import asyncio
@@ -31,13 +31,13 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis, RedisCluster
 
 RENEWALS_PER_TTL = 3
-"""Two renewals in a row may be lost."""
+"""The number of renewals per TTL. Two consecutive renewals can fail without losing the lock."""
 TRY_AGAIN_MS = 100
-"""A request that failed is repeated after this time, for as long as the entry lives."""
+"""The backoff before a failed request is retried. Retries continue until the entry expires."""
 LEAVE_S = 0.2
-"""A waiter that gives up waits this long for its removal, which then continues in the background."""
+"""The time for which a waiter that gives up waits for its removal. The removal then continues in the background."""
 POLL_MS = 25
-"""If the server allows no notifications, a waiter polls this often, times its distance from the head of the queue."""
+"""The polling interval if the server allows no notifications. It is multiplied by the waiter's distance from the head of the queue."""
 REMOVED = "is no longer held by this process: its entry in Redis expired or was removed"
 
 
@@ -51,7 +51,7 @@ class Link(NamedTuple):
 
 
 class Shared:
-    """What all backends on one connection pool share, so that a program may create a RedisPlace for each request."""
+    """The state that all backends on one connection pool share, so that a program may create a RedisBackend for each request."""
 
     def __init__(self, source: Any, server: str, *, is_cluster: bool) -> None:
         """`source` is the connection pool, or the client of a Redis Cluster."""
@@ -75,7 +75,7 @@ class Shared:
         if not self._has_warned:
             self._has_warned = True
             program_logger().warning(
-                f"the Redis user cannot use the channels {PREFIX}:*, which can delay lock hand-overs",
+                f"the Redis user cannot use the channels {PREFIX}:*, which can delay lock handovers",
                 server=self._server,
                 fix=f"ACL SETUSER <user> &{PREFIX}:* +publish +subscribe",
                 reason=reason,
@@ -83,27 +83,48 @@ class Shared:
 
 
 class RedisBackend(Backend):
-    """The backend for locks, semaphores and elections in Redis.
+    """A backend that stores locks, semaphores and elections in Redis.
 
-    `redis` is a `redis.asyncio.Redis`, the `master_for` of a Sentinel, or a `redis.asyncio.RedisCluster`; anything else raises BadRequest.
-    The backend opens its own connections with that client's settings: one to each primary, and one for notifications. Backends on the
-    same connection pool share them. A backend can be created without a running event loop, and used in any number of them."""
+    The backend opens its own connections with the client's settings: one to each primary, and one for notifications. Backends on the same
+    connection pool share these connections. A backend can be created without a running event loop, and used in any number of event loops.
+    It does not support read-write locks or lock delay.
 
-    promise = "where after a failover two may hold it, and tokens may repeat"
+    After a Redis failover, two processes may hold the same lock, and fencing tokens may repeat.
+
+    Args:
+        redis: A `redis.asyncio.Redis`, the result of a Sentinel's `master_for`, or a `redis.asyncio.RedisCluster`.
+
+    Raises:
+        BadRequest: `redis` is not one of these clients.
+        ModuleNotFoundError: The "redis" extra is not installed.
+
+    Example:
+        ```python
+        async with RedisBackend(redis.asyncio.Redis()) as backend:
+            async with Lock("invoice/42", on=backend):
+                ...
+        ```
+    """
+
+    promise = "where a failover can admit two holders and repeat tokens"
+    """The guarantees that Redis loses in a failover."""
 
     def __init__(self, redis: "Redis | RedisCluster") -> None:
         if find_spec("redis") is None:
-            raise ModuleNotFoundError('a RedisPlace needs redis-py: pip install "quorate[redis]"')
+            raise ModuleNotFoundError(
+                "RedisBackend requires redis-py; install Quorate with the \"redis\" extra: run pip install '.[redis]' in its "
+                "source directory"
+            )
         from redis.asyncio import Redis, RedisCluster
 
         if not isinstance(redis, Redis | RedisCluster):
-            raise BadRequest(f"a RedisPlace needs a Redis or RedisCluster client of redis.asyncio, got {redis!r:.80}")
+            raise BadRequest(f"redis must be a Redis or RedisCluster client from redis.asyncio, got {redis!r:.80}")
         self.redis = redis
         self.timing = LoopTiming()
         self.background = BackgroundTasks()
         self._is_cluster = isinstance(redis, RedisCluster)
         source = redis if isinstance(redis, RedisCluster) else redis.connection_pool
-        # This refers to the pool, so as the value of a WeakKeyDictionary it would keep the pool alive for ever.
+        # The shared state refers to the pool, so as the value of a WeakKeyDictionary it would keep the pool alive forever.
         self._shared: Shared = vars(source).setdefault("_quorate_shared", Shared(source, repr(self), is_cluster=self._is_cluster))
 
     def __repr__(self) -> str:
@@ -117,12 +138,18 @@ class RedisBackend(Backend):
 
     @property
     def id(self) -> str:
-        """Distinguishes the tasks of this process and event loop from all others."""
+        """The ID that distinguishes the tasks of this process and event loop from all others.
+
+        :meta private:
+        """
         return self._notifications.id
 
     @property
     def news(self) -> object:
-        """Internal state, which keeps this name for compatibility."""
+        """Internal state that is exposed under this name for compatibility.
+
+        :meta private:
+        """
         return self._notifications
 
     @property
@@ -137,7 +164,10 @@ class RedisBackend(Backend):
         await self.close()
 
     async def close(self) -> None:
-        """Closes the connections now instead of when they are idle, unless another backend shares them. Any further use opens new ones."""
+        """Closes the connections without waiting for them to become idle, unless another backend shares them.
+
+        Using the backend again opens new connections.
+        """
         link = self._shared.links.get()
         link.users.discard(self)
         if not link.users:
@@ -146,22 +176,32 @@ class RedisBackend(Backend):
             await link.requests.close()
 
     async def enter(self, wanted: LockRequest) -> LockHandle:
+        """Waits until the lock is acquired. See `Backend.acquire`.
+
+        Raises:
+            BadRequest: The request is for a shared lock or has a lock delay.
+        """
         refuse_what_only_clusters_have(wanted, "Redis")
         return await RedisWaiter(self, wanted).enter()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
+        """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""
         queue, descriptions = await self.run(LIST, self._keys_of(kind, name), "", 1, 0)
         described = dict(zip(descriptions[::2], descriptions[1::2]))
         return [contender_of(described.get(id, ""), int(token)) for id, token in zip(queue[::2], queue[1::2])]
 
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
+        """Yields the oldest contender, or None if there is none, once a second. See `Backend.observe_first`."""
         while True:
             found = await self.run(FIRST, self._keys_of(kind, name), "", 1, 0)
             yield contender_of(found[1], int(found[0])) if found else None
             await asyncio.sleep(OBSERVE_S)
 
     async def run(self, script: str, keys: list[str], *arguments: str | int) -> list[Any]:
-        """Runs a Lua script that is safe to repeat, and returns its reply. Raises Unavailable, Forbidden or Refused."""
+        """Runs an idempotent Lua script, and returns its reply. Raises Unavailable, Forbidden or Refused.
+
+        :meta private:
+        """
         return await self._call(Request.of_script(script, keys, *arguments))
 
     async def _call(self, request: Request) -> list[Any]:
@@ -184,12 +224,12 @@ class RedisBackend(Backend):
 
 
 class Answer(NamedTuple):
-    """The reply of the STAND script."""
+    """The reply of the JOIN_OR_RENEW script."""
 
     state: str
-    """"in", "waits", "busy" (it has not joined), "gone" (it was removed) or "full"."""
+    """The state of the entry: "in" (it holds the lock), "waits", "busy" (it has not joined), "gone" (it was removed) or "full"."""
     number: int = 0
-    """The token of a holder; otherwise the number of contenders ahead."""
+    """The token of a holder, or the number of contenders ahead of any other entry."""
     next_ms: int = 0
     """The time until a contender ahead may expire."""
     first: str | bytes = ""
@@ -197,21 +237,21 @@ class Answer(NamedTuple):
 
 
 class Entry:
-    """An ID in a queue, for as long as it is renewed there."""
+    """One contender's entry in a Redis wait queue. It exists for as long as it is renewed."""
 
     def __init__(self, place: RedisBackend, wanted: LockRequest) -> None:
         self.place = place
         self.id = f"{place.id}/{SystemRandom().getrandbits(64):016x}"
         self.ttl_ms = to_ms(wanted.ttl)
         self.cut_off: Callable[[], None] = lambda: None
-        """Called when the entry may have expired."""
+        """The callback that is called when the entry may have expired."""
         self.failure = ""
-        """Why the latest request failed; empty if it succeeded."""
+        """The error of the latest request, or an empty string if that request succeeded."""
         self._wanted = wanted
         self._keys = place._keys_of(wanted.kind, wanted.name)
         self._priority = Priority.NEWCOMER
         self._joining: Request | None = None
-        """The request to join, until it has been answered."""
+        """The request to join the queue, until its reply arrives."""
         self._certain_ms = 0
         self._expiry: Cancellable | None = None
 
@@ -225,7 +265,7 @@ class Entry:
         return self._expiry is not None or (self._joining is not None and self._joining.sent_ms is not None)
 
     async def stand(self, mode: str, description: str) -> Answer:
-        """Runs the STAND script."""
+        """Runs the JOIN_OR_RENEW script."""
         arguments = self.id, self._wanted.permits, self.ttl_ms, mode, description
         request = Request.of_script(STAND, self._keys, *arguments, priority=self._priority)
         if mode != "stay":
@@ -256,17 +296,17 @@ class Entry:
             self._expiry.cancel()
 
     async def leave(self) -> bool:
-        """Runs the LEAVE script. Returns True if somebody else had removed the entry before it expired."""
+        """Runs the LEAVE script. Returns True if another client had removed the entry before it expired."""
         arguments = self.id, self._wanted.permits, self.ttl_ms, "sure" if self._joining is None else "unsure"
         request = Request.of_script(LEAVE, self._keys, *arguments, priority=min(self._priority, Priority.WAITER))
         was_there, cannot_publish = await self.place._call(request)
         if cannot_publish:
             self.place._shared.warn_of_channels("PUBLISH was refused")
-        # A repeated request also finds no entry if the first one has removed it.
+        # A retried request also finds no entry if the first attempt has removed it.
         return not was_there and request.run_count == 1 and self.left_ms > 0
 
     async def leave_in_the_end(self) -> None:
-        """Repeats `leave` until it succeeds, or until the entry has expired by itself."""
+        """Retries `leave` until it succeeds or the entry has expired."""
         with suppress(TimeoutError, Forbidden):
             async with asyncio.timeout(self._wanted.ttl):
                 while True:
@@ -292,7 +332,7 @@ class RedisWaiter(Waiter):
             return await super().enter()
         finally:
             if self._leaving is not None:
-                # The program may end after this, and its background tasks with it. Others would then wait for the ttl.
+                # The program may exit after this, which would cancel its background tasks. Other waiters would then wait for the TTL.
                 await asyncio.wait([self._leaving], timeout=LEAVE_S)
 
     def why_not(self) -> QuorateError:
@@ -308,7 +348,7 @@ class RedisWaiter(Waiter):
             async with unless_silent(self._timing, self.place._answer_count):
                 answer = await self._stand("try")
         except TimeoutError:
-            raise Unavailable(f"{self.wanted}: {self.place!r} does not answer within {SILENCE_S:g} s") from None
+            raise Unavailable(f"{self.wanted}: {self.place!r} did not respond within {SILENCE_S:g} s") from None
         if answer.state != "in":
             raise self.why_not()
         return answer
@@ -341,16 +381,18 @@ class RedisWaiter(Waiter):
                 return await self._stand("stay")
             except (Forbidden, LockLost):
                 raise
-            except QuorateError:  # The expiry of the entry ends these attempts.
+            except QuorateError:  # The retries end when the entry expires.
                 await sleep(self.place.timing, TRY_AGAIN_MS)
 
     async def _stand(self, mode: str) -> Answer:
         answer = await self.entry.stand(mode, self.description())
         match answer.state:
             case "full":
-                raise Overloaded(f"{self.wanted}: {CONTENDERS_MAX} wait for it already")
+                raise Overloaded(f"{self.wanted}: the wait queue has reached its limit of {CONTENDERS_MAX} contenders")
             case "gone":
-                raise LockLost(f"{self.wanted}: this process has lost its place in the queue: its entry in Redis expired or was removed")
+                raise LockLost(
+                    f"{self.wanted}: this process lost its position in the wait queue because its entry in Redis expired or was removed"
+                )
             case "waits" | "busy":
                 self.saw(contender_of(answer.first, 0), answer.number)
         return answer
@@ -362,7 +404,7 @@ class RedisWaiter(Waiter):
 
 
 class RedisHold(LockHandle):
-    """An ID among the oldest, and the task that renews it."""
+    """The handle of a lock that is held in Redis. It owns the task that renews the entry."""
 
     def __init__(self, waiter: RedisWaiter, token: int) -> None:
         super().__init__(token)
@@ -403,14 +445,14 @@ class RedisHold(LockHandle):
         self._renewing.cancel()
         self._entry.stop()
         if self.lost.is_set():
-            return  # The entry is gone, or expires in a moment.
+            return  # The entry is gone or about to expire.
         place = self._waiter.place
         try:
             async with unless_silent(place.timing, place._answer_count):
                 if await self._entry.leave():
                     self.lose(REMOVED)
         except GeneratorExit:
-            raise  # The event loop has gone.
+            raise  # The event loop has been closed.
         except BaseException as error:
             place.background.start(self._entry.leave_in_the_end())
             if not isinstance(error, QuorateError | TimeoutError):
@@ -421,4 +463,4 @@ class RedisHold(LockHandle):
         try:
             await self._entry.stand("stay", self._waiter.description())
         except Unavailable as error:
-            raise Unavailable(f"{error}; the note is sent with the next renewal") from error
+            raise Unavailable(f"{error}; the note will be sent with the next renewal") from error

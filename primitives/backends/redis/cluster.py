@@ -17,14 +17,14 @@ from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Reque
 if TYPE_CHECKING:
     from redis.asyncio import RedisCluster
     from redis.asyncio.connection import AbstractConnection
-with suppress(ModuleNotFoundError):  # see RedisPlace
+with suppress(ModuleNotFoundError):  # RedisBackend reports a missing redis-py when it is created.
     from redis import exceptions
     from redis.asyncio.cluster import ClusterNode
 
 RETRY_MS = 100
-"""The pause before a request is repeated during a failover or a slot migration."""
+"""The backoff before a request is retried during a failover or a slot migration."""
 RETRY_MS_MAX = 30_000
-"""A request is repeated for twice the default `cluster-node-timeout`, which covers a failover."""
+"""The total time for retries. It is twice the default `cluster-node-timeout`, which covers a failover."""
 
 Address = tuple[str, int]
 
@@ -35,7 +35,7 @@ class SlotRange(NamedTuple):
 
 
 class ClusterRouter:
-    """Has the interface of a Pipeline, and belongs to one event loop."""
+    """Routes each request to the primary of its slot. It has the interface of a Pipeline, and belongs to one event loop."""
 
     def __init__(self, cluster: "RedisCluster", timing: Timing, background: BackgroundTasks) -> None:
         self._cluster = cluster
@@ -44,7 +44,7 @@ class ClusterRouter:
         self._pipelines: dict[Address, Pipeline] = {}
         self._ranges: list[SlotRange] = []
         self._nodes: list[Address] = []
-        """The nodes that are asked for the slot map, in this order."""
+        """The nodes that are queried for the slot map, in this order."""
         self._refreshing: asyncio.Task[None] | None = None
         self._refresh_error: Exception | None = None
         self._subscription_count = 0
@@ -104,7 +104,7 @@ class ClusterRouter:
                 self._refresh_error = error
                 continue
             if slots:
-                # An empty host stands for that of the node that answers.
+                # An empty host means the host of the responding node.
                 owners = {
                     first: [self._remap(text(host or "") or address[0], port) for host, port, *_ in nodes] for first, _, *nodes in slots
                 }
@@ -134,5 +134,5 @@ def _is_transient(error: Exception) -> bool:
     if isinstance(error, exceptions.AuthenticationError):
         return False
     moving = exceptions.AskError, exceptions.TryAgainError, exceptions.ClusterDownError, exceptions.ReadOnlyError
-    # A script fails halfway if it deletes a key of a migrating slot and then reads that key. All scripts can be repeated.
+    # A script fails halfway if it deletes a key of a migrating slot and then reads that key. All scripts are safe to retry.
     return isinstance(error, (*moving, exceptions.ConnectionError, exceptions.TimeoutError)) or "non local key" in str(error)

@@ -1,7 +1,8 @@
-"""Wakes the waiters of one process when their turn has come in Redis, over one connection.
+"""Wakes the waiters of one process when they acquire a lock in Redis. All waiters share one connection.
 
-A script publishes the ID of the waiter on the channel of its process. If nobody receives that, the script pushes the ID onto a list, which
-a process without channel rights reads with BLPOP. A notification is only a hint: the waiter then queries Redis, as it does at each renewal.
+A script publishes the ID of the waiter on the channel of its process. If no subscriber receives the message, the script pushes the ID onto
+a list, which a process without channel permissions reads with BLPOP. A notification is only a hint: the waiter then queries Redis, as it
+does at each renewal.
 """
 
 import asyncio
@@ -21,13 +22,13 @@ if TYPE_CHECKING:
 
 RECONNECT_MS = 100
 IDLE_MS = 500
-"""The connection outlives the last waiter by this time, so that a contended lock does not reconnect for each turn."""
+"""The connection outlives the last waiter by this time, so that a contended lock does not reconnect for each handover."""
 QUIET_S = 5
-"""A connection that is quiet for this long is checked, and is replaced if it stays quiet for as long again."""
+"""A connection that is idle for this long is pinged, and is replaced if no reply arrives within the same time."""
 
 
 class Notifications:
-    """Listens while a waiter is queued, and belongs to one event loop."""
+    """Listens for notifications while a waiter is queued. It belongs to one event loop."""
 
     def __init__(
         self,
@@ -87,7 +88,7 @@ class Notifications:
                     if connection is not None:
                         await connection.disconnect(nowait=True)
         finally:
-            self._wake_all()  # Whoever still waits calls `listen` again.
+            self._wake_all()  # The remaining waiters call `listen` again.
 
     async def _read_channel(self, connection: "AbstractConnection") -> None:
         await connection.send_command("SUBSCRIBE", f"{PREFIX}:{self.id}")
@@ -132,7 +133,7 @@ class Notifications:
             woken.set()
 
     def _wake_oldest(self) -> None:
-        """Wakes the first `permits` waiters of each queue, because the turn of the others cannot have come."""
+        """Wakes the first `permits` waiters of each queue, because the others cannot have acquired the lock."""
         counts = Counter[tuple[str, str]]()
         for id, wanted in self._wanted.items():
             counts[wanted.kind, wanted.name] += 1

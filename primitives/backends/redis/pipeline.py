@@ -20,13 +20,13 @@ from quorate.errors import Forbidden, QuorateError, Refused, Unavailable
 
 if TYPE_CHECKING:
     from redis.asyncio.connection import AbstractConnection
-with suppress(ModuleNotFoundError):  # see RedisPlace
+with suppress(ModuleNotFoundError):  # RedisBackend reports a missing redis-py when it is created.
     from redis import exceptions
     from redis.asyncio.retry import Retry
     from redis.backoff import NoBackoff
 
 BATCH_COUNT_MAX = 128
-"""Redis runs this many scripts in a few milliseconds, which is all that a renewal waits for in a burst."""
+"""The maximum size of a batch. Redis runs this many scripts in a few milliseconds, which bounds the delay of a renewal in a burst."""
 ANSWER_S = 5.0
 """The socket timeout if the application's client has none. Without one, a dead connection would never be replaced."""
 IDLE_MS_MIN = 50
@@ -54,7 +54,7 @@ class Request:
     is_asking: bool = False
     """Whether the command follows an ASK redirection of Redis Cluster."""
     sent_ms: int | None = None
-    """When the request was first sent; None if it never was."""
+    """The time at which the request was first sent, or None if it has not been sent."""
     run_count: int = 0
     """The server has run the command at most this many times."""
 
@@ -70,7 +70,7 @@ class OpenConnection(NamedTuple):
 
 
 class Pipeline:
-    """Connects on demand, and belongs to one event loop. It has a task only while there are requests."""
+    """Sends requests in batches over a connection that it opens on demand. It belongs to one event loop, and runs a task only when busy."""
 
     def __init__(self, new_connection: "Callable[[], AbstractConnection]", timing: Timing, background: BackgroundTasks) -> None:
         self.new_connection = new_connection
@@ -84,7 +84,7 @@ class Pipeline:
         self._idle: Cancellable | None = None
 
     async def call(self, request: Request) -> Any:
-        """Returns the reply, or raises the error of redis-py. A request that is cancelled before its turn is not sent."""
+        """Returns the reply, or raises the error of redis-py. A request that is cancelled while it is queued is not sent."""
         reply = self._backlog[request.priority][request] = asyncio.get_running_loop().create_future()
         if self._sending is None:
             self._start(self._send())
@@ -126,7 +126,7 @@ class Pipeline:
             self._fail_all(error)
             await self._disconnect()
         except asyncio.CancelledError:
-            await self._disconnect()  # Replies may still be on their way.
+            await self._disconnect()  # Replies may still be in flight.
             raise
 
     async def _disconnect(self) -> None:
@@ -143,7 +143,7 @@ class Pipeline:
         try:
             await connection.connect()  # type: ignore[no-untyped-call]
             await self._exchange(connection)
-        except exceptions.AuthenticationError as error:  # The retry policy would take it for a lost connection.
+        except exceptions.AuthenticationError as error:  # The retry policy would mistake this error for a lost connection.
             self._fail_all(error)
             await connection.disconnect(nowait=True)
 
@@ -177,7 +177,7 @@ class Pipeline:
                 for request in requests:
                     self._settle(request, reply)
         if is_replica:
-            await connection.disconnect(nowait=True)  # After a failover, the host name may lead to the new primary.
+            await connection.disconnect(nowait=True)  # After a failover, the host name may resolve to the new primary.
 
     def _settle(self, request: Request, reply: object) -> None:
         future = self._backlog[request.priority].pop(request, None)
@@ -207,7 +207,7 @@ async def _has_input(connection: "AbstractConnection") -> bool:
 
 
 def take_over(connection: "AbstractConnection") -> "Retry":
-    """Gives the connection timeouts, and returns its retry policy, which the connection itself no longer applies."""
+    """Sets timeouts on the connection, disables its own retries, and returns its original retry policy."""
     connection.socket_timeout = connection.socket_timeout or ANSWER_S
     connection.socket_connect_timeout = connection.socket_connect_timeout or ANSWER_S
     policy: Retry = connection.retry
@@ -224,19 +224,19 @@ async def read_reply(connection: "AbstractConnection", **options: Any) -> Any:
 
 
 def is_cancelled() -> bool:
-    """Whether the current task has been cancelled. redis-py can swallow a cancellation that arrives while it connects or writes."""
+    """Returns whether the current task has been cancelled. redis-py can swallow a cancellation while it connects or writes."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 
 
 def explain(server: str, error: Exception) -> QuorateError:
-    """Translates an error of redis-py into one that tells a refusal from an outage, and says what to change."""
+    """Translates an error of redis-py into one that distinguishes a rejection from an outage and suggests a remedy."""
     said = str(error).partition(" script: ")[0]
     if isinstance(error, exceptions.AuthenticationError):
-        return Forbidden(f"{server} refuses the user name or password: {said}")
+        return Forbidden(f"{server} rejected the user name or password: {said}")
     # Before Redis 7, every error inside a script has the code ERR.
     if isinstance(error, exceptions.NoPermissionError) or "user executing the script" in said or "ACL failure" in said:
-        return Forbidden(f"{server} denies this user a right that locks need: {said}; see the ACL rules in docs/guides/lock-backends.md")
+        return Forbidden(f"{server} denied a permission that locks need: {said}; see the ACL rules in docs/guides/lock-backends.md")
     if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in said:
         return Refused(f"{server} is a read-only replica (READONLY), and locks need the primary: {said}")
     if isinstance(error, exceptions.OutOfMemoryError) or "OOM" in said:
@@ -244,16 +244,16 @@ def explain(server: str, error: Exception) -> QuorateError:
     if "unknown command" in said.lower():
         return Forbidden(f"{server} lacks a command that locks need, such as EVALSHA and SCRIPT LOAD for Lua scripting: {said:.100}")
     if isinstance(error, exceptions.ClusterCrossSlotError | exceptions.AskError):
-        return Refused(f"{server} is a node of a Redis Cluster; give RedisPlace a redis.asyncio.RedisCluster: {said}")
+        return Refused(f"{server} is a node of a Redis Cluster; pass a redis.asyncio.RedisCluster to RedisBackend: {said}")
     if isinstance(error, exceptions.ClusterDownError | exceptions.TryAgainError | exceptions.BusyLoadingError):
         return Unavailable(f"{server} is not ready: {said}")
     if isinstance(error, exceptions.ResponseError | exceptions.DataError) or "max number of clients" in said:
-        return Refused(f"{server} refuses the request: {said}")
-    return Unavailable(f"{server} does not answer: {said or type(error).__name__}")
+        return Refused(f"{server} rejected the request: {said}")
+    return Unavailable(f"{server} is not responding: {said or type(error).__name__}")
 
 
 def text(value: str | bytes) -> str:
-    """A client returns text if it has `decode_responses`, and bytes otherwise."""
+    """Returns a reply as a string. A client returns strings if it has `decode_responses`, and bytes otherwise."""
     return value if isinstance(value, str) else value.decode()
 
 

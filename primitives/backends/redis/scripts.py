@@ -13,7 +13,7 @@ from quorate.errors import BadRequest
 PREFIX = "quorate"
 """The prefix of all keys and channels."""
 CONTENDERS_MAX = 100_000
-"""The longest queue; the next contender gets Overloaded. Each takes a few hundred bytes in Redis."""
+"""The maximum length of a queue. A further contender gets Overloaded. Each entry takes a few hundred bytes in Redis."""
 WAKE_LIST_MS = 10_000
 """A list of notifications that no process reads expires after this time."""
 
@@ -65,7 +65,9 @@ end
 
 for _, dead in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', now)) do remove(dead) end
 """
-"""Keys: the queue (ID, token), deadlines (ID, Unix ms), descriptions (ID, JSON), and the counter, which never expires."""
+"""The prologue of all scripts. The keys are the queue (ID, token), the deadlines (ID, Unix ms), the descriptions (ID, JSON), and the token
+counter, which never expires.
+"""
 
 STAND = f"""{COMMON}
 brief_first_waiter()
@@ -90,7 +92,7 @@ if rank < permits then return {{'in', tonumber(token)}} end
 local next = rank == permits and earliest_deadline() or deadline_of(at(rank - 1))
 return {{'waits', rank, next - now, redis.call('HGET', descriptions, at(0))}}
 """
-"""Joins the queue (mode "join", or "try" to join only if the lock is free) or renews the entry ("stay"). Returns an Answer."""
+"""Joins the queue (mode "join", or "try" to join only if the lock is free) or renews the entry ("stay"). Returns an EntryStatus."""
 
 LEAVE = f"""{COMMON}
 local was_there = remove(id) and 1 or 0
@@ -101,8 +103,11 @@ if ARGV[4] == 'unsure' then
 end
 return {{was_there, cannot_publish}}
 """
-"""Leaves the queue. Returns whether the entry existed and whether PUBLISH was refused, each as 1 or 0. With "unsure", a request to join
-may still be on its way: the deadline that stays behind makes STAND refuse it."""
+"""Leaves the queue. Returns whether the entry existed and whether PUBLISH was refused, each as 1 or 0.
+
+The argument "unsure" means that a request to join may still be in flight. The script then leaves a deadline behind, which makes
+JOIN_OR_RENEW reject that request.
+"""
 
 LIST = COMMON + "return {redis.call('ZRANGE', queue, 0, -1, 'WITHSCORES'), redis.call('HGETALL', descriptions)}"
 
@@ -118,6 +123,6 @@ def keys_of(kind: str, name: str, *, is_tagged: bool = False) -> list[str]:
 
     The hash tag ends at the first "}", which may be part of the name. It begins with the kind, so it is never empty."""
     if not name:
-        raise BadRequest(f"a {kind} needs a name")
+        raise BadRequest(f"the {kind} name must not be empty")
     suffix = f"{{{kind}/{name}}}" if is_tagged else f"{kind}/{name}"
     return [f"{PREFIX}:{what}:{suffix}" for what in ("queue", "deadlines", "descriptions", "token")]

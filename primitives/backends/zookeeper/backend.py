@@ -1,7 +1,7 @@
 """Locks in ZooKeeper: the backend, its waiters and its holders. It follows ZooKeeper's lock recipe, with ephemeral sequential nodes.
 
-Each contender has a node `/quorate/KIND/NAME/PREFIX-0000000042`, which vanishes with its session. The oldest `permits` nodes hold the lock
-(queue.py finds them). A token is the node's czxid: the position in ZooKeeper's log that created it, which grows even when the
+Each contender has a node `/quorate/KIND/NAME/PREFIX-0000000042`, which is deleted when its session ends. The oldest `permits` nodes hold
+the lock (queue.py finds them). A token is the node's czxid, the position in ZooKeeper's log that created it, which grows even when the
 sequence numbers restart. An ID in the node's data identifies a node whose creation was not acknowledged, so none is left behind.
 """
 
@@ -26,23 +26,41 @@ from quorate.primitives.errors import LockLost
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
     from kazoo.interfaces import IAsyncResult
-with suppress(ModuleNotFoundError):  # `from quorate import *` works without kazoo; creating the backend does not
+with suppress(ModuleNotFoundError):  # `from quorate import *` must work without kazoo. Only creating the backend fails.
     from kazoo import exceptions
 
 SESSION_COUNT_MAX = 3
-"""A contender that has not joined the queue yet tries this many sessions, if each of them expires."""
+"""The maximum number of sessions that a contender tries if they expire before it has joined the queue."""
 
 
 class ZooKeeperBackend(Backend):
-    """The backend for locks, semaphores and elections in ZooKeeper.
+    """A backend that stores locks, semaphores and elections in ZooKeeper.
 
-    `hosts` has the form "zk1:2181,zk2:2181". `options` go to kazoo's KazooClient: `use_ssl`, `auth_data`, `default_acl` and others. The
-    backend can be created without a running event loop, and connects when it is first used in one. The sessions of an event loop end with
-    that loop, with `close`, or with the block `async with ZooKeeperPlace("zk1:2181") as place`."""
+    The backend can be created without a running event loop, and connects when it is first used in one. The sessions of an event loop end
+    when that loop ends, when `close` is called, or when the backend's `async with` block exits. It does not support read-write locks or
+    lock delay.
+
+    Args:
+        hosts: The servers of the ensemble, in the form "zk1:2181,zk2:2181".
+        **options: Arguments for kazoo's `KazooClient`, such as `use_ssl`, `auth_data` and `default_acl`.
+
+    Raises:
+        ModuleNotFoundError: The "zookeeper" extra is not installed.
+
+    Example:
+        ```python
+        async with ZooKeeperBackend("zk1:2181") as backend:
+            async with Lock("invoice/42", on=backend):
+                ...
+        ```
+    """
 
     def __init__(self, hosts: str, **options: object) -> None:
         if find_spec("kazoo") is None:
-            raise ModuleNotFoundError('a ZooKeeperPlace needs kazoo: pip install "quorate[zookeeper]"')
+            raise ModuleNotFoundError(
+                "ZooKeeperBackend requires kazoo; install Quorate with the \"zookeeper\" extra: run pip install '.[zookeeper]' in "
+                "its source directory"
+            )
         self._hosts = hosts
         self._timing = LoopTiming()
         self._sessions = PerLoop(lambda: Sessions(hosts, options, self._timing))
@@ -52,12 +70,18 @@ class ZooKeeperBackend(Backend):
 
     @property
     def id(self) -> str:
-        """Distinguishes the tasks of this process and event loop from all others."""
+        """The ID that distinguishes the tasks of this process and event loop from all others.
+
+        :meta private:
+        """
         return self._pool.id
 
     @property
     def sessions(self) -> object:
-        """Internal state, which keeps this name for compatibility."""
+        """Internal state that is exposed under this name for compatibility.
+
+        :meta private:
+        """
         return self._pool
 
     @property
@@ -72,21 +96,28 @@ class ZooKeeperBackend(Backend):
         await self.close()
 
     async def close(self) -> None:
-        """Ends the sessions of the running event loop. Locks that are still held are lost, and are free at once."""
+        """Ends the sessions of the running event loop. Locks that are still held are lost, and others can acquire them immediately."""
         await self._pool.close()
 
     async def enter(self, wanted: LockRequest) -> LockHandle:
+        """Waits until the lock is acquired. See `Backend.acquire`.
+
+        Raises:
+            BadRequest: The request is for a shared lock or has a lock delay.
+        """
         refuse_what_only_clusters_have(wanted, "ZooKeeper")
-        to_ms(wanted.ttl)  # raises BadRequest
+        to_ms(wanted.ttl)  # Raises BadRequest if the TTL is out of range.
         return await ZooKeeperWaiter(self, wanted).enter()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
+        """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""
         folder = folder_of(kind, name)
         with self._explaining(), (await self._pool.any()).reading() as session:
             found = await asyncio.gather(*(look(session, f"{folder}/{node}") for node in await nodes(session, folder)))
         return sorted((contender for contender in found if contender is not None), key=lambda contender: contender.token)
 
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
+        """Yields the oldest contender, or None if there is none, once a second. See `Backend.observe_first`."""
         path = folder_of(kind, name)
         while True:
             with self._explaining(), (await self._pool.any()).reading() as session:
@@ -101,10 +132,10 @@ class ZooKeeperBackend(Backend):
         try:
             yield
         except exceptions.SessionExpiredError as error:
-            raise Unavailable(f"{self!r} does not answer: the session has expired") from error
+            raise Unavailable(f"{self!r} is not responding: the session has expired") from error
         except exceptions.KazooException as error:
             kind = Forbidden if isinstance(error, exceptions.NoAuthError | exceptions.AuthFailedError) else Refused
-            raise kind(f"{self!r} refuses: {type(error).__name__} {error}".rstrip()) from error
+            raise kind(f"{self!r} rejected the request: {type(error).__name__} {error}".rstrip()) from error
 
 
 class Creation(NamedTuple):
@@ -126,7 +157,7 @@ class ZooKeeperWaiter(Waiter):
         """The path of the node, once it is known."""
         self.token = 0
         self.was_missing = False
-        """True if `remove` has found that somebody else had deleted the node."""
+        """True if `remove` has found that another client had deleted the node."""
         self._id = uuid4().hex
         self._session: Session | None = None
         self._creation: Creation | None = None
@@ -146,8 +177,8 @@ class ZooKeeperWaiter(Waiter):
                 return await self._acquire()
         except TimeoutError as error:
             if type(error) is not TimeoutError:
-                raise  # Busy
-            raise Unavailable(f"{self.wanted}: {self.place!r} does not answer within {SILENCE_S:g} s") from None
+                raise  # Busy is a subclass of TimeoutError, and must propagate.
+            raise Unavailable(f"{self.wanted}: {self.place!r} did not respond within {SILENCE_S:g} s") from None
 
     async def _acquire(self) -> LockHandle:
         with self.place._explaining():
@@ -166,7 +197,7 @@ class ZooKeeperWaiter(Waiter):
         raise self.why_not()
 
     async def _join(self, session: Session) -> Position:
-        """Creates exactly one node, however often the request has to be made."""
+        """Creates exactly one node, however often the request has to be retried."""
         may_write_folder = True
         while True:
             folder = await self._open_folder(session)
@@ -200,7 +231,7 @@ class ZooKeeperWaiter(Waiter):
         return folder
 
     async def _refuse_if_held(self, view: QueueView) -> None:
-        """Raises Busy without a write."""
+        """Raises Busy if the lock is held, without writing anything."""
         first = await view.first()
         if first is not None and view.count >= self.wanted.permits:
             self.saw(first, view.count)
@@ -262,7 +293,7 @@ class ZooKeeperWaiter(Waiter):
                 has_waited = True
             self.entered_ms = unix_ms() if has_waited else 0
         except Removed:
-            raise LockLost(f"{self.wanted}: somebody has removed this process from the queue") from None
+            raise LockLost(f"{self.wanted}: this process was removed from the wait queue by another client") from None
         finally:
             position.close()
 
@@ -273,7 +304,7 @@ class ZooKeeperWaiter(Waiter):
                 session.background.start(self.remove(session))
 
     async def remove(self, session: Session) -> None:
-        """Deletes the node, whatever has become of the request that creates it. The end of the session deletes it in any case."""
+        """Deletes the node, regardless of the outcome of the request that creates it. The end of the session deletes it in any case."""
         with suppress(exceptions.KazooException):
             if not self.path and self._creation is not None:
                 await self._await_creation(session, self._creation)
@@ -282,12 +313,12 @@ class ZooKeeperWaiter(Waiter):
                 first_attempt = session.submit(lambda client: client.delete_async(path), is_urgent=True)
                 with suppress(exceptions.NoNodeError):
                     await session.finish(first_attempt)
-                # A repeated request also finds no node if the first one has deleted it.
+                # A retried request also finds no node if the first attempt has deleted it.
                 self.was_missing = isinstance(first_attempt.reply.result(), exceptions.NoNodeError)
 
 
 class ZooKeeperHold(LockHandle):
-    """A node that is among the oldest."""
+    """The handle of a lock that is held in ZooKeeper."""
 
     def __init__(self, waiter: ZooKeeperWaiter, session: Session) -> None:
         super().__init__(waiter.token)
@@ -333,7 +364,7 @@ class ZooKeeperHold(LockHandle):
         session.own_paths.discard(self._waiter.path)
         self._looking.cancel()
         if self.lost.is_set():
-            return  # The node is gone, or goes with the session.
+            return  # The node is gone, or will be deleted with the session.
         removing = session.background.start(self._waiter.remove(session))
         if session.is_connected:
             with suppress(TimeoutError):

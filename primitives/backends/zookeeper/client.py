@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from kazoo.interfaces import IAsyncResult
     from kazoo.protocol.states import WatchedEvent
-with suppress(ModuleNotFoundError):  # see ZooKeeperPlace
+with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
     from kazoo.client import KazooClient
     from kazoo.exceptions import AuthFailedError, SessionExpiredError
     from kazoo.handlers.threading import SequentialThreadingHandler
     from kazoo.protocol.states import EventType, KazooState, KeeperState
 
 CONNECT_S_MAX = 10.0
-"""An ensemble that does not answer for this long is unreachable."""
+"""An ensemble that does not respond for this long counts as unreachable."""
 CLOSE_S_MAX = 1.0
 """The server has this long to confirm the end of a session. Then the socket is shut down, which ends kazoo's threads."""
 LOOP_CHECK_S = 5.0
@@ -36,11 +36,11 @@ CONNECT_RESPONSE = struct.Struct("!iii")
 """The beginning of the server's first message: its length, the protocol version, and the session timeout in milliseconds."""
 
 Operation = Callable[["KazooClient"], "IAsyncResult[Any]"]
-"""Makes one asynchronous call of kazoo."""
+"""A function that makes one asynchronous kazoo call."""
 
 
 class Listener(Protocol):
-    """Is called on the event loop."""
+    """Receives the events of a ThreadedClient. Its methods are called on the event loop."""
 
     def on_granted(self, asked_ms: int, granted_ms: int) -> None:
         """The server has accepted a connection that was opened at `asked_ms`, with this session timeout."""
@@ -67,7 +67,7 @@ class ThreadedClient:
         Thread(target=self._run, args=(hosts, ttl, options), name="quorate-zookeeper", daemon=True).start()
 
     def call(self, operation: Operation, on_reply: Callable[[Any], None]) -> None:
-        """`on_reply` is called on the event loop with the result or the exception."""
+        """Runs an operation in the client's thread. `on_reply` is called on the event loop with the result or the exception."""
         self._operations.put((operation, on_reply))
 
     def stop(self) -> None:
@@ -76,7 +76,7 @@ class ThreadedClient:
     # The remaining methods run in other threads.
 
     def watcher(self, event: "WatchedEvent") -> None:
-        """The `watch` argument for kazoo's calls."""
+        """Forwards a watch event to the listener. Pass this method as the `watch` argument of kazoo's calls."""
         if event.path is not None:
             self._tell(self._listener.on_changed, event.path, event.type == EventType.DELETED)
 

@@ -1,6 +1,6 @@
-"""What is known about the sequence numbers of one ZooKeeper queue: which of them belong to nodes that are gone.
+"""Records which sequence numbers of one ZooKeeper queue belong to deleted nodes.
 
-A node that is gone never returns, so whatever a Gaps says stays true. It can be stored, lost, cut short and merged in any order.
+A deleted node never returns, so the information in a Gaps stays true. It can be stored, lost, truncated and merged in any order.
 """
 
 import json
@@ -20,14 +20,14 @@ class Gap(NamedTuple):
 @dataclass(slots=True)
 class Gaps:
     folder_id: int
-    """The czxid of the folder. A folder that is deleted and created again starts its numbers anew."""
+    """The czxid of the folder. If a folder is deleted and created again, its sequence numbers restart."""
     foreign_count: int = 0
-    """This many of the oldest foreign nodes are gone (see queue.py)."""
+    """The number of the oldest foreign nodes that are known to be deleted (see queue.py)."""
     ranges: list[Gap] = field(default_factory=list)
-    """In ascending order, and never adjacent."""
+    """The gaps in ascending order. They are never adjacent."""
 
     def add(self, start: int, end: int) -> None:
-        """Notes that the numbers from `start` up to but excluding `end` are gone."""
+        """Records that the nodes from `start` up to but excluding `end` are deleted."""
         if start < end:
             low = bisect_left(self.ranges, start, key=attrgetter("end"))
             high = bisect_right(self.ranges, end, key=attrgetter("start"))
@@ -47,13 +47,13 @@ class Gaps:
         return self.ranges[0].end if self.ranges and self.ranges[0].start == 0 else 0
 
     def encode(self, count_max: int) -> bytes:
-        """Keeps the first range, and the longest of the others."""
+        """Serializes the first range and the `count_max` longest of the others."""
         longest = sorted(self.ranges[1:], key=lambda gap: gap.start - gap.end)[:count_max]
         stored = {"folder": self.folder_id, "foreign": self.foreign_count, "gone": self.ranges[:1] + sorted(longest)}
         return json.dumps(stored, separators=(",", ":")).encode()
 
     def merge(self, data: bytes | None) -> None:
-        """Adds what `encode` has returned. Data that is malformed or about another folder is ignored."""
+        """Adds the gaps in a result of `encode`. Data that is malformed or describes another folder is ignored."""
         try:
             stored = json.loads(data or b"{}")
             folder_id, foreign_count = stored["folder"], int(stored["foreign"])

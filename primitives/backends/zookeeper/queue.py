@@ -6,9 +6,9 @@ queue, a waiter computes the names of its predecessors from its own sequence num
 - A *regular* node is named FOLDER_ID-NUMBER, where FOLDER_ID is the czxid of the folder. The transaction that creates it also writes the
   folder, so the folder's data version counts the regular nodes that were ever created, while its child version counts all nodes.
 - The difference is the number of *foreign* nodes, such as those of older releases, whose names cannot be computed. A missing name proves
-  that a number is gone only if all older foreign nodes are gone. Until a listing has shown that, the waiter lists.
-- Whoever finds that numbers are gone stores this in the node `FOLDER.gaps`, so that others do not probe them again. That node is only a
-  cache: without it, a waiter probes a few numbers and then lists.
+  that a number is gone only if all older foreign nodes are gone. Until a listing has shown that, the waiter lists the folder.
+- A waiter that finds that numbers are gone records them in the node `FOLDER.gaps`, so that others do not probe them again. That node is
+  only a cache. Without it, a waiter probes a few numbers and then lists the folder.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from quorate.primitives.backends.waiter import contender_of
 from quorate.primitives.backends.zookeeper.gaps import Gaps
 from quorate.primitives.backends.zookeeper.session import Node, Session
 
-with suppress(ModuleNotFoundError):  # see ZooKeeperPlace
+with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
     from kazoo.exceptions import NoAuthError, NoNodeError
 
 ROOT = "/quorate"
@@ -39,11 +39,11 @@ SHORT_COUNT = 16
 MISS_COUNT_MIN = 4
 """A search probes at least this many missing numbers for each permit before it lists the queue."""
 NAMES_PER_PROBE = 16
-"""A probe costs about as much as this many names in a listing. A search lists once its probes have cost as much as that."""
+"""A probe costs about as much as this many names in a listing. A search switches to a listing once its probes have cost as much."""
 SPARE_GAP_COUNT = 8
 """The cache holds one gap for each permit, because holders leave in any order, and this many for waiters that gave up."""
 GAP_COUNT_MAX = 256
-"""The cache stays within a few kilobytes."""
+"""The maximum number of cached gaps, which keeps the cache within a few kilobytes."""
 
 
 class Removed(Exception):
@@ -58,7 +58,7 @@ class QueueView:
         self.path = path
         self.prefix = f"{stat.czxid:0{PREFIX_CHARS}x}"
         self.count: int = stat.numChildren
-        """The number of nodes, when it was last seen."""
+        """The number of nodes when the queue was last read."""
         # The child version counts creations and deletions.
         self.end: int = (stat.cversion + stat.numChildren) % NUMBERS // 2
         """The next sequence number."""
@@ -77,7 +77,7 @@ class QueueView:
         return self.count <= self._permits + SHORT_COUNT
 
     def folder_data(self) -> bytes:
-        """Returns what a newcomer writes to the folder: the gaps at the last time that the queue was empty."""
+        """Returns the data that a new contender writes to the folder: the gaps as of the last time that the queue was empty."""
         if self.count:
             return self._data
         self._gaps.add(0, self.end)
@@ -125,7 +125,7 @@ class QueueView:
 
     def _learn(self, data: bytes | None) -> None:
         self._gaps.merge(data)
-        # A larger count would do as well, unless somebody else has written the folder. Then a listing is the safe answer.
+        # A larger count would also suffice, unless another program has written the folder. In that case only a listing is safe.
         self._has_foreign_nodes &= self._gaps.foreign_count != self._foreign_count
 
     async def _read_cache(self) -> None:
@@ -135,7 +135,7 @@ class QueueView:
             self._learn(self._cached.data)
 
     def _write_cache(self) -> None:
-        """Nobody waits for the write, and it fails if the cache has changed since it was read."""
+        """Writes the cache in the background. The write fails if the cache has changed since it was read."""
         path, cached = f"{self.path}.gaps", self._cached
         data = self._gaps.encode(min(self._permits + SPARE_GAP_COUNT, GAP_COUNT_MAX))
         if cached is None:
@@ -151,7 +151,7 @@ class Position(QueueView):
         """`folder` is the result of the write that came with the node, or else an earlier read."""
         super().__init__(session, path, folder, permits)
         self.changed = asyncio.Event()
-        """Set when the turn may have come."""
+        """Set when the waiter may have acquired the lock."""
         self.ahead_count = max(0, self.count - 1)
         self.first_path = ""
         """The oldest node, if the queue has been listed."""
@@ -164,7 +164,9 @@ class Position(QueueView):
         """The predecessors that the latest probes have found."""
 
     async def has_turn(self) -> bool:
-        """If the turn has not come, `changed` will be set before it does. Raises Removed."""
+        """Returns whether the waiter holds the lock. If not, `changed` will be set before it does. Raises NodeRemoved if its
+        node is gone.
+        """
         self.changed.clear()
         is_first_look, self._is_first_look = self._is_first_look, False
         if is_first_look and self.is_regular and self.count <= self._permits:
@@ -197,7 +199,7 @@ class Position(QueueView):
         for number in self._blocking:
             if self._session.is_deleted(self._path_of(number)):
                 self._gaps.add(number, number + 1)
-        # When the only predecessor has gone, the cache usually shows that the turn has come, and the hand-over takes one round trip.
+        # When the only predecessor has gone, the cache usually shows that the lock is acquired, and the handover takes one round trip.
         is_confirmed = has_read_cache = len(self._blocking) == 1
         if is_confirmed:
             await self._confirm()
@@ -245,8 +247,9 @@ class Position(QueueView):
 
 def folder_of(kind: str, name: str) -> str:
     if not name:
-        raise BadRequest(f"a {kind} needs a name")
-    return f"{ROOT}/{kind}/{quote(name, safe='').replace('.', '%2E')}"  # "." and ".." are not allowed, and ".gaps" is the cache
+        raise BadRequest(f"the {kind} name must not be empty")
+    # ZooKeeper rejects "." and "..", and the suffix ".gaps" names the cache.
+    return f"{ROOT}/{kind}/{quote(name, safe='').replace('.', '%2E')}"
 
 
 def number_of(node: str) -> int:
@@ -261,7 +264,7 @@ def in_order(found: Sequence[str], own: int | None = None) -> list[str]:
 
 
 async def nodes(session: Session, folder: str) -> list[str]:
-    """Returns the names of all contenders, in no order."""
+    """Returns the names of all contenders, in arbitrary order."""
     try:
         found: list[str] = await session.ask(lambda client: client.get_children_async(folder))
     except NoNodeError:

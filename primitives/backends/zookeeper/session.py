@@ -1,7 +1,7 @@
-"""One ZooKeeper session on an event loop: its requests, its watches, and how long it is certain to live.
+"""One ZooKeeper session on an event loop: its requests, its watches, and how long it is certain to remain valid.
 
 The session counts as lost, by this process's clock, before the ensemble can expire it. kazoo reports an expired session only once it
-reaches a server again. Requests wait here and not in kazoo, so those that are given up during an outage are never sent.
+reaches a server again. Requests are queued here and not in kazoo, so those that are abandoned during an outage are never sent.
 """
 
 import asyncio
@@ -21,17 +21,17 @@ from quorate.primitives.backends.zookeeper.client import CLOSE_S_MAX, CONNECT_S_
 
 if TYPE_CHECKING:
     from kazoo.protocol.states import ZnodeStat
-with suppress(ModuleNotFoundError):  # see ZooKeeperPlace
+with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
     from kazoo.exceptions import ConnectionLoss, KazooException, NoNodeError, OperationTimeoutError, SessionExpiredError, SessionMovedError
 
     INTERRUPTED = ConnectionLoss, OperationTimeoutError, SessionMovedError
-    """After these errors the request may or may not have been executed, and the session may still live."""
+    """After these errors the request may or may not have been executed, and the session may still be valid."""
 
 RENEWALS_PER_TTL = 3
 READER_TTL_S = 10.0
-"""The ttl of a session that is opened only to read."""
+"""The TTL of a session that is opened only to read."""
 TRY_AGAIN_MS = 100
-"""The pause before an interrupted request is repeated."""
+"""The backoff before an interrupted request is retried."""
 IN_FLIGHT_MAX = 64
 """A renewal or a release waits behind at most this many requests."""
 
@@ -43,13 +43,13 @@ class Node(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """A request. Its reply is the result or the exception, so that a reply that nobody awaits is not logged."""
+    """A request to ZooKeeper. An exception is stored as the future's result, so that asyncio does not log it if it is never awaited."""
 
     operation: Operation
     reply: "asyncio.Future[Any]"
 
     async def result(self) -> Any:
-        """Cancelling the caller does not affect the request."""
+        """Returns the result or raises the exception. Cancelling the caller does not affect the request."""
         reply = self.reply.result() if self.reply.done() else await asyncio.shield(self.reply)
         if isinstance(reply, Exception):
             raise reply.with_traceback(None)
@@ -62,12 +62,12 @@ class Watch:
 
     watchers: dict[asyncio.Event, None] = field(default_factory=dict)
     reading: Call | None = None
-    """The request that has set the watch. Its reply holds until the watch fires."""
+    """The request that has set the watch. Its reply remains valid until the watch fires."""
     is_deleted: bool = False
 
 
 class Session:
-    """Is shared by all holders and waiters of one backend that have the same ttl."""
+    """A ZooKeeper session, which is shared by all holders and waiters of one backend that have the same TTL."""
 
     def __init__(self, hosts: str, ttl: float, options: dict[str, Any], timing: Timing) -> None:
         self.timing = timing
@@ -80,7 +80,7 @@ class Session:
         """True if the backend was closed, so that waiters must not open another session."""
         self.answer_count = 0
         self._error: Exception | None = None
-        """Why the session has ended."""
+        """The error that ended the session."""
         self._wanted_ttl_ms = self._ttl_ms = to_ms(ttl)
         self._renewed_ms = 0
         self._certain_ms = 0
@@ -97,7 +97,7 @@ class Session:
 
     @property
     def left_ms(self) -> int:
-        """How long the session is certain to live."""
+        """The time for which the session is certain to remain valid."""
         return 0 if self._error is not None else max(0, self._certain_ms - self.timing.now_ms())
 
     @property
@@ -105,7 +105,7 @@ class Session:
         return self.left_ms > 0
 
     async def start(self) -> None:
-        """Returns once the server has answered a request, or the session has expired. Raises TimeoutError or an error of kazoo."""
+        """Returns once the server has responded to a request, or the session has expired. Raises TimeoutError or an error of kazoo."""
         try:
             async with asyncio.timeout(CONNECT_S_MAX):
                 await self.ask(lambda client: client.sync_async("/"))
@@ -122,7 +122,7 @@ class Session:
         self.end(SessionExpiredError())
 
     def end(self, error: Exception) -> None:
-        """Fails all requests and notifies the dependents. The nodes vanish when the ensemble hears of it, or after the ttl."""
+        """Fails all requests and notifies the dependents. The nodes are deleted when the ensemble learns of the end, or after the TTL."""
         if self._error is not None:
             return
         self._error, self.is_connected = error, False
@@ -155,14 +155,17 @@ class Session:
             del self.dependents[reader]
 
     async def _renew(self) -> None:
-        """`sync` goes through the leader, which expires sessions. The other servers report their sessions to it every half tick, so by the
-        time that it answers a `sync`, it has heard of the one before."""
+        """Renews the session with periodic `sync` requests.
+
+        `sync` goes through the leader, which expires sessions. The other servers report their sessions to the leader every half tick. By
+        the time that the leader responds to a `sync`, it therefore knows of the previous one.
+        """
         while self._error is None:
             await sleep(self.timing, self._ttl_ms // RENEWALS_PER_TTL)
             sent_ms = self.timing.now_ms()
             call = self.submit(lambda client: client.sync_async("/"), is_urgent=True)
             if self.is_connected and self.withdraw(call):
-                self._send(call)  # Not even a burst of releases delays it.
+                self._send(call)  # The renewal bypasses the queue, so that even a burst of releases does not delay it.
             with suppress(KazooException):
                 await call.result()
                 self._extend(self._renewed_ms)
@@ -206,7 +209,7 @@ class Session:
         return call
 
     def withdraw(self, call: Call) -> bool:
-        """Removes the request if it has not been sent, and returns whether that was so."""
+        """Removes the request if it has not been sent, and returns whether it was removed."""
         for calls in (self._urgent, self._backlog):
             if call in calls:
                 del calls[call]
@@ -214,11 +217,11 @@ class Session:
         return False
 
     async def ask(self, operation: Operation, *, is_urgent: bool = False) -> Any:
-        """Makes a request that is safe to repeat, and returns its result. Raises the errors of kazoo."""
+        """Sends an idempotent request, and returns its result. Raises the errors of kazoo."""
         return await self.finish(self.submit(operation, is_urgent=is_urgent))
 
     async def finish(self, call: Call) -> Any:
-        """Waits for the result of a request, and repeats the request after a lost connection."""
+        """Waits for the result of a request, and retries the request after a lost connection."""
         while True:
             try:
                 return await call.result()
@@ -282,7 +285,7 @@ class Session:
         return False
 
     def is_deleted(self, path: str) -> bool:
-        """Whether a watched node is known to be gone."""
+        """Returns whether a watched node is known to be deleted."""
         return path in self._watches and self._watches[path].is_deleted
 
     def forget(self, path: str, changed: asyncio.Event) -> None:
@@ -303,7 +306,7 @@ class Session:
 
 class _Reader:
     def cut_off(self) -> None:
-        """A reader learns of the end of the session from its requests."""
+        """Does nothing, because a reader learns of the end of the session from its requests."""
 
 
 class Sessions(SessionPool[Session]):
@@ -320,11 +323,11 @@ class Sessions(SessionPool[Session]):
         try:
             await session.start()
         except TimeoutError:
-            raise Unavailable(f"ZooKeeper at {self.hosts} does not answer") from None
+            raise Unavailable(f"ZooKeeper at {self.hosts} is not responding") from None
         return session
 
     async def any(self) -> Session:
-        """Returns a session to read with."""
+        """Returns any usable session for reading, and opens one if necessary."""
         return next((session for session in self.sessions if session.is_usable), None) or await self.get(READER_TTL_S)
 
     async def close(self) -> None:

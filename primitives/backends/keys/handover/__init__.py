@@ -1,1 +1,1 @@
-"""How a lock passes from one holder to the next: the leader follows each queue and notifies the waiter whose turn has come."""
+"""Lock handover: the leader tracks each wait queue and notifies the waiter that acquires the lock next."""

@@ -1,8 +1,9 @@
-"""Tracks the queues of locks, semaphores and elections in a key-value machine, and reports when a contender's turn has come.
+"""Tracks the wait queues of locks, semaphores and elections in a key-value machine, and reports when a contender is admitted.
 
-It is a contender's turn when its key is committed and enough older keys have been deleted or announced as released. Neither is ever undone,
-so a report is true even if this node is no longer the leader. Nothing here is replicated: the next leader starts again from the keys, and a
-lost announcement only delays the next holder until the release is committed. The work per change does not depend on the queue's length.
+A contender is admitted when its key is committed and enough older keys have been deleted or announced as released. Neither is ever undone,
+so a notification is correct even if this node is no longer the leader. Nothing here is replicated. The next leader rebuilds the queues from
+the keys, and a lost announcement only delays the next holder until the release is committed. The work per change does not depend on the
+queue's length.
 """
 
 from collections import OrderedDict
@@ -20,7 +21,9 @@ from quorate.primitives.backends.waiter import DESCRIPTION_START, contender_of
 _PREFIX = PREFIX.encode()
 
 Notify = Callable[..., None]
-"""`notify(key, token)`: it is the key's turn. `notify(key, DELETED)`: it has left the queue. `notify()`: the subscription has ended."""
+"""A subscriber's callback. `notify(key, token)` reports that the key is admitted, `notify(key, DELETED)` that it has left the queue, and
+`notify()` that the subscription has ended.
+"""
 
 
 @dataclass(slots=True)
@@ -39,7 +42,7 @@ class LockQueue:
         self.waiting: OrderedDict[bytes, _Member] = OrderedDict()
         self._exclusive_count = 0
         self._holder_count = 0
-        """The admitted contenders that have not announced their release."""
+        """The number of admitted contenders that have not announced their release."""
         self._exclusive_holder_count = 0
 
     def __len__(self) -> int:
@@ -54,7 +57,7 @@ class LockQueue:
         self._exclusive_count += not contender.is_shared
 
     def release(self, key: bytes) -> None:
-        """Stop counting a contender as a holder. It remains a member until its key is deleted."""
+        """Stops counting a contender as a holder. It remains a member until its key is deleted."""
         member = self.admitted.get(key) or self.waiting.get(key)
         if member is not None and not member.is_released:
             member.is_released = True
@@ -69,7 +72,7 @@ class LockQueue:
             self._exclusive_count -= not member.is_shared
 
     def admit(self) -> list[bytes]:
-        """Admit the waiters whose turn has come, and return their keys."""
+        """Admits the waiters that can now acquire the lock, and returns their keys."""
         keys = []
         while self.waiting:
             key, member = next(iter(self.waiting.items()))
@@ -91,7 +94,7 @@ class LockQueue:
 
 
 def state_of(items: Iterable[KeyValue], revision: int, key: bytes) -> QueueState:
-    """The state of a queue of which all contenders have been read, oldest first."""
+    """Returns the state of a queue, given all of its contenders with the oldest first."""
     queue, descriptions = LockQueue(), {}
     for item in items:
         queue.append(item.key, item.value, item.create_revision)
@@ -101,7 +104,7 @@ def state_of(items: Iterable[KeyValue], revision: int, key: bytes) -> QueueState
 
 
 class TurnTracker:
-    """Follows each queue from the time a client is interested in it until it is empty. It does no work while there are none."""
+    """Tracks each queue from the time a client is interested in it until it is empty. It does no work while no queue is tracked."""
 
     def __init__(self, machine: KeyValueMachine) -> None:
         self._machine = machine
@@ -112,13 +115,13 @@ class TurnTracker:
         """The revision up to which changes have been processed."""
 
     def subscribe(self, lease: int, notify: Notify) -> tuple[int, list[bytes]]:
-        """Subscribe to all present and future contenders on a lease. Returns the current revision and the keys of the present ones."""
+        """Subscribes to all present and future contenders on a lease. Returns the current revision and the keys of the present ones."""
         found = self._machine.leases.get(lease)
         if found is None:
             raise LeaseNotFound(f"lease {lease} has expired, was revoked, or was never granted")
         self.advance()
         if (replaced := self._subscribers.pop(lease, None)) is not None:
-            replaced()  # the client may still use the replaced one, if this is a late duplicate from an abandoned connection
+            replaced()  # The client may still use the replaced subscription, if this is a late duplicate from an abandoned connection.
         keys = sorted(key for key in found.keys if _is_contender(key, self._description(key)))
         for key in keys:
             member = self._queue(_prefix_of(key)).admitted.get(key)
@@ -128,12 +131,12 @@ class TurnTracker:
         return self._revision, keys
 
     def unsubscribe(self, lease: int, notify: Notify) -> None:
-        """End a subscription, unless a later one has replaced it."""
+        """Ends a subscription, unless a later one has replaced it."""
         if self._subscribers.get(lease) is notify:
             del self._subscribers[lease]
 
     def announce(self, key: bytes) -> None:
-        """Record that the key's holder has released the lock and is about to delete the key."""
+        """Records that the key's holder has released the lock and is about to delete the key."""
         self.advance()
         queue = self._queues.get(_prefix_of(key))
         if queue is not None:
@@ -141,14 +144,14 @@ class TurnTracker:
             self._admit(queue)
 
     def describe(self, prefix: bytes, key: bytes) -> QueueState:
-        """The state of the queue with this prefix, as the contender with this key sees it."""
+        """Returns the state of the queue with this prefix, as the contender with this key sees it."""
         if not prefix.startswith(_PREFIX) or _prefix_of(prefix) != prefix:
-            raise BadRequest(f"the prefix of a queue starts with {PREFIX} and ends with its only NUL, got {prefix!r:.100}")
+            raise BadRequest(f"the prefix of a queue must start with {PREFIX} and end with its only NUL, got {prefix!r:.100}")
         self.advance()
         return self._queue(prefix).state(self._revision, key, self._description)
 
     def advance(self) -> None:
-        """Process the changes of newly applied entries."""
+        """Processes the changes of newly applied entries."""
         history = self._machine.history
         seen, self._revision = self._revision, self._machine.revision
         if seen == self._revision or not (self._subscribers or self._queues):
@@ -167,14 +170,14 @@ class TurnTracker:
                 self._queues.pop(prefix, None)
 
     def end(self) -> None:
-        """End all subscriptions. Their clients subscribe again."""
+        """Ends all subscriptions. Their clients subscribe again."""
         for notify in self._subscribers.values():
             notify()
         self._subscribers.clear()
         self._queues.clear()
 
     def _on_change(self, revision: int, key: bytes, record: bytes | None, previous: bytes | None) -> bool:
-        """Returns whether the key's queue has to be looked at."""
+        """Returns whether the key's queue has to be checked for waiters to admit."""
         queue = self._queues.get(_prefix_of(key))
         description, created, _, _, lease = fields(record) if record is not None else (b"", 0, 0, 0, 0)
         if not description or not lease:
@@ -192,11 +195,11 @@ class TurnTracker:
         if created == revision:
             queue.append(key, description, created)
         else:
-            del self._queues[_prefix_of(key)]  # an emptied key was filled again, and belongs somewhere in the middle
+            del self._queues[_prefix_of(key)]  # An emptied key was written again, and belongs somewhere in the middle of the queue.
         return True
 
     def _queue(self, prefix: bytes) -> LockQueue:
-        """The queue with this prefix, which is read from the store if it is not being followed."""
+        """Returns the queue with this prefix, and reads it from the store if it is not being tracked."""
         queue = self._queues.get(prefix)
         if queue is None:
             queue = LockQueue()
@@ -208,7 +211,7 @@ class TurnTracker:
         return queue
 
     def _contenders(self, prefix: bytes) -> list[tuple[int, bytes, bytes]]:
-        """The create revision, key and description of each contender, oldest first."""
+        """Returns the create revision, key and description of each contender, oldest first."""
         store, found = self._machine.store, []
         for key in store.index.ascending(*commands.prefix(prefix)):
             description, created, _, _, lease = fields(store.records[key])
@@ -227,10 +230,10 @@ class TurnTracker:
 
 
 def _is_contender(key: bytes, value: bytes) -> bool:
-    """Other primitives keep keys on the same leases."""
+    """Returns whether the key belongs to a contender. Other primitives attach keys to the same leases."""
     return key.startswith(_PREFIX) and value.startswith(DESCRIPTION_START) and b"\0" in key
 
 
 def _prefix_of(key: bytes) -> bytes:
-    """The prefix that all keys of this key's queue share."""
+    """Returns the prefix that all keys of this key's queue share."""
     return key[: key.find(b"\0") + 1]

@@ -1,4 +1,4 @@
-"""The RPC methods through which the leader reports the turns of lock waiters and describes their queues. See leader.py."""
+"""The RPC methods through which the leader notifies lock waiters and describes their queues. See leader.py."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -46,10 +46,10 @@ class LockMethods:
         if number in subscriptions:
             raise BadRequest(f"subscription {number} is in use on this connection")
         if len(subscriptions) >= SUBSCRIPTIONS_MAX:
-            raise LimitReached(f"this connection has {SUBSCRIPTIONS_MAX} subscriptions to locks, the most there may be")
+            raise LimitReached(f"this connection has reached the limit of {SUBSCRIPTIONS_MAX} lock subscriptions")
 
         def may_read(key: object) -> bool:
-            """Other users can attach keys to the lease too."""
+            """Checks the read permission for each key, because other users can attach keys to the lease too."""
             return connection.caller is None or (isinstance(key, bytes) and connection.caller.may_read(group, key))
 
         def notify(*what: object) -> None:
@@ -78,13 +78,13 @@ class LockMethods:
         connection.reply(id, self._tracker(group).describe(prefix, key))
 
     def _tracker(self, group: str) -> TurnTracker:
-        """Raises NotLeader unless this node leads the group."""
+        """Returns the tracker of a group. Raises NotLeader unless this node leads the group."""
         replica = self._node.replica(group)
         if not replica.serving:
             raise replica.not_leader()
         if group not in self._trackers:
             if not isinstance(replica.machine, KeyValueMachine):
-                raise BadRequest(f"group {group!r} holds no keys, and so no locks")
+                raise BadRequest(f"group {group!r} is not a key-value group, so it cannot hold locks")
             tracker = self._trackers[group] = TurnTracker(replica.machine)
             replica.on_applied.append(tracker.advance)
             replica.on_leadership.append(tracker.end)
@@ -92,5 +92,5 @@ class LockMethods:
 
 
 def would_overtake(connection: ServerConnection) -> bool:
-    """Whether an earlier request is still unanswered. If it is a write, the next holder could acquire the lock without seeing it."""
+    """Returns whether an earlier request is still in flight. If it is a write, the next holder could acquire the lock without seeing it."""
     return connection.in_flight > 1

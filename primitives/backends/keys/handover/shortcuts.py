@@ -1,11 +1,11 @@
 """The shortcuts that let a contender acquire a lock without the reads and watches of recipe.py.
 
 - A contender with `timeout=0` reads first, and writes no key if the lock is held.
-- The reply to its write contains a sample of the queue, which may show that nobody is in the way.
-- The leader notifies a waiter when its turn has come. Nodes of older releases do not, and the waiter then follows the recipe.
-- The holder of a plain lock that had to wait announces its release, and the next waiter acquires without waiting for the commit. This is
-  safe because that waiter's key is committed and the previous holder never returns. Until the released key is deleted, it can only delay
-  other waiters.
+- The reply to a contender's write contains a sample of the queue, which may show that the lock is free.
+- The leader notifies a waiter when it is admitted. Nodes of older releases do not, and the waiter then follows the recipe.
+- The holder of a plain lock that had to wait announces its release, and the next waiter acquires the lock without waiting for the commit.
+  This is safe because that waiter's key is committed and the previous holder never resumes. Until the released key is deleted, it can only
+  delay other waiters.
 """
 
 from collections.abc import Coroutine
@@ -71,7 +71,7 @@ class NotifiedWaiter(KeyWaiter):
         return WatchedHold(self, token, self._settled_ms)
 
     async def _notification(self, revision: int) -> int | None:
-        """Waits for the leader's notification. Halfway to a timeout, finds out who holds the lock, so that the error can say so."""
+        """Waits for the leader's notification. Halfway to the timeout, looks up the holder so that the error can name it."""
         store = self.entry.store
 
         async def find_holder() -> None:
@@ -99,7 +99,7 @@ class NotifiedWaiter(KeyWaiter):
 
 
 class HandedOverHold(WatchedHold):
-    """The hold of a plain lock that was contended. It announces its release, and the previous holder may have done the same."""
+    """The handle of a plain lock that was contended. It announces its release, and the previous holder may have done the same."""
 
     def _delete(self) -> Coroutine[object, object, bool]:
         self.entry.session.turns.announce(self.entry.key)

@@ -1,6 +1,6 @@
 """The client side of leader.py: one subscription for all contenders on a lease, open while any of them has to wait.
 
-Every waiter gets an answer. None is always a safe answer, because the waiter then reads and watches the queue itself.
+Every waiter gets a result. None is always a safe result, because the waiter then reads and watches the queue itself.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ class TurnSubscription:
         self._timer: Cancellable | None = None
 
     def expect(self, key: bytes) -> None:
-        """Register a key before it is written, since its notification may arrive with the write's reply. Call `forget` afterwards."""
+        """Registers a key before it is written, since its notification may arrive with the write's reply. Call `forget` afterwards."""
         if key not in self._expected:
             self._expected[key] = self._loop.create_future()
 
@@ -44,8 +44,10 @@ class TurnSubscription:
         self._waiting.pop(key, None)
 
     async def wait_for_turn(self, key: bytes, revision: int) -> int | None:
-        """Wait until it is the turn of a key that was written at `revision`, and return its token. Returns DELETED if the key has left
-        the queue, and None if the subscription was refused, as it is by older nodes."""
+        """Waits until a key that was written at `revision` is admitted, and returns its token.
+
+        Returns DELETED if the key has left the queue, and None if the subscription was refused, as it is by older nodes.
+        """
         self._has_waited = True
         self._waiting[key] = revision
         self._check_presence(key)
@@ -55,16 +57,16 @@ class TurnSubscription:
         return await self._expected[key]
 
     def announce(self, key: bytes) -> None:
-        """Announce to the leader that the key's holder has released the lock. It is sent after the writes that the holder has started."""
+        """Announces to the leader that the key's holder has released the lock. The message follows the writes that the holder started."""
         self._loop.call_soon(self._store.notify, ANNOUNCE, self._store.group_name, key)
 
     def _check_presence(self, key: bytes) -> None:
-        """The leader reports nothing about a key that was written and deleted before the subscription began."""
+        """Detects a key that was written and deleted before the subscription began. The leader reports nothing about such a key."""
         if self._waiting[key] <= self._revision and key not in self._present:
             self._answer(key, DELETED)
 
     def _end_if_idle(self) -> None:
-        assert self._reading is not None, "the timer ends with the task"
+        assert self._reading is not None, "the timer is cancelled when the task ends"
         if self._has_waited or self._waiting:
             self._has_waited = False
             self._timer = self._store.timing.call_later(IDLE_MS, self._end_if_idle)
@@ -75,19 +77,19 @@ class TurnSubscription:
         answer = None
         try:
             while True:
-                with suppress(Unavailable, NotLeader):  # retry during an outage; the lease expires if it lasts too long
+                with suppress(Unavailable, NotLeader):  # Retry during an outage. The lease expires if the outage lasts too long.
                     await self._read_from_leader()
         except QuorateError as error:
             answer = DELETED if isinstance(error, LeaseNotFound) else None
         finally:
-            assert self._timer is not None, "it begins with the task"
+            assert self._timer is not None, "the timer is started together with the task"
             self._timer.cancel()
             self._reading = None
             for key in self._waiting:
                 self._answer(key, answer)
 
     async def _read_from_leader(self) -> None:
-        """Subscribe, and process notifications until the leader ends the subscription."""
+        """Subscribes, and processes notifications until the leader ends the subscription."""
         async with self._store.subscribe(SUBSCRIBE, self._store.group_name, self._lease, end=UNSUBSCRIBE) as notifications:
             match notifications.reply:
                 case [int(revision), list(keys)]:
