@@ -74,7 +74,7 @@ class Blocks(Generic[T]):
 
 
 def _owner(frame: FrameType) -> Hashable:
-    """The frame of the `with` statement, or the identity of the exit stack, on whose behalf `frame` runs."""
+    """Returns the frame of the `with` statement, or the identity of the exit stack, on whose behalf `frame` runs."""
     while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
         if frame.f_globals is _CONTEXTLIB:
             # `pop_all` moves the callbacks to another stack, so they identify the block better than the stack does.
@@ -85,7 +85,7 @@ def _owner(frame: FrameType) -> Hashable:
 
 
 def is_entered_by_generator() -> bool:
-    """For `__enter__` and `__aenter__`: whether the block belongs to a generator, other than that of a context manager."""
+    """Returns whether the block belongs to a generator, other than that of a context manager. Call it from `__enter__` or `__aenter__`."""
     frame = sys._getframe(2)
     while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
         frame = frame.f_back
@@ -122,7 +122,7 @@ class BlockCancellation:
     def __init__(self, task: "asyncio.Task[object] | None" = None, *, may_yield: bool = True) -> None:
         """`task` is the current task, if the caller has it at hand. `may_yield=False` skips the search for an enclosing generator."""
         task = task or asyncio.current_task()
-        assert task is not None, "a block runs in a task"
+        assert task is not None, "a block must run in a task"
         self._task = task
         self._cancelling = task.cancelling()
         self._generator = _enclosing_generator(sys._getframe(1), getattr(task.get_coro(), "cr_frame", None)) if may_yield else None
@@ -138,7 +138,7 @@ class BlockCancellation:
             self._cancel_or_defer(POLL_BACKOFF_S.first)
 
     def end(self, error: BaseException | None) -> bool:
-        """Returns whether `interrupt` ended the block, as opposed to its own error or somebody else's cancellation, which propagate."""
+        """Returns whether `interrupt` ended the block. The block's own errors and cancellations from other sources must propagate."""
         self._is_armed = False
         if self._poll is not None:
             self._stop_deferring()
@@ -160,7 +160,10 @@ class BlockCancellation:
             self._poll = asyncio.get_running_loop().call_later(poll_s, self._cancel_or_defer, POLL_BACKOFF_S.after(poll_s))
 
     def _other_task(self, generator: FrameType) -> "asyncio.Task[object]":
-        """An awaitable written in C can hide the generator from every task. The task that entered the block is then the best guess."""
+        """Returns the task that is advancing the generator.
+
+        An awaitable written in C can hide the generator from every task. The task that entered the block is then the best guess.
+        """
         return next((task for task in asyncio.all_tasks() if _awaits(task, generator)), self._task)
 
     def _cancel(self, task: "asyncio.Task[object]") -> None:
@@ -206,7 +209,7 @@ async def resumed() -> None:
 
 
 def _enclosing_generator(frame: FrameType | None, root: FrameType | None) -> FrameType | None:
-    """The innermost async generator between `frame` and the task's `root` that does not implement a context manager."""
+    """Returns the innermost async generator between `frame` and the task's `root` that does not implement a context manager."""
     while frame is not None and frame is not root:
         caller = frame.f_back
         if frame.f_code.co_flags & CO_ASYNC_GENERATOR and not _drives_context_manager(caller):
@@ -216,14 +219,14 @@ def _enclosing_generator(frame: FrameType | None, root: FrameType | None) -> Fra
 
 
 def _drives_context_manager(frame: FrameType | None) -> bool:
-    """Whether the frame is contextlib entering a generator, directly or through the decorators of this package."""
+    """Returns whether the frame is contextlib entering a generator, directly or through the decorators of this package."""
     while frame is not None and frame.f_globals.get("__name__", "").startswith("quorate.primitives."):
         frame = frame.f_back
     return frame is not None and frame.f_globals is _CONTEXTLIB and frame.f_code.co_name in ("__enter__", "__aenter__")
 
 
 def _is_awaiting(generator: FrameType) -> bool:
-    """Whether a suspended generator is at an `await`. The RESUME instruction that follows says so: see the `dis` module."""
+    """Returns whether a suspended generator is at an `await`, as shown by the next RESUME instruction (see the `dis` module)."""
     code, offset = generator.f_code.co_code, generator.f_lasti
     if code[offset] == opmap["YIELD_VALUE"]:
         offset += 2
@@ -231,7 +234,7 @@ def _is_awaiting(generator: FrameType) -> bool:
 
 
 def _awaits(task: "asyncio.Task[object]", generator: FrameType) -> bool:
-    """Whether the chain of awaits of a suspended task leads through the generator."""
+    """Returns whether the chain of awaits of a suspended task leads through the generator."""
     awaited: object = None if task.done() else task.get_coro()
     while awaited is not None:
         if isinstance(awaited, CoroutineType):

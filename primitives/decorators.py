@@ -25,7 +25,7 @@ Function = Callable[..., Any]
 
 
 class Kind(Enum):
-    """What a call of a function returns."""
+    """The kind of value that a call of a function returns."""
 
     PLAIN = "its result"
     COROUTINE = "a coroutine"
@@ -39,7 +39,7 @@ ASYNC_KINDS = (Kind.COROUTINE, Kind.ASYNC_GENERATOR, Kind.ASYNC_CONTEXT_MANAGER)
 LOOP_RUNNERS = frozenset({"run", "run_until_complete", "run_coroutine_threadsafe"})
 """A wrapper that uses one of these names runs the coroutine itself instead of returning it."""
 
-# contextlib has no public way to recognize what its decorators make, so samples provide the code objects and the types.
+# contextlib has no public way to recognize the results of its decorators, so samples provide the code objects and the types.
 _SAMPLES: dict[Kind, Function] = {
     Kind.CONTEXT_MANAGER: contextmanager(cast(Function, list)),
     Kind.ASYNC_CONTEXT_MANAGER: asynccontextmanager(cast(Function, list)),
@@ -54,40 +54,44 @@ _KINDS_BY_RESULT: dict[type, Kind] = {
 
 
 class Protection(ABC):
-    """A decorator that acts on calls, such as a retry or a rate limit. For a generator, the call lasts until the first item."""
+    """A decorator that applies a resilience policy, such as a retry or a rate limit. For a generator, a call lasts until the first item."""
 
     _charges_on_entry = False
-    """True if entering uses something up, so that one call must not enter twice."""
+    """True if entering consumes a resource, so that one call must not enter twice."""
     _needs_result = False
-    """True if the protection acts on the result of a call, and so cannot cover an iteration or a `with` block."""
+    """True if the policy acts on the result of a call, and so cannot cover an iteration or a `with` block."""
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        """Returns `function` under this protection, with the same kind and signature.
+        """Returns `function` wrapped in this policy, with the same kind and signature.
 
-        Accepts functions, coroutine functions, generators, async generators, `@contextmanager` and `@asynccontextmanager` functions,
-        static and class methods, properties, partials and callable objects. Of a class, it protects only the constructor.
-        Raises BadRequest for anything that it cannot protect."""
+        Args:
+            function: A function, coroutine function, generator, async generator, `@contextmanager` or `@asynccontextmanager` function,
+                static or class method, property, partial or callable object. If it is a class, only the constructor is protected.
+
+        Raises:
+            BadRequest: The policy cannot protect this kind of object.
+        """
         return cast("Callable[P, R]", _decorate(self._layers(), function))
 
     def _layers(self) -> Sequence["Protection"]:
-        """The protections to apply, from the outermost to the innermost."""
+        """Returns the policies to apply, from the outermost to the innermost."""
         return (self,)
 
     def _name_after(self, function: Function) -> None:
-        """A protection with an empty name takes that of the first function that it decorates."""
+        """Gives an unnamed policy the name of the first function that it decorates."""
         if getattr(self, "name", None) == "":
             self.name = name_of(function)
 
     @abstractmethod
     def _block(self) -> AbstractAsyncContextManager[object]:
-        """The block of one call. Raises BadRequest if the protection works only for functions."""
+        """Returns the context manager for one call. Raises BadRequest if the policy works only for functions."""
 
     @abstractmethod
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]: ...
 
     @abstractmethod
     def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
-        """Raises BadRequest if the protection needs an event loop."""
+        """Wraps a synchronous function. Raises BadRequest if the policy needs an event loop."""
 
     def _around_generator(self, function: Function) -> Function:
         return _forwarding(self._around_sync(_starting(function)), nullcontext)
@@ -103,9 +107,9 @@ class BlockProtection(Protection):
         return cast("AbstractAsyncContextManager[object]", self)
 
     def _sync_blocks(self, function: Function) -> Callable[[], AbstractContextManager[object]]:
-        """Returns what makes the block for each call of a synchronous function, or raises BadRequest."""
+        """Returns the factory of the block for each call of a synchronous function, or raises BadRequest."""
         if not isinstance(self, AbstractContextManager):
-            raise BadRequest(f"{name_of(function)} is not an `async def`, so it cannot wait for {self!r}: declare it with `async def`")
+            raise BadRequest(f"{name_of(function)} is synchronous, so it cannot wait for {self!r}; declare it with `async def`")
         return lambda: self
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
@@ -153,7 +157,7 @@ class AsyncBlockFactory(BlockProtection, Generic[R]):
 
 
 def protecting_block(function: Callable[P, AsyncIterator[R]]) -> Callable[P, AsyncBlockFactory[R]]:
-    """Like `@asynccontextmanager`, whose result would not protect generators and plain functions when it is used as a decorator."""
+    """Like `@asynccontextmanager`, but the result also protects generators and plain functions when it is used as a decorator."""
     manager = asynccontextmanager(function)
 
     @wraps(function)
@@ -170,13 +174,13 @@ def name_of(function: Function) -> str:
 
 
 def check_name(name: object) -> None:
-    """Raises BadRequest unless `name` is a string. `@Breaker` without parentheses passes the function as the name."""
+    """Raises BadRequest unless `name` is a string. `@CircuitBreaker` without parentheses passes the function as the name."""
     if not isinstance(name, str):
-        raise BadRequest(f"name must be a string, got {name!r}; above a function, write parentheses too: @Breaker()")
+        raise BadRequest(f"name must be a string, got {name!r}; a decorator needs parentheses, as in @CircuitBreaker()")
 
 
 def kind_of(function: Function) -> Kind:
-    """The kind that the function itself declares, whatever it wraps."""
+    """Returns the kind that the function itself declares, regardless of what it wraps."""
     if inspect.iscoroutinefunction(function):
         return Kind.COROUTINE
     if inspect.isgeneratorfunction(function):
@@ -191,7 +195,7 @@ def kind_of(function: Function) -> Kind:
 
 
 def _wrapped_kind(function: Any) -> Kind:
-    """The kind of what a plain wrapper wraps. This is only a hint, because the wrapper may return something else."""
+    """Returns the kind of the function inside a plain wrapper. This is only a hint, because the wrapper may return something else."""
     while function is not None and (kind := kind_of(function)) is Kind.PLAIN:
         if not LOOP_RUNNERS.isdisjoint(getattr(getattr(function, "__code__", None), "co_names", ())):
             break
@@ -244,14 +248,16 @@ def _named_like(original: Function, wrapper: Function) -> Function:
 
 
 class _Lazy(BaseException):
-    """Carries a result whose work is still to be done out of the protections, which record no outcome for a BaseException."""
+    """Carries a lazy result, such as a coroutine, out of the policies. They record no outcome for a BaseException."""
 
     def __init__(self, result: object) -> None:
         self.result = result
 
 
 def _protect_plain(layers: Sequence[Protection], function: Function) -> Function:
-    """Only its result shows whether a plain function has done its work, or has returned a coroutine, generator or context manager."""
+    """Protects a plain function. Only its result shows whether it has done its work or returned a coroutine, generator or
+    context manager.
+    """
 
     def eager(*args: object, **kwargs: object) -> object:
         result = function(*args, **kwargs)
@@ -272,7 +278,7 @@ def _protect_plain(layers: Sequence[Protection], function: Function) -> Function
 
     def dispatching(*args: object, **kwargs: object) -> object:
         nonlocal confirmed
-        # The synchronous layers refuse a call that the asynchronous ones let wait, so they are skipped once a result has shown the kind.
+        # The synchronous layers reject a call that the asynchronous ones would queue, so they are skipped once a result has shown the kind.
         if confirmed is not None and asyncio._get_running_loop() is not None:
             return confirmed(*args, **kwargs)
         try:
@@ -287,7 +293,7 @@ def _protect_plain(layers: Sequence[Protection], function: Function) -> Function
             return unused.pop() if unused else function(*args, **kwargs)
 
         remaining = [layer for layer in layers if not layer._charges_on_entry]
-        if kind is not hint and kind is not Kind.COROUTINE:  # The function has work of its own, which a fallback has covered.
+        if kind is not hint and kind is not Kind.COROUTINE:  # The fallback has already covered the function's own work.
             remaining = [layer for layer in remaining if not layer._needs_result]
         return _protect(remaining, _named_like(function, attempt), kind)(*args, **kwargs)
 
@@ -295,7 +301,7 @@ def _protect_plain(layers: Sequence[Protection], function: Function) -> Function
 
 
 def _is_started_generator(result: object) -> bool:
-    """A wrapper would break such a generator, because its caller may `send` to it at once."""
+    """Returns whether the result is a started generator. A wrapper would break it, because its caller may `send` to it immediately."""
     return isinstance(result, GeneratorType) and inspect.getgeneratorstate(result) != inspect.GEN_CREATED
 
 
@@ -328,7 +334,7 @@ def _entering_async(function: Function) -> Function:
 
 
 def _starting(function: Function) -> Function:
-    """Makes a function that returns a generator and its first item, or None and the return value of a generator without items."""
+    """Returns a function that returns a generator and its first item, or None and the return value of a generator without items."""
 
     def start(*args: object, **kwargs: object) -> tuple[Generator[object, object, object] | None, object]:
         generator = function(*args, **kwargs)
@@ -359,7 +365,7 @@ def _starting_async(function: Function) -> Function:
 
 
 def _forwarding(start: Function, block: Callable[[], AbstractContextManager[object]]) -> Function:
-    """`yield from` inside a block, for a generator that `start` advances to its first item. PEP 380."""
+    """Implements `yield from` (PEP 380) inside a block, for a generator that `start` advances to its first item."""
 
     def forward(*args: object, **kwargs: object) -> Generator[object, object, object]:
         with block():

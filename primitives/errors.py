@@ -1,47 +1,49 @@
-"""What can go wrong with a primitive, beside the errors of where it lives."""
+"""The errors of the primitives. The errors of the backends are defined with the client."""
 
 from quorate.errors import QuorateError, Refused
 
 
 class Busy(Refused, TimeoutError):
-    """It was not free in time. Nothing was done, and nothing stays queued."""
+    """The resource did not become available before the timeout. Nothing was done, and nothing remains queued."""
 
 
 class RateLimited(Refused):
-    """The limit is used up. Nothing was done; `retry_after` says when there is room again."""
+    """The rate limit was exceeded. Nothing was done; `retry_after` is the time in seconds until the request can be retried."""
 
 
 class BreakerOpen(Refused):
-    """The breaker is open, because calls like this one have failed. This one was not made; `retry_after` says when one is tried."""
+    """The circuit breaker is open after recent failures. The call was not made; `retry_after` is the time in seconds until a trial call."""
 
 
 class BulkheadFull(Refused):
-    """As many calls as are allowed are under way, and as many wait. This one was not made."""
+    """The concurrency limit was reached and the wait queue is full. The call was not made."""
 
 
 class Throttled(Refused):
-    """The other side accepts less than it is asked for, so a part of the calls is not made. This one was not."""
+    """The call was rejected locally by adaptive throttling, because the server is rejecting too many calls. The call was not made."""
 
 
 OWN_REFUSALS = RateLimited, BreakerOpen, BulkheadFull, Throttled
-"""They say nothing about whoever would have been called."""
+"""The errors with which this process rejects a call. They say nothing about the health of the callee."""
 
 
 class LockLost(QuorateError):
-    """The lock may have gone to somebody else. The block was cancelled where it stood; its token is refused from now on."""
+    """The lock may have been acquired by another holder. The block was cancelled, and its fencing token is no longer valid."""
 
     definite = False
+    """Always False, because part of the block may have taken effect."""
 
 
 class LeadershipLost(LockLost):
-    """Somebody else may lead by now. The function was cancelled where it stood; its token is refused from now on."""
+    """Another process may have become the leader. The leader function was cancelled, and its fencing token is no longer valid."""
 
 
 class JobLost(LockLost):
-    """The job may have gone to another worker. The block was cancelled where it stood, or its end came too late."""
+    """The job may have been taken by another worker. The block was cancelled, or it finished after the lease had expired."""
 
 
 class BarrierBroken(QuorateError):
-    """A party has died or given up. The others do not wait for it; they may all begin again."""
+    """A party of the barrier has died or given up. The other parties stop waiting, and can start a new round."""
 
     definite = False
+    """Always False, because the blocks of some parties may have run."""

@@ -1,4 +1,4 @@
-"""The events of a primitive: frozen dataclasses that report changes to whoever is reading at the time, in the order of `tell`."""
+"""Delivers the events of a primitive to its current readers, in the order of publication. Events are frozen dataclasses."""
 
 import asyncio
 from collections import deque
@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 from quorate.errors import Overloaded
 
 UNREAD_MAX = 1_000
-"""A reader that falls further behind gets Overloaded, so that it cannot use unbounded memory."""
+"""The maximum number of unread events. A reader that falls further behind gets Overloaded, which bounds its memory."""
 
 E = TypeVar("E")
 
@@ -18,13 +18,13 @@ class Reader(Generic[E]):
 
     def __init__(self, first: Iterable[E]) -> None:
         self.unread: deque[E | None] = deque(first)
-        """None marks the point at which the reader fell behind."""
+        """The buffered events. None marks the point at which the reader fell behind."""
         self.has_news = asyncio.Event()
         self.loop = asyncio.get_running_loop()
 
 
 class Events(Generic[E]):
-    """Any thread may publish, and any event loop may read."""
+    """A stream of events. Any thread may publish, and any event loop may read."""
 
     def __init__(self) -> None:
         self._readers: dict[Reader[E], None] = {}
@@ -47,7 +47,7 @@ class Events(Generic[E]):
                     await reader.has_news.wait()
                     reader.has_news.clear()
                 if (event := reader.unread.popleft()) is None:
-                    raise Overloaded(f"{UNREAD_MAX:,} events were not read in time; later ones are missing: begin anew")
+                    raise Overloaded(f"the reader fell {UNREAD_MAX:,} events behind, and later events were dropped; call events() again")
                 yield event
         finally:
             self._readers.pop(reader, None)
@@ -66,5 +66,5 @@ def call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]
 
 
 def is_running_here(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether the caller is in this event loop, and not in another thread."""
+    """Returns whether the caller runs in this event loop, and not in another thread."""
     return asyncio._get_running_loop() is loop

@@ -1,1 +1,1 @@
-"""Load balancing inside the client: which of several instances gets the next call. See docs/guides/load-balancing.md."""
+"""Client-side load balancing, which chooses the instance for each call. See docs/guides/load-balancing.md."""

@@ -1,14 +1,11 @@
-"""Which of several instances gets the next call.
+"""A client-side load balancer with outlier detection, slow start and zone-aware routing.
 
-    balancer = Balancer(["10.0.0.1:80", "10.0.0.2:80"])
+Invariants:
 
-    async with balancer.pick() as instance:
-        await fetch(instance.address)
-
-The rules:
-- A call is in flight until its block ends, however it ends.
-- An instance that fails again and again is ejected for a while, but never more of them than `ejected_share`.
-- If too few are left, all of them get calls: what is left would break down under the load of all, and the fault is probably elsewhere.
+- A call is in flight until its block exits, for any reason.
+- An instance that fails repeatedly is ejected for a while, but the ejected fraction never exceeds `ejected_share`.
+- If too few instances are available, all instances receive calls (panic mode). The remaining ones would otherwise be overloaded, and the
+  fault is probably elsewhere.
 - A call, an ejection and a change of one instance update the pools in place, so their cost does not grow with the number of instances.
 """
 
@@ -37,68 +34,75 @@ R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
 
 EJECTION_S_MAX = 300
-"""However often an instance was ejected, it is tried again after five minutes."""
+"""The maximum duration of an ejection. An instance is tried again after five minutes, however often it has been ejected."""
 SLOW_START_SHARE_MIN = 0.1
-"""Of its calls: with none at all it would not warm up."""
+"""The minimum fraction of its normal traffic that an instance receives during slow start. Without traffic it would not warm up."""
 LOG = logging.getLogger("quorate")
 
 
 @dataclass(frozen=True, slots=True)
 class Ejected:
-    """An instance gets no calls for so many seconds."""
+    """The `Balancer` event that reports that an instance was ejected, and temporarily receives no calls."""
 
     instance: Instance
+    """The ejected instance."""
     seconds: float
+    """The duration of the ejection in seconds."""
     failure_count: int
-    """In a row."""
+    """The number of consecutive failures of the instance."""
 
     def __str__(self) -> str:
-        return f"{self.instance} gets no calls for {self.seconds:g} s, after {self.failure_count} failures in a row"
+        return f"{self.instance} is ejected for {self.seconds:g} s after {self.failure_count} consecutive failures"
 
 
 @dataclass(frozen=True, slots=True)
 class Readmitted:
-    """It gets calls again."""
+    """The `Balancer` event that reports that an ejection has ended, and the instance receives calls again."""
 
     instance: Instance
+    """The readmitted instance."""
 
     def __str__(self) -> str:
-        return f"{self.instance} gets calls again"
+        return f"{self.instance} is readmitted"
 
 
 @dataclass(frozen=True, slots=True)
 class Panicking:
-    """So few instances are available that all of them get calls."""
+    """The `Balancer` event that reports the start of panic mode. So few instances are available that all instances receive calls."""
 
     available: int
+    """The number of instances that are healthy and not ejected."""
     total: int
+    """The number of instances in use."""
 
     def __str__(self) -> str:
-        return f"only {self.available} of {self.total} instances are available: all of them get calls"
+        return f"only {self.available} of {self.total} instances are available; entering panic mode and routing to all instances"
 
 
 @dataclass(frozen=True, slots=True)
 class PanicEnded:
-    """Only those that are available get calls again."""
+    """The `Balancer` event that reports the end of panic mode. Only available instances receive calls again."""
 
     available: int
+    """The number of instances that are healthy and not ejected."""
     total: int
+    """The number of instances in use."""
 
     def __str__(self) -> str:
-        return f"{self.available} of {self.total} instances are available: only these get calls"
+        return f"{self.available} of {self.total} instances are available; leaving panic mode"
 
 
 BalancerEvent = Ejected | Readmitted | Panicking | PanicEnded
 
 
 class Observer(Protocol):
-    """See metrics.py."""
+    """Receives the events of load balancers. metrics.py implements it."""
 
     def told(self, name: str, event: BalancerEvent) -> None: ...
 
 
 observer: Observer | None = None
-"""Told of the events of all balancers of this process."""
+"""The observer that is notified of the events of all balancers in this process."""
 
 
 class Tier:
@@ -133,16 +137,38 @@ class Tier:
 
 
 class Balancer:
-    """`policy`: p2c, round-robin, random, least-connections, peak-ewma; or by key: ring, bounded-ring, maglev, rendezvous.
+    """A client-side load balancer, which chooses an instance for each call and ejects instances that keep failing.
 
-    `name`: of the service, for the log and metrics. `zone`: the caller's own, which is preferred as far as its instances can bear that.
-    `subset`: use only so many of the instances, chosen at random, so that not every client connects to every server.
-    `slow_start`: seconds in which an instance that was added or readmitted gets more and more calls.
-    `eject_after` failures in a row, for `eject_for` seconds, twice as long the second time, and so on; 0 switches it off.
-    `panic_below`: the share of available instances under which all get calls.
-    `failures`: the exceptions that count as failures; any other counts as a success. The timeout of a Guard or a Service always fails.
+    Threads and event loops can share a balancer.
 
-    Threads and event loops may share it."""
+    Args:
+        instances: The initial instances, as addresses or `Instance` objects.
+        name: The name of the service, for logs and metrics.
+        policy: The load balancing policy: "p2c" (power of two choices), "round-robin", "random", "least-connections" or "peak-ewma". The
+            policies "ring", "bounded-ring", "maglev" and "rendezvous" hash a key, which `pick` then requires.
+        zone: The caller's zone. Instances in this zone are preferred, as far as they have capacity.
+        subset: The number of randomly chosen instances to use, so that not every client connects to every server. None uses all.
+        slow_start: The time in seconds over which the traffic to an added or readmitted instance ramps up.
+        eject_after: The number of consecutive failures after which an instance is ejected. 0 disables ejection.
+        eject_for: The duration of the first ejection in seconds. It is multiplied by the number of ejections since the last success, up to
+            five minutes.
+        ejected_share: The maximum fraction of the instances that can be ejected at once.
+        panic_below: The panic threshold. If the fraction of available instances falls below it, all instances receive calls.
+        failures: The exceptions that count as failures. Other exceptions count as successes. A timeout of a `Guard` or a `ServiceClient` is
+            always a failure.
+        clock: The clock to use, for tests.
+        rng: The random number generator to use, for tests.
+
+    Raises:
+        BadRequest: `instances`, `policy` or `subset` is invalid.
+
+    Example:
+        ```python
+        balancer = Balancer(["10.0.0.1:80", "10.0.0.2:80"])
+        async with balancer.pick() as instance:
+            await fetch(instance.address)
+        ```
+    """
 
     def __init__(
         self,
@@ -162,7 +188,7 @@ class Balancer:
         rng: Random | None = None,
     ) -> None:
         if subset is not None and subset < 1:
-            raise BadRequest(f"a subset has at least one instance, not {subset!r}")
+            raise BadRequest(f"subset must be at least 1, got {subset!r}")
         self.name = name
         self._now = ns_reader(clock)
         self._rng = rng or Random()
@@ -178,17 +204,17 @@ class Balancer:
         self._panic_below = panic_below
         self._failures = failures
         self._instances: dict[str, Instance] = {}
-        """All that were given; those in use are `_members`."""
+        """All configured instances. `_members` holds those that are in use."""
         self._all = Tier(self._policy.pool_type, has_zones=zone is not None)
         self._available = Tier(self._policy.pool_type, has_zones=zone is not None)
         self._members = self._all.pool.by_address
         self._is_load_indexed = self._policy.pool_type.on_load_changed is not Pool.on_load_changed
         self._leaving: dict[str, Member] = {}
-        """Removed, with calls in flight: should one of them come back, these still count."""
+        """Removed members that still have calls in flight. These calls still count if the member is added again."""
         self._unhealthy = set[str]()
         self._ejected = set[Member]()
         self._readmissions: list[tuple[int, str]] = []
-        """A heap of the ends of ejections, with the addresses."""
+        """A heap with the end time and the address of each ejection."""
         self._is_panicking = False
         self._events: Events[BalancerEvent] = Events()
         self._unreported = deque[BalancerEvent]()
@@ -199,46 +225,78 @@ class Balancer:
         call_in_forked_child(self)
         self.replace(instances)
         for member in self._members.values():
-            member.warm_at_ns = 0  # if all are cold, none can be spared
+            member.warm_at_ns = 0  # Slow start is pointless while all instances are cold.
 
     def __repr__(self) -> str:
         with STATE_LOCK:
             available, total = len(self._available.pool), len(self._members)
             calls = f"{sum(member.in_flight for member in self._members.values())} calls in flight"
-        panic = ", PANICKING: all of them get calls" if self._is_panicking else ""
+        panic = ", PANIC MODE: routing to all instances" if self._is_panicking else ""
         title = f"{self.name} {self._policy_name}".lstrip()
         return f"<Balancer {title}: {available} of {total} instances available{panic}, {calls}>"
 
     @property
     def instances(self) -> list[Instance]:
+        """All configured instances, including those that are unhealthy, ejected or outside the subset."""
         with STATE_LOCK:
             return list(self._instances.values())
 
     def pick(self, key: str | None = None, *, avoid: Collection[str] = ()) -> "BalancerPick":
-        """The block of one call, `async with` or `with`. Unavailable if there is no instance.
+        """Returns a context manager for one call. Entering it, with `async with` or `with`, chooses and returns an `Instance`.
 
-        `key`: what decides in the policies by key. `avoid`: addresses to take only if there is no other, such as those tried before."""
+        Args:
+            key: The key to hash. It is required by the hashing policies and ignored by the others.
+            avoid: Addresses to choose only if there is no alternative, such as those of earlier attempts.
+
+        Raises:
+            Unavailable: On entering the block, no instance is available.
+            BadRequest: On entering the block, the policy requires a key and none was given.
+        """
         return BalancerPick(self, key, avoid)
 
     def add(self, instance: str | Instance) -> None:
-        """One that has this address already is replaced; what is known of it is kept."""
+        """Adds an instance. An existing instance with the same address is replaced, but keeps its health and statistics.
+
+        Args:
+            instance: An address or an `Instance`.
+
+        Raises:
+            BadRequest: The weight is not positive and finite.
+        """
         self._atomically(self._add, checked(instance))
 
     def remove(self, address: str) -> None:
-        """It gets no more calls; those in flight may end. Nothing happens if it is not there."""
+        """Removes an instance, if it exists. Its calls in flight are allowed to finish.
+
+        Args:
+            address: The address of the instance.
+        """
         self._atomically(self._remove, address)
 
     def replace(self, instances: Iterable[str | Instance]) -> None:
-        """These are the instances from now on."""
+        """Replaces the set of instances. Instances that remain keep their health and statistics.
+
+        Args:
+            instances: The new instances, as addresses or `Instance` objects.
+
+        Raises:
+            BadRequest: `instances` is a single string, or a weight is invalid.
+        """
         if isinstance(instances, str):
-            raise BadRequest(f"instances are a list of addresses, not one text: [{instances!r}]")
+            raise BadRequest(f"instances must be a list of addresses, got a single string; write [{instances!r}]")
         self._atomically(self._replace, {instance.address: instance for instance in map(checked, instances)})
 
     def mark(self, address: str, *, healthy: bool) -> None:
-        """What a health check says of it. An unhealthy one gets no calls. Nothing happens if it is not there."""
+        """Records the result of a health check. An unhealthy instance receives no calls, except in panic mode.
+
+        Args:
+            address: The address of the instance. An unknown address is ignored.
+            healthy: Whether the health check passed.
+        """
         self._atomically(self._mark, address, healthy)
 
     def events(self) -> AsyncIterator[BalancerEvent]:
+        """Returns an async iterator over the `Ejected`, `Readmitted`, `Panicking` and `PanicEnded` events of this balancer."""
         return self._events.read()
 
     def _atomically(self, operation: Callable[[*Arguments], R], *arguments: *Arguments) -> R:
@@ -279,7 +337,7 @@ class Balancer:
         if self._subset is not None:
             scores = Rendezvous(list(used), zones={each.address: each.zone for each in used.values() if each.zone})
             used = {address: used[address] for address in scores.nodes(self._subset_key, count=self._subset)}
-        self._policy.change(used.values())  # first, for it may refuse them
+        self._policy.change(used.values())  # This comes first because the policy may reject the instances.
         self._instances = instances
         self._unhealthy &= instances.keys()
         for address in [address for address in self._members if address not in used]:
@@ -319,7 +377,7 @@ class Balancer:
             self._judge_panic()
 
     def _file(self, member: Member) -> None:
-        """Brings the tier of available members up to date after a change of this one."""
+        """Updates the tier of available members after a change of this member."""
         self._available.discard(member)
         if member.is_available:
             self._available.add(member)
@@ -332,16 +390,14 @@ class Balancer:
 
     def _begin(self, key: str | None, avoid: Collection[str]) -> Member:
         if self._policy.by_key and key is None:
-            raise BadRequest(f"the policy {self._policy_name} chooses by key: pick(key)")
+            raise BadRequest(f"the policy {self._policy_name} requires a key; call pick(key)")
         if isinstance(avoid, str) and avoid:
-            raise BadRequest(f"avoid is a list of addresses, not one text: [{avoid!r}]")
+            raise BadRequest(f"avoid must be a list of addresses, got a single string; write [{avoid!r}]")
         if self._readmissions:
             self._readmit()
         tier = self._all if self._is_panicking else self._available
         if not tier.pool.by_address:
-            raise Unavailable(
-                f"there is no instance to call: {self.name or 'the balancer'} has 0 of {len(self._members)} instances available"
-            )
+            raise Unavailable(f"no instance to call: {self.name or 'the balancer'} has 0 of {len(self._members)} instances available")
         pool = self._near(tier) if tier.zones and not self._policy.by_key else tier.pool
         excluded: dict[Member, None] = {}
         for wider in (pool, tier.pool) if avoid else ():
@@ -357,9 +413,11 @@ class Balancer:
         return member
 
     def _near(self, tier: Tier) -> Pool:
-        """The caller's own zone. If that has less than its part of the instances, the others get what is too much for it, as in Envoy.
+        """Returns the pool of the caller's zone, or that of another zone for the traffic that exceeds the local zone's capacity.
 
-        This assumes that each zone has equally many callers."""
+        As in Envoy, traffic spills over if the zone has less than an equal share of the instances. This assumes that all zones have the
+        same number of callers.
+        """
         own = tier.zones.get(self._zone or "")
         if own is None or len(tier.zones) == 1:
             return tier.pool
@@ -369,7 +427,7 @@ class Balancer:
         return self._rng.choices(list(tier.zones.values()), [max(0, len(each) - fair) for each in tier.zones.values()])[0]
 
     def _is_spared(self, member: Member) -> bool:
-        """A member in its slow start passes a call on by chance, less and less often."""
+        """Returns whether to skip a member that is in slow start. The probability falls as the member warms up."""
         share = 1 - (member.warm_at_ns - self._now()) / self._slow_start_ns
         return share < 1 and self._rng.random() >= max(share, SLOW_START_SHARE_MIN)
 
@@ -399,7 +457,7 @@ class Balancer:
         self._atomically(self._end, member, elapsed_ns, succeeded)
 
     def _end(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
-        """`succeeded`: None if that is not known."""
+        """Records the end of a call. `succeeded` is None if the outcome is unknown."""
         if member.in_flight:  # A call that began before a fork is not counted in the child.
             self._change_load(member, -1)
         if not member.in_flight:
@@ -413,7 +471,7 @@ class Balancer:
                 self._eject(member)
 
     def _is_to_be_ejected(self, member: Member) -> bool:
-        """One that was ejected is so again by its next failure: no success has ended the row."""
+        """Returns whether to eject the member. A readmitted member is ejected again at its first failure, unless a call has succeeded."""
         if not 0 < self._eject_after <= member.failure_count or member.ejected_until_ns:
             return False
         return len(self._ejected) + 1 <= self._ejected_share * len(self._members) and self._members.get(member.instance.address) is member
@@ -439,7 +497,7 @@ class Balancer:
                 observer.told(self.name, event)
 
     def _on_forked(self) -> None:
-        """The parent's calls never end in the child."""
+        """Resets the load, because the parent's calls never end in the child."""
         for member in [*self._members.values(), *self._leaving.values()]:
             self._change_load(member, -member.in_flight)
         self._leaving.clear()
@@ -452,7 +510,7 @@ def checked(given: str | Instance) -> Instance:
 
 
 class BalancerPick:
-    """One call to an instance, which is chosen when its block begins."""
+    """The context manager that `Balancer.pick` returns. It chooses an instance on entry, and records the outcome of the call on exit."""
 
     __slots__ = ("_avoid", "_balancer", "_began_ns", "_has_failed", "_key", "_member")
 
@@ -463,7 +521,7 @@ class BalancerPick:
         self._has_failed = False
 
     def fail(self) -> None:
-        """The instance has failed though the block raises nothing: it answered with an error, such as HTTP 503."""
+        """Records the call as a failure even though the block raises no exception, for example after an HTTP 503 response."""
         self._has_failed = True
 
     def __enter__(self) -> Instance:

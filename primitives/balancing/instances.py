@@ -1,23 +1,27 @@
-"""The instances of a service, and what a balancer knows of each."""
+"""The instances of a service, and the state that a balancer keeps for each."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """One of several servers that do the same. As text it is its address."""
+    """One of the interchangeable servers of a service. `str(instance)` returns its address."""
 
     address: str
+    """The address, usually in the form "host:port"."""
     weight: float = 1
+    """The relative load balancing weight."""
     zone: str = ""
+    """The zone in which the instance runs, or an empty string."""
     tags: tuple[str, ...] = ()
+    """The tags by which clients can select the instance."""
 
     def __str__(self) -> str:
         return self.address
 
 
 class Member:
-    """An instance in a balancer."""
+    """The state of one instance in a balancer."""
 
     __slots__ = (
         "cost_at_ns",
@@ -34,20 +38,20 @@ class Member:
     def __init__(self) -> None:
         self.in_flight = 0
         self.cost_ns, self.cost_at_ns = 0.0, 0
-        """Of peak EWMA: how long calls take, and when that was measured."""
+        """The peak EWMA estimate of the latency, and the time of its last update."""
 
     def begin(self, instance: Instance, warm_at_ns: int, *, is_healthy: bool) -> None:
-        """It is added, perhaps again: calls of the time before may still be in flight."""
+        """Resets the state when the instance is added. If it is being added again, earlier calls may still be in flight."""
         self.instance = instance
         self.is_healthy = is_healthy
-        """As health checks say."""
+        """The result of the latest health check."""
         self.failure_count = 0
-        """In a row."""
+        """The number of consecutive failures."""
         self.ejection_count = 0
-        """Since the last success."""
+        """The number of ejections since the last success."""
         self.ejected_until_ns = 0
         self.warm_at_ns = warm_at_ns
-        """The end of its slow start."""
+        """The time at which the slow start ends."""
 
     @property
     def is_available(self) -> bool:

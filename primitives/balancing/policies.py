@@ -1,4 +1,4 @@
-"""How a balancer chooses: each policy is a rule over the instances that are available."""
+"""The load balancing policies. Each chooses one of the available instances."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -15,26 +15,29 @@ from quorate.primitives.hashing.ring import HashRing
 
 PolicyName = Literal[
     "p2c", "round-robin", "random", "least-connections", "peak-ewma", "ring", "bounded-ring", "maglev", "rendezvous"
-]  # POLICIES, at the end, has their classes
+]  # POLICIES, at the end of this module, maps the names to classes.
 
 DECAY_NS = 10 * 10**9
-"""A latency that is so old counts a third (1/e), as in Finagle."""
+"""The decay time of peak EWMA. A latency sample of this age has a weight of 1/e, as in Finagle."""
 UNKNOWN_NS = 10**9
-"""How long a call takes at an instance that has not answered any yet: it gets one, and more when that has ended."""
+"""The assumed latency of an instance that has not responded yet. It receives one call, and further calls once that one has ended."""
 EPSILON = 0.25
-"""How far above the average the load of an instance may be on a bounded ring."""
+"""The fraction by which the load of an instance may exceed the average on a bounded ring."""
 REHASH_COUNT_MAX = 32
-"""Maglev lookups for a key whose instance is unavailable. With half of the instances unavailable, all fail for one key in 2**32."""
+"""The maximum number of Maglev lookups for a key whose instance is unavailable.
+
+With half of the instances unavailable, all lookups fail for one key in 2**32.
+"""
 
 P = TypeVar("P", bound=Pool)
 
 
 class Policy(ABC, Generic[P]):
-    """`now`: in nanoseconds."""
+    """The base class of load balancing policies. `now` returns the time in nanoseconds."""
 
     pool_type: type[P]
     by_key = False
-    """The same key gets the same instance."""
+    """True if the policy hashes a key, so that equal keys go to the same instance."""
 
     def __init__(self, rng: Random, now: Callable[[], int]) -> None:
         self._rng = rng
@@ -42,17 +45,17 @@ class Policy(ABC, Generic[P]):
 
     @abstractmethod
     def choose(self, pool: P, key: str, excluded: Collection[Member]) -> Member:
-        """One member of the pool. `excluded` is some of its members, but not all."""
+        """Returns one member of the pool that is not in `excluded`. At least one such member must exist."""
 
     def change(self, instances: Iterable[Instance]) -> None:
         """Receives all instances, available or not. The balancer calls it before the first `choose`."""
 
     def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
-        """A call has ended. `succeeded`: None if it was given up."""
+        """Records the end of a call. `succeeded` is None if the call was abandoned."""
 
 
 class RoundRobin(Policy[RotatingPool]):
-    """In turn, and by weight: one of weight 5 beside two of 1 gets a a b a c a a (smooth weighted round robin, as in nginx)."""
+    """Smooth weighted round robin, as in nginx. The weights 5, 1 and 1 give the sequence a a b a c a a."""
 
     pool_type = RotatingPool
 
@@ -68,7 +71,7 @@ class AtRandom(Policy[WeightedPool]):
 
 
 class LeastConnections(Policy[LoadPool]):
-    """Of those with the fewest calls in flight for their weight, one at random."""
+    """Chooses randomly among the members with the fewest calls in flight relative to their weight."""
 
     pool_type = LoadPool
 
@@ -77,8 +80,10 @@ class LeastConnections(Policy[LoadPool]):
 
 
 class PowerOfTwoChoices(Policy[WeightedPool]):
-    """The less loaded of two that are drawn at random. Mitzenmacher, 2001: nearly as even as the least loaded of all, and many clients do
-    not run to the same one."""
+    """Chooses the less loaded of two random members (Mitzenmacher, 2001).
+
+    The load is almost as even as with the least loaded of all members, and clients do not all choose the same member.
+    """
 
     pool_type = WeightedPool
 
@@ -93,24 +98,25 @@ class PowerOfTwoChoices(Policy[WeightedPool]):
 
 
 class PeakEwma(PowerOfTwoChoices):
-    """Of two the one that would answer sooner: its latency times the calls that are in flight there.
+    """Chooses the better of two random members by latency multiplied by the number of calls in flight, as in Finagle.
 
-    The latency is an average that forgets with time, but follows every higher one at once. As in Finagle."""
+    The latency is an exponentially weighted moving average that jumps to any higher sample immediately.
+    """
 
     def _cost(self, member: Member) -> float:
         if not member.cost_ns:
             return UNKNOWN_NS * member.load
-        # It decays while nobody asks, so that an instance that was slow gets another chance.
+        # The estimate decays while the member is idle, so that an instance that was slow gets another chance.
         latency_ns = member.cost_ns * exp((member.cost_at_ns - self._now()) / DECAY_NS)
         return latency_ns * (member.in_flight + 1) / member.instance.weight
 
     def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
-        if succeeded is False:  # who fails fast is not fast
+        if succeeded is False:  # A fast failure must not lower the latency estimate.
             member.cost_ns = max(elapsed_ns, member.cost_ns or UNKNOWN_NS)
         elif elapsed_ns >= member.cost_ns:
             member.cost_ns = elapsed_ns
         elif succeeded is None:
-            return  # it would have taken longer, nobody knows how long
+            return  # The call was abandoned, so its real latency is unknown.
         else:
             kept = exp((member.cost_at_ns - self._now()) / DECAY_NS)
             member.cost_ns = member.cost_ns * kept + elapsed_ns * (1 - kept)
@@ -118,7 +124,7 @@ class PeakEwma(PowerOfTwoChoices):
 
 
 class OnRing(Policy[SummingPool]):
-    """The first available one on a hash ring."""
+    """Chooses the first available member after the key on a hash ring."""
 
     pool_type = SummingPool
     by_key = True
@@ -134,7 +140,7 @@ class OnRing(Policy[SummingPool]):
 
 
 class OnBoundedRing(OnRing):
-    """The same, but passing over those that have a quarter more calls in flight than the average."""
+    """A hash ring with bounded loads. It skips members whose calls in flight exceed the average by a quarter."""
 
     def choose(self, pool: SummingPool, key: str, excluded: Collection[Member]) -> Member:
         total = 1 + pool.in_flight - sum(member.in_flight for member in excluded)
@@ -147,7 +153,7 @@ class OnBoundedRing(OnRing):
 
 
 class ByRendezvous(Policy[Pool]):
-    """The available one with the highest score for the key. Each choice scores every instance."""
+    """Chooses the available member with the highest score for the key. Each choice scores every instance."""
 
     pool_type = Pool
     by_key = True
@@ -161,7 +167,9 @@ class ByRendezvous(Policy[Pool]):
 
 
 class ByMaglev(ByRendezvous):
-    """The one in the table; while that is not available, another for each key."""
+    """Chooses the member in the Maglev table. If that member is unavailable, the key is rehashed, which spreads its keys over
+    the others.
+    """
 
     def change(self, instances: Iterable[Instance]) -> None:
         instances = list(instances)
@@ -174,7 +182,7 @@ class ByMaglev(ByRendezvous):
 
 
 def found_in(pool: Pool, addresses: Iterable[str], excluded: Collection[Member]) -> Iterator[Member]:
-    """The members with these addresses, in order, without those that are excluded."""
+    """Yields the members with these addresses in order, except those that are excluded."""
     return (member for address in addresses if (member := pool.by_address.get(address)) is not None and member not in excluded)
 
 
@@ -193,5 +201,5 @@ POLICIES: dict[str, type[Policy[Any]]] = {
 
 def policy_of(name: str, rng: Random, now: Callable[[], int]) -> Policy[Any]:
     if name not in POLICIES:
-        raise BadRequest(f"a policy is one of {', '.join(POLICIES)}, not {name!r}")
+        raise BadRequest(f"policy must be one of {', '.join(POLICIES)}, got {name!r}")
     return POLICIES[name](rng, now)

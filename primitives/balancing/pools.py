@@ -13,7 +13,7 @@ from quorate.primitives.balancing.instances import Member
 
 
 class Bag:
-    """A set that can be indexed, to draw from it uniformly."""
+    """A set that supports indexing, for uniform random sampling."""
 
     __slots__ = ("members", "positions")
 
@@ -33,7 +33,7 @@ class Bag:
 
 
 class Pool:
-    """Members by address. A member's weight does not change while it is in a pool."""
+    """A set of members, indexed by address. A member's weight does not change while it is in a pool."""
 
     def __init__(self) -> None:
         self.by_address: dict[str, Member] = {}
@@ -48,7 +48,7 @@ class Pool:
         del self.by_address[member.instance.address]
 
     def on_load_changed(self, member: Member, change: int) -> None:
-        """`member.in_flight` has changed by `change`."""
+        """Updates the index after `member.in_flight` has changed by `change`."""
 
 
 class WeightedPool(Pool):
@@ -57,7 +57,7 @@ class WeightedPool(Pool):
     def __init__(self) -> None:
         super().__init__()
         self._bags: dict[float, Bag] = {}
-        """By the power of two that the weights round up to."""
+        """The members, grouped by the power of two that their weight rounds up to."""
 
     def add(self, member: Member) -> None:
         super().add(member)
@@ -73,7 +73,7 @@ class WeightedPool(Pool):
             del self._bags[bound]
 
     def draw(self, rng: Random, excluded: Collection[Member] = ()) -> Member:
-        """One member at random, by weight. `excluded` is some of the members, but not all."""
+        """Returns a weighted random member that is not in `excluded`. At least one such member must exist."""
         if excluded:
             for member in excluded:
                 self.remove(member)
@@ -177,7 +177,7 @@ class RotatingPool(Pool):
     def add(self, member: Member) -> None:
         super().add(member)
         if (weight := member.instance.weight) not in self._rotations:
-            # Only the differences between credits matter, and their common level drifts as members come and go.
+            # Only the differences between credits matter, and their common level drifts as members are added and removed.
             self._rotations[weight] = Rotation(weight, next((each.credit for each in self._rotations.values()), 0.0))
         self._rotations[weight].members[member] = None
 

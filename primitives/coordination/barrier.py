@@ -1,13 +1,13 @@
-"""A double barrier: a fixed number of parties begin a block together and end it together.
+"""A double barrier: a fixed number of parties enter a block together and leave it together.
 
-A round consists of one key whose version counts, and one key for each party, on that party's lease. Every arrival and every end of a block
-raises the count: at `parties` all have arrived, and at twice that all are done and the round is removed. Invariant: a party's key is
-deleted before that only if the party has died or given up. The round is then broken, and the next arrival begins a new one.
+A round consists of one key whose version is a counter, and one key for each party, on that party's lease. Every arrival and every exit from
+a block increments the counter. At `parties` all have arrived, and at twice that all are done and the round is removed. Invariant: a party's
+key is deleted before that only if the party has died or given up. The round is then broken, and the next arrival starts a new one.
 
 In a small barrier every waiter watches the whole round. In a large one that would cost a message for each pair of parties, so the waiters
 of each phase form a chain. Each writes a link key on its lease and watches only the link of the waiter before it. The first waiter watches
 the round and deletes all links when the phase ends. A crash deletes a link too, so the first surviving waiter always notices it. The links
-lie outside the round's keys, so a round can include clients of the previous release, which do not know them.
+lie outside the round's keys, so a round can include clients of the previous release, which ignore them.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.errors import BarrierBroken, Busy
 
 SMALL_PARTIES_MAX = 16
-"""Up to this many parties all watch the round, which wakes them one write sooner than a chain does."""
+"""In a barrier of up to this size, all parties watch the round, which wakes them one write sooner than a chain does."""
 BEGIN, END = 1, 2
 """The phases of a round. A phase is complete when the count reaches this multiple of the number of parties."""
 
@@ -42,11 +42,29 @@ T = TypeVar("T")
 
 
 class Barrier:
-    """Makes `parties` tasks enter and leave an `async with` block together. All users of one name must give the same number.
+    """A distributed double barrier, which makes a fixed number of tasks enter and leave an `async with` block together.
 
-    The block receives the party's number, from 0. The barrier can be used again at once. A party that has waited `timeout` seconds for the
-    others, at the beginning or at the end, raises Busy. The others then raise BarrierBroken, as they do if a party's block raises or `ttl`
-    seconds after a party has died. A running block is not interrupted: it raises BarrierBroken when it ends."""
+    Entering the block returns the party's number, starting from 0. The barrier can be reused immediately. A running block is never
+    interrupted. If the barrier breaks in the meantime, the block raises `BarrierBroken` on exit.
+
+    Args:
+        name: The name of the barrier.
+        parties: The number of tasks that must arrive. All users of one name must pass the same number.
+        on: A `Client` or an `InMemoryBackend`.
+        ttl: The time in seconds after which the death of a party is detected.
+        timeout: The maximum time in seconds to wait for the other parties, on entry and again on exit. None waits forever.
+
+    Raises:
+        BadRequest: An argument is invalid.
+        Busy: On entry or exit, the wait for the other parties timed out.
+        BarrierBroken: On entry or exit, another party has timed out, raised an exception in its block, or died.
+
+    Example:
+        ```python
+        async with Barrier("import", parties=4, on=client) as number:
+            await import_shard(number)
+        ```
+    """
 
     def __init__(self, name: str, *, parties: int, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> None:
         parties = checked_count("parties", parties)
@@ -73,12 +91,12 @@ class Barrier:
         party = self._blocks.end()
         if error is None:
             await party.end()
-        elif asyncio._get_running_loop() is not None:  # After GeneratorExit, the event loop may have gone.
+        elif asyncio._get_running_loop() is not None:  # After GeneratorExit, the event loop may have been closed.
             party.give_up()
 
 
 class Round:
-    """The state of a round at one revision, made from its first keys and their total."""
+    """The state of a round at one revision, derived from its first keys and the total number of its keys."""
 
     def __init__(self, barrier: Barrier, found: RangeResult) -> None:
         self.revision = found.revision
@@ -91,7 +109,7 @@ class Round:
 
 
 class Party:
-    """One task's passage through one round."""
+    """One task's participation in one round."""
 
     def __init__(self, barrier: Barrier) -> None:
         self._barrier = barrier
@@ -102,7 +120,7 @@ class Party:
         self._links = prefix_of("barrier", f"{barrier.name}\1links")
         self._is_chained = barrier.parties > SMALL_PARTIES_MAX
         self._read_count = 1 if self._is_chained else 1 + SMALL_PARTIES_MAX
-        """The keys of the round that are read: the count, and in a small barrier the names of the parties for error messages."""
+        """The number of keys to read: the counter, and in a small barrier also the names of the parties, for error messages."""
         self._session: Session | None = None
         self.round = 0
         self._count = 0
@@ -111,11 +129,11 @@ class Party:
         self._interruption = BlockCancellation(may_yield=False)
 
     async def begin(self) -> int:
-        """Wait until all parties have arrived, and return this party's number."""
+        """Waits until all parties have arrived, and returns this party's number."""
         return await self._in_time(self._begin())
 
     async def end(self) -> None:
-        """Wait until all parties are done."""
+        """Waits until all parties are done."""
         assert self._session is not None, self
         self._interruption = BlockCancellation(may_yield=False)
         must_remove = await self._in_time(self._end())
@@ -124,14 +142,14 @@ class Party:
             try:
                 await self._store.transaction(*self._removal(self.round), [self._unlinking(END)])
             except GeneratorExit:
-                raise  # The event loop has gone, so no task can be started.
+                raise  # The event loop has been closed, so no task can be started.
             except BaseException as error:
                 self.give_up()
                 if not isinstance(error, QuorateError):
                     raise
 
     def give_up(self) -> None:
-        """Break the round, whatever has become of the request that wrote this party's key."""
+        """Breaks the round, regardless of the outcome of the request that wrote this party's key."""
         if self._session is not None:
             self._session.dependents.pop(self, None)
             # This party's key is deleted first, so that the others can report who has given up.
@@ -147,11 +165,11 @@ class Party:
             async with time_limit(self._store.timing, self._barrier.timeout, self._late):
                 result = await wait
         except GeneratorExit:
-            raise  # The event loop has gone, so no task can be started.
+            raise  # The event loop has been closed, so no task can be started.
         except BaseException as error:
             self.give_up()
             if self._interruption.end(error):
-                raise self._broken(f"this process was cut off for {self._barrier.ttl:g} s") from None
+                raise self._broken(f"this process was disconnected for {self._barrier.ttl:g} s") from None
             raise
         self._interruption.end(None)
         return result
@@ -175,7 +193,7 @@ class Party:
         return result
 
     async def _arrive(self) -> TxnResult:
-        """Join the current round unless it is full. The party is counted once, even if the transaction has to be repeated."""
+        """Joins the current round unless it is full. The party is counted once, even if the transaction has to be retried."""
         barrier = self._barrier
         while True:
             session = await self._place.sessions.get(barrier.ttl)
@@ -195,7 +213,7 @@ class Party:
             await session.write(*self._removal(round.id))
 
     async def _find_number(self) -> int:
-        """Work out this party's number from the order of the keys, because the reply to its arrival was lost."""
+        """Derives this party's number from the order of the keys. This is needed if the reply to its arrival was lost."""
         found = await self._store.range(prefix=self._barrier.prefix, keys_only=True)
         revisions = {item.key: item.create_revision for item in found.items if item.key != self._barrier.prefix}
         if self._key not in revisions or Round(self._barrier, found).is_broken:
@@ -203,15 +221,15 @@ class Party:
         return sum(revision < revisions[self._key] for revision in revisions.values())
 
     async def _end(self) -> bool:
-        """Return whether this party has to remove the round."""
+        """Waits for the end of the round, and returns whether this party has to remove the round."""
         try:
             result = await self._count_in([version(self._key).equals(1)], END)  # The key is deleted together with its round.
         except LeaseNotFound:
-            raise self._broken(f"this process was cut off for {self._barrier.ttl:g} s") from None
+            raise self._broken(f"this process was disconnected for {self._barrier.ttl:g} s") from None
         return await self._wait(result, END)
 
     async def _count_in(self, conditions: list[Comparison], phase: int) -> TxnResult:
-        """Raise the count and append this party to the chain. The conditions must fail if the transaction is repeated."""
+        """Increments the counter and appends this party to the chain. The conditions must fail if the transaction is retried."""
         assert self._session is not None, self
         start, lease = self._barrier.prefix, self._session.lease.id
         writes = [commands.put(start, b""), commands.put(self._key, this_process(), lease=lease)]
@@ -226,7 +244,7 @@ class Party:
                 continue
 
     async def _wait(self, counted: TxnResult, phase: int) -> bool:
-        """Wait until the phase is complete. Return whether this party has to clean up after it."""
+        """Waits until the phase is complete. Returns whether this party has to clean up after it."""
         round = Round(self._barrier, found_in(counted))
         if self._is_complete(round, phase):
             return True
@@ -242,8 +260,8 @@ class Party:
         with suppress(Compacted):
             async with self._store.watch(start=link, end=link + b"\0", from_revision=revision + 1) as changes:
                 unlinked = (await anext(changes)).revision
-            # The round may be gone by now, so its history tells whether the phase was completed or broken. If an older client has
-            # removed the round before the links, only a replay of its changes tells.
+            # The round may have been removed by now, so its history is read to find out whether the phase was completed or broken. If an
+            # older client has removed the round before the links, only a replay of its changes shows the outcome.
             if (before := await self._read(unlinked - 1)).id == self.round:
                 if self._is_complete(before, phase) or self._is_complete(await self._read(unlinked), phase):
                     return
@@ -278,7 +296,7 @@ class Party:
         return item.version >= phase * self._barrier.parties
 
     def _chain(self, phase: int) -> bytes:
-        """The prefix of a phase's links. As a key, it names the last link."""
+        """Returns the prefix of a phase's links. The prefix is also a key, whose value names the last link."""
         return self._links + b"%d/" % phase
 
     def _unlinking(self, phase: int) -> Operation:
@@ -295,7 +313,9 @@ class Party:
         parties = self._barrier.parties
         done, doing = (self._count, "come") if self._count < parties else (self._count - parties, "ended")
         bound = "at least " if self._is_chained else ""
-        return Busy(f"barrier {self._barrier.name}: {bound}{done} of {parties} have {doing} after {self._barrier.timeout:g} s")
+        return Busy(
+            f"barrier {self._barrier.name}: timed out after {self._barrier.timeout:g} s; {bound}{done} of {parties} parties have {doing}"
+        )
 
 
 def _is_member(arrival: TxnResult) -> bool:

@@ -1,6 +1,6 @@
-"""Latches and counters, which any number of processes count at once without waiting for each other.
+"""Latches and counters, which any number of processes can update concurrently without conflicts.
 
-The rule: nobody reads a number to write the next one. Each put of a key raises its version by one, in the log, so to count is to put.
+An update never reads the current value. Each put of a key increments the key's version in the log, and that version is the count.
 """
 
 from collections.abc import Sequence
@@ -19,43 +19,73 @@ from quorate.primitives.blocks import time_limit
 from quorate.primitives.errors import Busy
 
 AMOUNT_BITS_MAX = 63
-"""Amounts are signed 64-bit integers, as other languages have them. The sum is not bounded."""
+"""Amounts are signed 64-bit integers, as in other languages. The sum is not bounded."""
 WATCHED_COUNTS_MAX = 16
-"""A latch's waiter follows every count only if at most this many are missing. Otherwise each count would cost a message per waiter."""
+"""A latch's waiter watches every count only if at most this many remain. Otherwise each count would cost a message per waiter."""
 RECHECK_S = 5.0
-"""How often the other waiters read the count. Clients of the previous release, and those with another count, do not signal the opening."""
+"""The interval at which the other waiters poll the count.
+
+Clients of the previous release, and those configured with another count, do not signal that the latch has opened.
+"""
 LAST_READ_S_MAX = 1.0
-"""How long such a waiter's last read may take after its timeout."""
+"""The timeout of the final read that a polling waiter makes after its own timeout has expired."""
 
 
 class Latch:
-    """Opens when `count_down` has been called `count` times, and stays open until `reset`. All users of a name give the same count.
+    """A distributed countdown latch. It opens when `count_down` has been called `count` times, and stays open until `reset`.
 
-    It counts calls, not callers: a process that crashes after `count_down` and repeats its work counts twice."""
+    The latch counts calls, not callers. A process that crashes after `count_down` and repeats its work is counted twice.
+
+    Args:
+        name: The name of the latch.
+        count: The number of calls that open the latch. All users of one name must pass the same count.
+        on: A `Client` or an `InMemoryBackend`.
+
+    Raises:
+        BadRequest: An argument is invalid.
+
+    Example:
+        ```python
+        latch = Latch("warm-up", count=3, on=client)
+        await latch.count_down()
+        await latch.wait(timeout=60)
+        ```
+    """
 
     def __init__(self, name: str, *, count: int, on: Client | Backend) -> None:
         self.name = name
         self.count = checked_count("count", count)
         self._key = prefix_of("latch", name)
         self._opened = self._key + b"opened"
-        """Written, with the count as its value, by the call that opens the latch. Watching it spares a waiter all the earlier calls."""
+        """The key that the opening call writes, with the count as its value. A waiter that watches it is not woken by earlier calls."""
         self._place = key_place(on)
 
     def __repr__(self) -> str:
         return f"<Latch {self.name} count={self.count} on {self._place!r}>"
 
     async def count_down(self) -> None:
-        """Count once, even if the request has to be repeated. Raises Uncertain if the cluster did not reply in time."""
+        """Decrements the count exactly once, even if the request has to be retried.
+
+        Raises:
+            Uncertain: The cluster did not respond in time, so the call may or may not have been counted.
+        """
         counting = commands.put(self._key, b"")
         opening = commands.put(self._opened, str(self.count))
         await self._place.store.transaction([version(self._key).below(self.count - 1)], [counting], [counting, opening])
 
     async def remaining(self) -> int:
-        """Return the number of calls of `count_down` that are still missing, which is 0 once the latch is open."""
+        """Returns the number of `count_down` calls that are still needed, which is 0 once the latch is open."""
         return self._missing_from((await self._read()).items)
 
     async def wait(self, *, timeout: float | None = None) -> None:
-        """Wait until the latch is open. Raises Busy after `timeout` seconds; 0 does not wait and None waits for ever."""
+        """Waits until the latch is open.
+
+        Args:
+            timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
+
+        Raises:
+            Busy: The latch is still closed when the timeout expires.
+        """
         store = self._place.store
         found = await self._read()
         missing = self._missing_from(found.items)
@@ -74,19 +104,19 @@ class Latch:
                             return
                         found = await self._read()
                         missing = self._missing_from(found.items)
-            if missing > WATCHED_COUNTS_MAX:  # This waiter has not followed the count.
+            if missing > WATCHED_COUNTS_MAX:  # This waiter has not been watching the count.
                 with suppress(QuorateError):
                     async with time_limit(store.timing, LAST_READ_S_MAX, Busy):
                         missing = await self.remaining()
         if missing:
-            raise Busy(f"latch {self.name} is closed: {missing} of {self.count} are still to come")
+            raise Busy(f"latch {self.name} is still closed: {missing} of {self.count} count_down calls are outstanding")
 
     async def reset(self) -> None:
-        """Close the latch and start counting again. This also deletes its keys. Tasks that are waiting go on waiting."""
+        """Closes the latch and restarts the count. This also deletes its keys. Tasks that are waiting continue to wait."""
         await self._place.store.transaction([], [commands.delete(self._key), commands.delete(self._opened)])
 
     async def _opens(self, revision: int) -> bool:
-        """Wait for the call that opens the latch. Return False when it is time to read the count instead."""
+        """Waits for the call that opens the latch. Returns False when it is time to poll the count instead."""
 
         def is_enough(event: WatchEvent) -> bool:
             return event.current is not None and int(event.current.value) >= self.count
@@ -104,10 +134,20 @@ class Latch:
 
 
 class Counter:
-    """A whole number that any number of processes add to at once.
+    """A distributed integer counter, which any number of processes can update concurrently.
 
-    To add is one log entry, however many do it, and to read is none. The number is kept as one key for each power of two: the key's version
-    says how often that power was added. What was subtracted has keys of its own."""
+    An addition takes one log entry regardless of contention, and a read takes none. The value is stored as one key for each power of two,
+    whose version records how often that power was added. Subtractions use separate keys.
+
+    Args:
+        name: The name of the counter. A new counter has the value 0.
+        on: A `Client` or an `InMemoryBackend`.
+
+    Example:
+        ```python
+        total = await Counter("downloads", on=client).add(1)
+        ```
+    """
 
     def __init__(self, name: str, *, on: Client | Backend) -> None:
         self.name = name
@@ -119,16 +159,35 @@ class Counter:
         return f"<Counter {self.name} on {self._place!r}>"
 
     async def add(self, amount: int = 1) -> int:
-        """The sum after it. Added once, also if the reply was lost; Uncertain if no answer came in time."""
+        """Adds to the counter exactly once, even if the request has to be retried.
+
+        Args:
+            amount: The number to add. It may be negative.
+
+        Returns:
+            The value after the addition.
+
+        Raises:
+            BadRequest: The magnitude of `amount` exceeds 63 bits.
+            Uncertain: The cluster did not respond in time, so the amount may or may not have been added.
+        """
         result = await self._place.store.transaction([], [*self._puts(amount), commands.range(prefix=self._prefix)])
         return self._sum(found_in(result))
 
     async def get(self) -> int:
-        """The sum of all that was added before."""
+        """Returns the current value, which includes all additions that completed before the call."""
         return self._sum(await self._place.store.range(prefix=self._prefix))
 
     async def compare_and_swap(self, *, expected: int, value: int) -> bool:
-        """Make it `value` if it is `expected`; whether it was."""
+        """Atomically sets the counter to `value` if it equals `expected`.
+
+        Args:
+            expected: The value that the counter must have.
+            value: The new value.
+
+        Returns:
+            True if the counter had the expected value and was set.
+        """
         while True:
             found = await self._place.store.range(prefix=self._prefix)
             if self._sum(found) != expected:
@@ -144,7 +203,7 @@ class Counter:
 
     def _puts(self, amount: int) -> list[Operation]:
         if abs(amount) >> AMOUNT_BITS_MAX:
-            raise BadRequest(f"an amount has at most {AMOUNT_BITS_MAX} bits, not {amount.bit_length()}")
+            raise BadRequest(f"amount must have at most {AMOUNT_BITS_MAX} bits, got {amount.bit_length()}")
         return [commands.put(self._key(amount, bit), b"") for bit in range(AMOUNT_BITS_MAX) if abs(amount) >> bit & 1]
 
     def _sum(self, found: RangeResult) -> int:

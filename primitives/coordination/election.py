@@ -1,15 +1,7 @@
-"""Elections: of all processes that stand, one at a time runs a function.
+"""Leader election: one candidate at a time runs a function.
 
-    async def schedule(term: Term) -> None:
-        while True:
-            await run_due_jobs(fence=term.token)
-            await asyncio.sleep(1)
-
-    async with Election("scheduler", on=client).leading(schedule):
-        await serve()
-
-Candidates queue as for a lock, so the death of a leader wakes one of them. The rules are those of locks too: who may have lost the
-leadership is cancelled, and its token is smaller than that of any later leader.
+Candidates queue as they do for a lock, so the death of a leader wakes only one of them. The guarantees are also those of a lock. A leader
+that may have lost its leadership is cancelled, and its fencing token is smaller than that of any later leader.
 """
 
 import asyncio
@@ -29,34 +21,50 @@ from quorate.primitives.errors import LeadershipLost, LockLost
 from quorate.primitives.events import Events
 
 PAUSE_S = 0.5
-"""After a place that did not answer: its client has waited for it already."""
+"""The backoff after a backend error. It is short because the backend's client has already waited for a response."""
 NOTE_MAX = 1_000
-"""All candidates read the leader's note."""
+"""The maximum length of a leader's note. It is small because all candidates read the note."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipStarted:
+    """The `Election` event that reports that this process has become the leader."""
+
     name: str
+    """The name of the election."""
     token: int
+    """The fencing token of the term."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipEnded:
+    """The `Election` event that reports that this process is no longer the leader."""
+
     name: str
+    """The name of the election."""
     token: int
+    """The fencing token of the term."""
     why: str
-    """How it was lost; empty if it was given up."""
+    """The reason why leadership was lost, or an empty string if the process resigned."""
 
 
 class LeaderTerm(Grant):
-    """One time of leading, from winning to the end."""
+    """One term of leadership, from the election until it is released or lost. It has the fencing token and the methods of a `Grant`."""
 
     error = LeadershipLost
+    """The exception class that reports the loss of the term."""
 
     async def proclaim(self, note: str) -> None:
-        """Tell everybody who observes the election: an address, for example."""
+        """Publishes a note to all observers of the election.
+
+        Args:
+            note: The text to publish, such as the leader's address. It can have up to 1,000 characters.
+
+        Raises:
+            BadRequest: The note is too long.
+        """
         if len(note) > NOTE_MAX:
-            raise BadRequest(f"a leader's note has up to {NOTE_MAX:,} letters, not {len(note):,}")
+            raise BadRequest(f"note must have at most {NOTE_MAX:,} characters, got {len(note):,}")
         await self.hold.proclaim(note)
 
 
@@ -64,7 +72,24 @@ Lead = Callable[[LeaderTerm], Awaitable[None]]
 
 
 class Election:
-    """`ttl`: seconds that the leadership outlives a dead leader."""
+    """A leader election among processes. Candidates become the leader one at a time, in order of arrival.
+
+    Args:
+        name: The name of the election.
+        on: A `Client` or a `Backend`.
+        ttl: The time in seconds after which the leadership of a dead leader expires.
+
+    Example:
+        ```python
+        async def schedule(term: LeaderTerm) -> None:
+            while True:
+                await run_due_jobs(fence=term.token)
+                await asyncio.sleep(1)
+
+        async with Election("scheduler", on=client).leading(schedule):
+            await serve()
+        ```
+    """
 
     def __init__(self, name: str, *, on: Client | Backend, ttl: float = TTL_S) -> None:
         self._wanted = LockRequest("election", name, ttl, timeout=None)
@@ -77,14 +102,24 @@ class Election:
         return f"<Election {self._wanted.name} on {self._place!r}{promise}>"
 
     def leading(self, function: Lead) -> "Candidacy":
-        """Stand for election while the block runs. The function is called each time that this process wins, and cancelled when it no longer
-        leads. One that returns leads on. What it raises ends the block.
+        """Returns a context manager that makes this process a candidate while its `async with` block runs.
 
-        Leaving the block raises LeadershipLost if the current term has expired unnoticed, as it does under blocking code."""
+        Args:
+            function: The coroutine function to run as the leader. It is called with a `LeaderTerm` each time this process is elected, and
+                is cancelled when leadership is lost. If it returns, the process remains the leader. If it raises an exception, the block is
+                cancelled and the exception propagates.
+
+        Raises:
+            LeadershipLost: On leaving the block, the current term has expired unnoticed, as happens under blocking code.
+        """
         return Candidacy(self, function)
 
     async def observe(self) -> AsyncIterator[Contender | None]:
-        """Who leads now, then each new leader and each new note of it; None while nobody does."""
+        """Yields the current leader, and then yields again whenever the leader or its note changes.
+
+        Yields:
+            The leader, or None while there is no leader.
+        """
         seen: tuple[int, str] | None = (0, "")
         async for leader in self._place.observe_first(self._wanted.kind, self._wanted.name):
             now = (leader.token, leader.note) if leader is not None else None
@@ -93,21 +128,33 @@ class Election:
                 yield leader
 
     def events(self) -> AsyncIterator[LeadershipStarted | LeadershipEnded]:
-        """Of this object's candidacies. Each end follows its start: who begins to read while one leads is told of its start first."""
+        """Returns an async iterator over the `LeadershipStarted` and `LeadershipEnded` events of this object's candidacies.
+
+        Each end is preceded by its start. A reader that starts during a term first receives the start of that term.
+        """
         return self._events.read(self._leading.values())
 
     async def campaign(self) -> LeaderTerm:
-        """Wait until this process leads, however long it takes, and `release` the term yourself. Nothing is cancelled when it is lost:
-        look at `lost` and `token`."""
+        """Waits without a timeout until this process is the leader. Outages of the backend are retried.
+
+        Unlike with `leading`, nothing is cancelled when leadership is lost. Check the term's `lost` event and use its `token`.
+
+        Returns:
+            The term. The caller must `release` it.
+
+        Raises:
+            BadRequest: The name or the TTL is invalid.
+            Forbidden: The user lacks permission for the election.
+        """
         while True:
             try:
                 return LeaderTerm(self._wanted, await self._place.enter(self._wanted))
             except (BadRequest, Forbidden):
                 raise
             except LockLost:
-                continue  # the place in the queue alone
+                continue  # Only the position in the queue was lost, so the candidate joins again.
             except QuorateError as error:
-                program_logger().warning("cannot stand for election", name=self._wanted.name, reason=str(error))
+                program_logger().warning("cannot campaign for leadership", name=self._wanted.name, reason=str(error))
                 await asyncio.sleep(PAUSE_S)
 
     async def _lead(self, term: LeaderTerm, function: Lead) -> None:
@@ -132,11 +179,11 @@ class Election:
             if why:
                 program_logger().warning("leadership lost", reason=why)
             if error is not None and not ended_by_loss:
-                raise error  # also if the end of the block has cancelled the release
+                raise error  # The error propagates even if the exit of the block has cancelled the release.
 
 
 class Candidacy:
-    """While its block runs, this process stands for election, or leads."""
+    """The context manager that `Election.leading` returns. While its block runs, this process is a candidate or the leader."""
 
     def __init__(self, election: Election, function: Lead) -> None:
         self._election = election
@@ -157,30 +204,33 @@ class Candidacy:
         term = self._term
         self._task.cancel()
         await wait_until_ended(self._task)
-        self._on_ended(self._task)  # which the event loop may not have called yet
+        self._on_ended(self._task)  # The event loop may not have run this callback yet.
         if self._failure is None:
             if error is None and term is not None and term.lost.is_set():
                 raise term.loss()
             return
         if error is None or is_interrupted:
             raise self._failure
-        error.add_note(f"The function that led has failed too: {self._failure!r}")
+        error.add_note(f"The leader function also failed: {self._failure!r}")
 
     async def resign(self) -> None:
-        """Stop leading, and stand no more until `resume`. When this returns, the function has ended, and somebody else may lead."""
-        assert self._task is not None, "a candidacy begins with its block"
+        """Gives up leadership and withdraws from the election until `resume` is called.
+
+        When this method returns, the leader function has ended, and another candidate can become the leader.
+        """
+        assert self._task is not None, "resign() must be called after the block has been entered"
         self._task.cancel()
         await asyncio.wait([self._task])
 
     def resume(self) -> None:
-        """Stand for election again, behind all others."""
+        """Rejoins the election at the back of the queue. It has no effect unless this process has resigned."""
         if self._task is None or self._task.done() or self._task.cancelling():
             self._task = asyncio.create_task(self._stand(after=self._task))
             self._task.add_done_callback(self._on_ended)
 
     async def _stand(self, after: "asyncio.Task[None] | None") -> None:
         if after is not None:
-            await asyncio.wait([after])  # the function never runs twice at once
+            await asyncio.wait([after])  # Two calls of the function must never overlap.
         while True:
             self._term = await self._election.campaign()
             try:

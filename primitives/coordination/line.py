@@ -1,6 +1,7 @@
-"""Waiting in line, so that a change wakes one waiter instead of all of them.
+"""Queues waiters, so that a change wakes one waiter instead of all of them.
 
-A line only saves work. Nothing may rely on being alone at its head: a waiter whose lease expires keeps going beside the next one.
+The wait queue is only an optimization. Code must not rely on being alone at its head, because a waiter whose lease expires keeps running
+alongside the next one.
 """
 
 from collections.abc import Awaitable, Callable
@@ -17,17 +18,18 @@ from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import LockLost
 
 STALL_MS = 100
-"""When a waiter first checks that its line is moving. The interval then at least doubles."""
+"""The delay before a waiter first checks that its queue is advancing. The interval then at least doubles."""
 STALL_PER_WAITER_MS = 20
-"""The least interval for each waiter in the line, so that the reads of one waiter do not grow with the length of a moving line."""
+"""The minimum check interval per queued waiter, so that the reads of one waiter do not grow with the length of an advancing queue."""
 
 T = TypeVar("T")
 
 
 async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Callable[[KeyHold], Awaitable[T]]) -> T:
-    """Wait until all earlier waiters have left the line, run `work`, and leave the line.
+    """Waits until all earlier waiters have left the queue, runs `work`, and leaves the queue.
 
-    `work` can save a log entry by adding the hold's `removal` to its last transaction and then calling the hold's `end`."""
+    `work` can save a log entry by adding the handle's `removal` to its last transaction and then calling the handle's `end`.
+    """
     while True:
         try:
             line = await place.enter(LockRequest(kind, name, ttl, None, is_idle=True))
@@ -37,7 +39,7 @@ async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Calla
         try:
             result = await work(line)
         except GeneratorExit:
-            raise  # The event loop has gone, so no task can be started.
+            raise  # The event loop has been closed, so no task can be started.
         except BaseException:
             place.store.background.start(line.release())
             raise
@@ -46,7 +48,7 @@ async def in_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Calla
 
 
 async def in_moving_line(place: KeyPlace, kind: str, name: str, ttl: float, work: Callable[[KeyHold | None], Awaitable[T]]) -> T:
-    """Like `in_line`, for `work` that never waits. If the first waiter does not leave, as after a crash, run `work(None)` out of turn."""
+    """Like `run_in_turn`, for `work` that never waits. Runs `work(None)` out of turn if the first waiter stalls, as after a crash."""
     interruption = BlockCancellation(may_yield=False)
 
     async def interrupt_on_stall() -> None:

@@ -1,6 +1,6 @@
-"""The dashboard's page of locks, semaphores and elections, and its line about locks on the overview.
+"""The dashboard page for locks, semaphores and elections, and the status line about locks on the overview page.
 
-Names and holders are stored in keys, so a user sees only those whose keys it may read.
+Names and holders are stored in keys, so users see only the locks whose keys they may read.
 """
 
 from collections.abc import Iterator
@@ -24,10 +24,10 @@ from quorate.text import visible
 
 NAMES_MAX = 50
 CONTENDERS_MAX, BYTES_MAX = 5_000, 4 << 20
-"""What one page reads. A queue is ordered by revision and not by key, so all of it is needed to know its holder."""
+"""The limits on what one page reads. A queue is ordered by revision and not by key, so all of it is needed to find its holder."""
 READ_MAX = 500
 GLANCED_MAX = 1_000
-"""The keys that the overview reads, which takes a few milliseconds."""
+"""The maximum number of keys that the overview reads. Reading them takes a few milliseconds."""
 
 
 class Listing(NamedTuple):
@@ -45,11 +45,11 @@ def route(node: HostingNode) -> web.RouteDef:
 
 
 async def _show(node: HostingNode, query: layout.Query) -> web.Response:
-    """Lists the names that begin with the parameter `name`, from the key `start` on."""
+    """Lists the names that begin with the parameter `name`, starting at the key `start`."""
     reader, name, start = KeyReader(node, query), query.get("name", b""), query.get("start", b"")
     wanted = [commands.prefix(f"{PREFIX}{kind}/".encode() + name) for kind in KINDS]
     ranges = sorted(_intersections(wanted, reader.readable()))
-    for bounds in ranges or wanted[:1]:  # Without any readable range, this raises the refusal that names the missing right.
+    for bounds in ranges or wanted[:1]:  # If no range is readable, this raises an error that names the missing permission.
         await reader.admit(*bounds)
     listing = await _read(reader, ranges, start)
     return layout.respond(
@@ -104,7 +104,7 @@ def _queue_prefix(item: KeyValue) -> bytes:
 
 
 def _age(now_ms: int, since_ms: int) -> str:
-    """Formats the time since `since_ms` as a stopwatch does. The contender's own clock supplied it, so it may be absent or absurd."""
+    """Formats the time since `since_ms` as H:MM:SS. The value comes from the contender's own clock, so it may be missing or wrong."""
     if since_ms <= 0:
         return ""
     minutes, seconds = divmod(max(0, now_ms - since_ms) // 1000, 60)
@@ -117,10 +117,10 @@ def fact(machine: KeyValueMachine, caller: HttpCaller | None) -> Fact:
     found = decoding.decode_range(machine.query(commands.encode(commands.range(start, end, limit=GLANCED_MAX))))
     lines = lines_of(found.items)
     or_more = " or more" if found.more else ""
-    how = f"{len(lines):,}{or_more} held" if lines else "none is held"
+    how = f"{len(lines):,}{or_more} held" if lines else "none held"
     if waiting_count := sum(len(line.waiting) for line in lines):
         how += f", {waiting_count:,}{or_more} waiting"
         if not found.more and caller is not None and caller.may(Permission(Verb.READ, DEFAULT_GROUP, start, end)):
             longest = max(lines, key=lambda line: len(line.waiting))
-            how += visible(f", most for {longest.name:.200}, held by {longest.holders[0].who:.200}")
+            how += visible(f"; the most contended is {longest.name:.200}, held by {longest.holders[0].who:.200}")
     return Fact("Locks", how, path=layout.LOCKS)

@@ -1,11 +1,8 @@
-"""Locks, semaphores and read-write locks: what a program enters and leaves, wherever they live.
+"""Distributed locks, semaphores and read-write locks on any backend.
 
-    async with Lock("invoice/42", on=client, ttl=10, timeout=2) as grant:
-        await db.execute("UPDATE invoice SET paid = true, fence = $1 WHERE id = 42 AND fence <= $1", grant.token)
-
-A block whose lock may have been lost never ends as a success. It is cancelled, as `asyncio.timeout` would cancel it, and raises LockLost.
-A block that does not await cannot be cancelled, so leaving a block also checks the clock. Only the fencing token protects a resource
-from the writes of such a block, if the resource refuses smaller tokens.
+Invariant: a block whose lock may have been lost never completes successfully. It is cancelled, as `asyncio.timeout` would cancel it, and
+raises LockLost. A block that does not await cannot be cancelled, so leaving a block also checks the clock. Only the fencing token protects
+a resource from the writes of such a block, provided that the resource rejects smaller tokens.
 """
 
 import asyncio
@@ -28,9 +25,13 @@ OnLoss = Literal["cancel", "event"]
 
 
 class Grant:
-    """The right to be in, until it is released or lost."""
+    """An acquired lock or semaphore permit, which is valid until it is released or lost.
+
+    Entering a lock's `async with` block or calling `acquire` returns a grant.
+    """
 
     error: type[LockLost] = LockLost
+    """The exception class that reports the loss of the grant."""
 
     def __init__(self, wanted: LockRequest, hold: LockHandle) -> None:
         self.name = wanted.name
@@ -43,28 +44,39 @@ class Grant:
 
     @property
     def token(self) -> int:
-        """Larger than all before it. Let the resource refuse smaller ones. LockLost if the lock may be somebody else's: the clock is looked
-        at on each use, because a machine that has slept has not run its timers yet."""
+        """The fencing token, which is larger than all earlier tokens of this lock.
+
+        Send it with each write, and make the resource reject smaller tokens. The clock is checked on each access, because timers are late
+        after a machine has been suspended.
+
+        Raises:
+            LockLost: Another holder may have acquired the lock.
+        """
         if not self.hold.is_certain:
             raise self.loss()
         return self.hold.token
 
     @property
     def lost(self) -> asyncio.Event:
-        """Set when it may be somebody else's."""
+        """An event that is set when the lock may have been lost."""
         return self.hold.lost
 
     def loss(self) -> LockLost:
-        return self.error(f"{self.wanted} {self.hold.why or self._expired}; token {self.hold.token} is refused from now on")
+        """Returns the exception that describes the loss of this grant, without raising it."""
+        return self.error(f"{self.wanted} {self.hold.why or self._expired}; token {self.hold.token} is no longer valid")
 
     async def release(self) -> None:
-        """Release the lock. If it may have been lost before, `lost` is set when this returns. A second call does nothing."""
+        """Releases the lock. A second call has no effect.
+
+        If the lock may have been lost before the call, `lost` is set when this method returns.
+        """
         was_lost, self.is_released = self._may_be_lost, True
         try:
             await self.hold.release()
         finally:
             if was_lost:
-                self.hold.lose(self._expired)  # only now, because a backend does not release what it knows to be lost
+                # This comes after the release, because a backend does not release a lock that is marked as lost.
+                self.hold.lose(self._expired)
 
     @property
     def _may_be_lost(self) -> bool:
@@ -94,14 +106,22 @@ class Block:
         return self._cancellation.end(error)
 
 
-class BaseLock(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  # the second base is kept for compatibility
-    """What is entered and left: `async with` it, from as many tasks as need be, or decorate an async function with it."""
+class BaseLock(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  # The second base class is kept for compatibility.
+    """The base class of `Lock` and `Semaphore`, and the type of the read side of a `ReadWriteLock`.
+
+    Use it in an `async with` statement, which returns a `Grant`, or as a decorator of an async function. Any number of tasks can share one
+    object. Applications do not construct this class directly.
+    """
 
     grant: type[Grant] = Grant
+    """The class of the grants that `acquire` returns.
+
+    :meta private:
+    """
 
     def __init__(self, wanted: LockRequest, on: Client | Backend, *, owner: Grant | None, on_loss: OnLoss) -> None:
         if owner is not None and not _may_enter_again(owner.wanted, wanted):
-            raise BadRequest(f"the owner holds {owner!r}, not {wanted}")
+            raise BadRequest(f"owner must be a grant that covers {wanted}, got {owner!r}")
         self._wanted = wanted
         self._place = place_of(on)
         self._owner = owner
@@ -113,11 +133,21 @@ class BaseLock(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  #
         return f"<{type(self).__name__} {self._wanted.name} on {self._place!r}{promise}>"
 
     async def acquire(self) -> Grant:
-        """Get in without a block, and `release` the grant yourself. Nothing is cancelled when it is lost: look at `lost` and `token`."""
+        """Acquires the lock without an `async with` block.
+
+        Nothing is cancelled if the lock is lost. Check the grant's `lost` event and use its `token`.
+
+        Returns:
+            The grant. The caller must `release` it.
+
+        Raises:
+            Busy: The timeout expired.
+            LockLost: This process lost its position in the wait queue, or the `owner` grant is no longer valid.
+        """
         if self._owner is not None:
             if self._owner.is_released:
                 raise LockLost(f"{self._wanted} was released by its owner; acquire it again without `owner`")
-            _ = self._owner.token  # raises LockLost
+            _ = self._owner.token  # Raises LockLost if the grant is no longer valid.
             return self._owner
         return self.grant(self._wanted, await self._place.enter(self._wanted))
 
@@ -130,7 +160,7 @@ class BaseLock(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  #
         grant, block = self._blocks.end()
         was_cancelled = block is not None and block.end(error)
         if isinstance(error, GeneratorExit) and asyncio._get_running_loop() is None:
-            return  # the event loop has ended without finishing this task, so nothing can be awaited
+            return  # The event loop was closed without finishing this task, so nothing can be awaited.
         if self._owner is None:
             await grant.release()
         if was_cancelled or (block is not None and error is None and grant._may_be_lost):
@@ -138,11 +168,31 @@ class BaseLock(BlockProtection, AsyncContextDecorator):  # type: ignore[misc]  #
 
 
 class Lock(BaseLock):
-    """One holder at a time, in the order in which they came.
+    """A fair distributed lock with fencing tokens. Waiters acquire it one at a time, in order of arrival.
 
-    `ttl`: seconds that it outlives a dead holder. `timeout`: seconds to wait, 0 for not at all, None for as long as it takes; then Busy.
-    `delay`: seconds that nobody gets in after a holder died. `owner`: a grant of this lock, to enter it again. `on_loss="event"` only sets
-    `grant.lost`."""
+    Use it in an `async with` statement, which returns a `Grant`, or as a decorator of an async function.
+
+    Args:
+        name: The name of the lock.
+        on: A `Client` or a `Backend`.
+        ttl: The time in seconds after which the lock of a dead or disconnected holder expires. A live holder renews it automatically.
+        timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
+        delay: The lock delay: the time in seconds for which the lock stays unavailable after a holder has died. Redis and ZooKeeper do not
+            support it.
+        owner: A grant of this lock that the caller already holds, to re-enter the lock.
+        on_loss: The reaction to a lost lock. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
+
+    Raises:
+        BadRequest: An argument is invalid.
+        Busy: On entering the block, the timeout expired.
+        LockLost: The lock may have been lost while the block ran, or the position in the wait queue was lost.
+
+    Example:
+        ```python
+        async with Lock("invoice/42", on=client, ttl=10, timeout=2) as grant:
+            await db.execute("UPDATE invoice SET paid = true, fence = $1 WHERE id = 42 AND fence <= $1", grant.token)
+        ```
+    """
 
     def __init__(
         self,
@@ -156,13 +206,26 @@ class Lock(BaseLock):
         on_loss: OnLoss = "cancel",
     ) -> None:
         if delay:
-            to_ms(delay)  # Otherwise a wrong delay would only be noticed after a holder has died.
+            to_ms(delay)  # Otherwise an invalid delay would only be detected after a holder has died.
         super().__init__(LockRequest("lock", name, ttl, timeout, delay=delay), on, owner=owner, on_loss=on_loss)
 
     @staticmethod
     @protecting_block
     async def all(*names: str, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> AsyncIterator[tuple[Grant, ...]]:
-        """Several locks, taken in the same order by everybody: so no two wait for each other. `timeout` is for all together."""
+        """Returns an async context manager that holds several locks. It acquires them in sorted order, which prevents deadlocks.
+
+        Args:
+            *names: The names of the locks.
+            on: A `Client` or a `Backend`.
+            ttl: The time in seconds after which the locks of a dead holder expire.
+            timeout: The maximum total time to wait for all locks in seconds. None waits forever.
+
+        Yields:
+            The grants, in the order of `names`.
+
+        Raises:
+            Busy: The timeout expired. The locks that were already acquired are released.
+        """
         loop = asyncio.get_running_loop()
         began = loop.time()
         grants: dict[str, Grant] = {}
@@ -174,7 +237,28 @@ class Lock(BaseLock):
 
 
 class Semaphore(BaseLock):
-    """Up to `permits` holders at a time. All that use it have to name the same number."""
+    """A fair distributed semaphore, which admits up to `permits` holders at a time. It is used like a `Lock`.
+
+    Args:
+        name: The name of the semaphore.
+        permits: The maximum number of concurrent holders. All users of one name must pass the same number.
+        on: A `Client` or a `Backend`.
+        ttl: The time in seconds after which the permit of a dead or disconnected holder expires.
+        timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
+        owner: A grant of this semaphore that the caller already holds, to re-enter it without taking another permit.
+        on_loss: The reaction to a lost permit. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
+
+    Raises:
+        BadRequest: An argument is invalid.
+        Busy: On entering the block, the timeout expired.
+        LockLost: The permit may have been lost while the block ran, or the position in the wait queue was lost.
+
+    Example:
+        ```python
+        async with Semaphore("gpu", permits=4, on=client):
+            await train()
+        ```
+    """
 
     def __init__(
         self,
@@ -192,8 +276,24 @@ class Semaphore(BaseLock):
 
 
 class ReadWriteLock:
-    """Any number of readers, or one writer. A reader waits for the writers that came before it, not for later ones. The side of the writers
-    is the Lock of that name."""
+    """A fair distributed read-write lock, which admits any number of readers or one writer.
+
+    A reader waits only for the writers that arrived before it. The write side is the `Lock` with the same name.
+
+    Args:
+        name: The name of the lock.
+        on: A `Client` or an `InMemoryBackend`. Redis and ZooKeeper do not support read locks.
+        ttl: The time in seconds after which the lock of a dead or disconnected holder expires.
+        timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
+        on_loss: The reaction to a lost lock. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
+
+    Example:
+        ```python
+        lock = ReadWriteLock("catalog", on=client)
+        async with lock.read():
+            await export_catalog()
+        ```
+    """
 
     def __init__(
         self, name: str, *, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None, on_loss: OnLoss = "cancel"
@@ -201,10 +301,23 @@ class ReadWriteLock:
         self._name, self._on, self._ttl, self._timeout, self._on_loss = name, on, ttl, timeout, on_loss
 
     def read(self, *, owner: Grant | None = None) -> BaseLock:
+        """Returns the shared (read) side of the lock.
+
+        Args:
+            owner: A read or write grant of this lock that the caller already holds, to re-enter the lock.
+        """
         wanted = LockRequest("lock", self._name, self._ttl, self._timeout, is_shared=True)
         return BaseLock(wanted, self._on, owner=owner, on_loss=self._on_loss)
 
     def write(self, *, owner: Grant | None = None) -> Lock:
+        """Returns the exclusive (write) side of the lock.
+
+        Args:
+            owner: A write grant of this lock that the caller already holds, to re-enter the lock.
+
+        Raises:
+            BadRequest: `owner` is a read grant, which cannot be upgraded.
+        """
         return Lock(self._name, on=self._on, ttl=self._ttl, timeout=self._timeout, owner=owner, on_loss=self._on_loss)
 
 

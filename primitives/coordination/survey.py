@@ -1,4 +1,4 @@
-"""Who holds and who waits, in a whole cluster, and who waits in a circle."""
+"""Lists the holders and waiters of all locks in a cluster, detects deadlocks, and force-releases locks."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -13,12 +13,12 @@ from quorate.primitives.backends.keys.wait_queue import queue_of
 
 KINDS = ("lock", "semaphore", "election")
 LISTED_MAX = 20_000
-"""Contenders: more are not read."""
+"""The maximum number of contenders that are read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One name, and its queue, the oldest first."""
+    """The contenders for one lock, oldest first."""
 
     kind: str
     name: str
@@ -37,7 +37,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Part of a circle: who waits in this line, and for whom."""
+    """One edge of a deadlock cycle: a waiter, the queue that it waits in, and the contender that blocks it."""
 
     line: Line
     who: Contender
@@ -45,7 +45,7 @@ class Wait:
 
 
 async def survey(store: Store) -> tuple[list[Line], bool]:
-    """All lines, and whether there are more."""
+    """Returns the wait queues of all locks, and whether the list was truncated."""
     items: list[KeyValue] = []
     for kind in KINDS:
         start, end = commands.prefix(f"{PREFIX}{kind}/".encode())
@@ -70,7 +70,7 @@ def lines_of(items: Sequence[KeyValue]) -> list[Line]:
 
 
 def line(kind: str, name: str, queue: Sequence[tuple[bytes, Contender]]) -> Line:
-    """Divides a queue into holders and waiters. Everybody behind the first waiter waits too."""
+    """Divides a queue into holders and waiters. All contenders behind the first waiter are waiters too."""
     has_exclusive = False
     for position, (_, each) in enumerate(queue):
         if has_exclusive if each.is_shared else position >= max(1, each.permits):
@@ -80,15 +80,17 @@ def line(kind: str, name: str, queue: Sequence[tuple[bytes, Contender]]) -> Line
 
 
 async def take_away(store: Store, line: Line) -> None:
-    """From those that hold it. They are told, and the next ones get in."""
+    """Deletes the keys of a lock's holders. The holders are notified, and the next waiters acquire the lock."""
     for key, holder in line.queue[: line.holder_count]:
         await store.transaction([create_revision(key).equals(holder.token)], [commands.delete(key)])
 
 
 def circles(lines: Sequence[Line]) -> list[list[Wait]]:
-    """Each deadlock once: a task waits for one that waits for another, and so on, back to the first.
+    """Returns each deadlock once, as a cycle of tasks in which each task waits for the next.
 
-    Whoever does not wait will let go some day. Then those can go on who only wait for such, and so on; the rest waits for ever."""
+    A task that is not waiting will eventually release its locks. Tasks that wait only for such tasks can then proceed, and so on. The
+    remaining tasks wait forever.
+    """
     stuck = {each.task for line in lines for each in line.waiting if each.task}
     count = -1
     while count != len(stuck):
@@ -120,7 +122,10 @@ def _is_blocked(waiter: Contender, older: Sequence[Contender]) -> bool:
 
 
 def _stuck(line: Line, tasks: set[str]) -> Iterator[tuple[Contender, list[Contender]]]:
-    """Those of these tasks that wait in this line, each with the older ones of these tasks. The caller may take tasks out meanwhile."""
+    """Yields each waiter in the queue that belongs to one of `tasks`, with the older contenders that also belong to them.
+
+    The caller may remove tasks from the set during the iteration.
+    """
     older: list[Contender] = []
     for place, (_, each) in enumerate(line.queue):
         if place >= line.holder_count and each.task in tasks:

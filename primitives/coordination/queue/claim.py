@@ -1,6 +1,6 @@
-"""A worker's claim on a job, from the transaction that takes the job to the one that finishes, delays, buries or releases it.
+"""A worker's claim on a job, from the transaction that takes the job to the one that finishes, delays, dead-letters or releases it.
 
-Every write that ends a claim is conditional on the claim's random value. It can be repeated, and it never touches another worker's claim.
+Every write that ends a claim is conditional on the claim's random value. It is safe to retry, and never touches another worker's claim.
 """
 
 import asyncio
@@ -15,14 +15,14 @@ from quorate.primitives.coordination.queue.layout import CLAIM, Layout
 
 
 class Claim:
-    """Made before the transaction that takes the job, so that it can be released whatever becomes of that transaction."""
+    """A claim on one job. It is created before the transaction that takes the job, so that it can be released whatever the outcome."""
 
     def __init__(self, store: Store, layout: Layout, job: bytes, session: Session) -> None:
         self.job = job
         self.key = layout.jobs + job + CLAIM
         self.value = f"{store.rng.getrandbits(64):016x}".encode()
         self.returned_count = 0
-        """The earlier attempts that were given back."""
+        """The number of earlier attempts that were requeued."""
         self.last_error = ""
         """The error of the previous attempt, if that attempt raised one."""
         self.on_cut_off: Callable[[], None] | None = None
@@ -33,7 +33,7 @@ class Claim:
 
     @property
     def is_certain(self) -> bool:
-        """Whether the lease has not run out by this process's clock. Its timer may not have fired yet if the event loop was blocked."""
+        """Whether the lease is still valid by this process's clock. Its timer may not have fired yet if the event loop was blocked."""
         return self._session.lease.left_ms > 0
 
     @property
@@ -53,7 +53,7 @@ class Claim:
         self._session.dependents.pop(self, None)
 
     async def end(self, writes: list[Operation]) -> bool:
-        """Delete the claim and make `writes`. Return False if another worker may have taken the job instead."""
+        """Deletes the claim and applies `writes`. Returns False if another worker may have taken the job instead."""
         deletes = [commands.delete(self.key), commands.delete(self._layout.held + self.job)]
         look = commands.range(*single(self._layout.jobs + self.job), keys_only=True)
         try:
@@ -62,11 +62,11 @@ class Claim:
             self.forget()
         if result is None or result.succeeded:
             return result is not None
-        # Nobody else can have removed the job while the lease lives, so an earlier try has succeeded and its reply was lost.
+        # No other worker can have removed the job while the lease is valid, so an earlier attempt succeeded and its reply was lost.
         return self.is_certain and not found_in(result).items
 
     def release(self, *, is_failure: bool) -> "asyncio.Task[None]":
-        """Free the job at its old place in the queue, in the background."""
+        """Returns the job to its original position in the queue, in the background."""
 
         async def release() -> None:
             await self.end([*self._layout.freeing(self.job), *([] if is_failure else [self.uncounting])])

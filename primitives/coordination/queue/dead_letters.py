@@ -15,24 +15,25 @@ from quorate.primitives.backends.keys.store import Store
 from quorate.primitives.coordination.queue.layout import Layout
 
 DEAD_MAX = 10_000
-"""The dead letters of one queue, which every node keeps in memory. Further jobs that have used up their attempts stay in the queue."""
+"""The maximum number of dead letters per queue. Every node keeps them in memory. Further exhausted jobs stay in the queue."""
 PAGE = 64
-"""The dead letters that one transaction revives or drops. Each takes up to five of its 512 operations."""
+"""The number of dead letters that one transaction revives or drops. Each takes up to five of its 512 operations."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """A job that has failed `max_attempts` times."""
+    """A job that has failed `max_attempts` times and was removed from its `Queue`."""
 
     number: int
-    """Identifies the dead letter within its queue. It is the token of the worker that held the job last."""
+    """The ID of the dead letter within its queue. It is the fencing token of the worker that held the job last."""
     value: bytes
+    """The payload of the job."""
     attempts: int
     """The number of attempts that failed."""
     error: str
     """The type and message of the last attempt's exception, or a note that the worker crashed."""
     died_ms: int
-    """The Unix time in milliseconds at which the job became a dead letter, by that worker's clock."""
+    """The Unix time in milliseconds at which the job became a dead letter, by the last worker's clock."""
 
 
 class DeadLetters:
@@ -65,7 +66,7 @@ class DeadLetters:
         async for items in self._pages(numbers, keys_only=False):
             if await self._revive_together(items):
                 revived_count += len(items)
-            else:  # Somebody else has revived or dropped some of them.
+            else:  # Another client has revived or dropped some of them.
                 revived_count += sum([await self._revive_together([item]) for item in items])
         return revived_count
 
@@ -84,7 +85,7 @@ class DeadLetters:
         return (await self._store.transaction([exists(item.key) for item in items], writes)).succeeded
 
     async def _pages(self, numbers: Iterable[int] | None, *, keys_only: bool) -> AsyncIterator[list[KeyValue]]:
-        """Yield the named dead letters, or all, in pages that each fit into a transaction."""
+        """Yields the dead letters with these numbers, or all of them, in pages that each fit into a transaction."""
         if numbers is not None:
             items: list[KeyValue] = []
             for key in sorted({self._key(number) for number in numbers}):
@@ -97,7 +98,7 @@ class DeadLetters:
                 yield items
             return
         page = await self._store.range(self._layout.letters, self._end, limit=PAGE, keys_only=keys_only)
-        end = self._key(page.revision + 1)  # A revived job that dies again gets a larger number, and must not be revived forever.
+        end = self._key(page.revision + 1)  # A revived job that fails again gets a larger number, and must not be revived forever.
         while page.items:
             yield list(page.items)
             page = await self._store.range(page.items[-1].key + b"\0", end, limit=PAGE, keys_only=keys_only)

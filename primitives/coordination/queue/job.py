@@ -1,4 +1,4 @@
-"""A job in the hands of a worker, and what the outcome of its block means: done, retried after a backoff, given back, or dead."""
+"""A job that a worker has taken. The outcome of its block decides whether it is completed, retried, requeued or dead-lettered."""
 
 import asyncio
 from contextlib import suppress
@@ -18,7 +18,7 @@ from quorate.primitives.coordination.queue.layout import Layout, due_ms_after, n
 from quorate.primitives.errors import Busy, JobLost
 
 ERROR_LENGTH_MAX = 500
-"""The characters of an error that are stored."""
+"""The maximum number of characters of an error that are stored."""
 RECORD_S_MAX = 1.0
 """How long a block that has raised waits for its outcome to be stored before the exception propagates. The write then continues in the
 background. Without the wait, a program that closes its client next would look as if it had crashed."""
@@ -41,21 +41,23 @@ class JobSource(Protocol):
 
 
 class Job:
-    """A job that this process has taken. Process it inside `async with job:`.
+    """A job that this process has taken from a `Queue`. Process it inside `async with job:`.
 
-    If the block ends normally, the job is done. If the block raises an exception, the job is retried after a backoff or becomes a dead
-    letter. If the block is cancelled, the job is given back at once. The exception or cancellation then propagates.
+    If the block exits normally, the job is done. If the block raises an exception, the job is retried after a backoff or becomes a dead
+    letter. If the block is cancelled, the job is requeued immediately. The exception or cancellation then propagates.
 
-    Entering or leaving the block raises JobLost if this process's lease has run out, because another worker may have taken the job."""
+    Raises:
+        JobLost: On entering or leaving the block, this process's lease has expired, so another worker may have taken the job.
+    """
 
     def __init__(self, queue: JobSource, claim: Claim, items: tuple[KeyValue, ...]) -> None:
         job, claimed, tries = items
         self.value = job.value
-        """The bytes that were put."""
+        """The payload that was passed to `Queue.put`, as bytes."""
         self.attempt = tries.version
-        """1 when the job is taken for the first time, and one more each time that it is taken again."""
+        """The number of this attempt. It starts at 1 and increases each time the job is taken again."""
         self._failure_count = self.attempt - 1 - claim.returned_count
-        """The earlier attempts that raised an exception or whose worker crashed."""
+        """The number of earlier attempts that raised an exception or whose worker crashed."""
         self._token = claimed.create_revision
         self._queue = queue
         self._store = queue._store
@@ -69,15 +71,19 @@ class Job:
 
     @property
     def token(self) -> int:
-        """The fencing token, which is larger than that of every earlier attempt. Raises JobLost if the lease has run out."""
+        """The fencing token, which is larger than that of every earlier attempt.
+
+        Raises:
+            JobLost: The lease has expired.
+        """
         if not self._claim.is_certain:
             raise self._loss()
         return self._token
 
     async def __aenter__(self) -> "Job":
         if self._is_given_back:
-            raise JobLost(f"queue {self._queue.name}: the job has failed or was given back, so another worker may have it")
-        _ = self.token  # Raises JobLost.
+            raise JobLost(f"queue {self._queue.name}: the job has failed or was requeued, so another worker may have taken it")
+        _ = self.token  # Raises JobLost if the lease has expired.
         self._cancellation = BlockCancellation()
         return self
 
@@ -91,7 +97,7 @@ class Job:
             await self._finish()
             return
         self._is_given_back = True  # A retry loop around the block must not run the job without a claim.
-        if isinstance(error, GeneratorExit):  # A generator was closed, or the event loop has gone. Nothing may be awaited.
+        if isinstance(error, GeneratorExit):  # A generator or the event loop was closed, so nothing may be awaited.
             if asyncio._get_running_loop() is not None:
                 self.give_back()
         elif isinstance(error, Exception):
@@ -100,18 +106,21 @@ class Job:
             await self._wait_briefly(self._claim.release(is_failure=False))
 
     def cut_off(self) -> None:
-        """Cancel the block, which then raises JobLost. Called when this process could not renew its lease."""
+        """Cancels the block, which then raises `JobLost`. The session calls it when its lease could not be renewed.
+
+        :meta private:
+        """
         if self._cancellation is not None:
             self._cancellation.interrupt()
 
     def give_back(self) -> None:
-        """Return the job to its old place in the queue without a backoff. The attempt does not count towards `max_attempts`."""
+        """Returns the job to its original position in the queue without a backoff. The attempt does not count towards `max_attempts`."""
         self._is_given_back = True
         self._claim.on_cut_off = None
         self._claim.release(is_failure=False)
 
     async def _finish(self) -> None:
-        if not self._claim.is_certain:  # The block has blocked the event loop past the ttl, so no timer could cancel it.
+        if not self._claim.is_certain:  # The job has blocked the event loop for longer than the TTL, so no timer could cancel it.
             self._claim.release(is_failure=True)
             raise self._loss()
         try:
@@ -140,7 +149,7 @@ class Job:
         return self._queue.max_attempts is not None and self._failure_count >= self._queue.max_attempts
 
     async def _bury_unrun(self) -> None:
-        """Make a dead letter of a job whose attempts were already used up when it was taken."""
+        """Dead-letters a job whose attempts were already exhausted when it was taken."""
         await self._wait_briefly(self._store.background.start(self._bury(self._claim.last_error or CRASHED, has_run=False)))
 
     async def _bury(self, error: str, *, has_run: bool) -> None:
@@ -162,4 +171,6 @@ class Job:
                 await asyncio.wait([recording])
 
     def _loss(self) -> JobLost:
-        return JobLost(f"queue {self._queue.name}: this process was cut off for {self._queue.ttl:g} s; another worker may have the job")
+        return JobLost(
+            f"queue {self._queue.name}: this process was disconnected for {self._queue.ttl:g} s; another worker may have taken the job"
+        )

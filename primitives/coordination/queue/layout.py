@@ -37,17 +37,17 @@ from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.store import Store
 
 JOB_BYTES_MAX = VALUE_BYTES_MAX - 16_384
-"""A job reaches its worker in one reply together with its other keys, and a dead letter holds it together with an error."""
+"""The maximum size of a job. It leaves room for the job's other keys in one reply, and for the error in a dead letter."""
 SEGMENT = 32
-"""The most jobs whose names may share their first SEGMENT_BYTES bytes. Older workers must be able to read them as one page."""
+"""The maximum number of jobs whose names share their first SEGMENT_BYTES bytes. Older workers must be able to read them as one page."""
 SEGMENT_BYTES = 16
 NAME_BYTES = 33
 POSITIONED = b"n"
-"""Begins the name of each job that sorts by its position. It sorts after the hexadecimal names that older clients write."""
+"""The prefix of the names of jobs that sort by position. It sorts after the hexadecimal names that older clients write."""
 IDS_KEPT = 8_192
 """A job's ID is remembered for at least this many further puts, and at most twice as many."""
 OVERVIEW_ITEMS = 4
-"""The three counts and the first index entry."""
+"""The number of keys in an overview: the three counts and the first index entry."""
 
 CLAIM = b"\0claim"
 TRIES = b"\0tries"
@@ -103,17 +103,19 @@ class Layout:
         )
 
     def insertion(self, value: bytes, position: int, rng: Random, due_ms: int | None = None) -> list[Operation]:
-        """The writes that add a job."""
+        """Returns the writes that add a job."""
         job = POSITIONED + f"{position:012x}{rng.getrandbits(80):020x}".encode()
         indexing = self.freeing(job) if due_ms is None else self.delaying(job, due_ms, "")
         return [commands.put(self.put, b""), commands.put(self.jobs + job, value), *indexing]
 
     def freeing(self, job: bytes) -> list[Operation]:
-        """The writes that index an unclaimed job. An older client's job stays out of the index, because its name does not give its turn."""
+        """Returns the writes that index an unclaimed job. An older client's job is not indexed, because its name does not give its
+        position.
+        """
         return [commands.put(self.free + job, b"")] if job.startswith(POSITIONED) else []
 
     def delaying(self, job: bytes, due_ms: int, error: str) -> list[Operation]:
-        """The writes that delay an unclaimed job. The claim keeps older workers away from it."""
+        """Returns the writes that delay an unclaimed job. The claim keeps older workers from taking it."""
         return [
             commands.put(self.jobs + job + CLAIM, b"delayed"),
             commands.put(self.future + f"{due_ms:016x}/".encode() + job, error),
@@ -121,20 +123,20 @@ class Layout:
         ]
 
     def removal(self, job: bytes) -> list[Operation]:
-        """The writes that remove an unclaimed job."""
+        """Returns the writes that remove an unclaimed job."""
         keys = (self.jobs + job, self.jobs + job + TRIES, self.returned + job)
         return [commands.put(self.done, b""), *(commands.delete(key) for key in keys)]
 
     def due_ms_of(self, entry: KeyValue) -> int:
-        """The time in an index entry under future/."""
+        """Returns the due time of an index entry under future/."""
         return int(entry.key[len(self.future) : -NAME_BYTES - 1], 16)
 
 
 def now_ms(timing: Timing) -> int:
-    """The time that due times are compared with: Unix time, which all machines share, unless a test has supplied its own clock."""
+    """Returns the time that due times are compared with. This is Unix time, which all machines share, unless a test supplies a clock."""
     return unix_ms() if isinstance(timing, LoopTiming) else timing.now_ms()
 
 
 def due_ms_after(timing: Timing, seconds: float) -> int:
-    """The due time that is `seconds` from now. Unix time is rounded down, which must not shorten the delay."""
+    """Returns the due time that is `seconds` from now. Unix time is rounded down, so a millisecond is added to keep the full delay."""
     return now_ms(timing) + round(seconds * 1000) + isinstance(timing, LoopTiming)

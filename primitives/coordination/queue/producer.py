@@ -1,6 +1,6 @@
 """Writes the jobs that one process puts into one queue, in the order of the calls.
 
-One background task writes them in batches, one batch at a time. Batches of different processes conflict only over the last free room.
+One background task writes them in batches, one batch at a time. Batches of different processes conflict only when the queue is almost full.
 """
 
 import asyncio
@@ -27,11 +27,11 @@ from quorate.primitives.coordination.queue.repair import REPAIRED_MAX, sweep
 from quorate.primitives.errors import Busy
 
 BATCH_JOBS_MAX = 32
-"""The jobs of one log entry. Each takes up to ten of a transaction's 512 operations."""
+"""The maximum number of jobs in one log entry. Each takes up to ten of a transaction's 512 operations."""
 BATCH_BYTES_MAX = 262_144
 """A batch is closed before it exceeds this size, unless it has a single job."""
 IDS_FORGOTTEN = 2 * BATCH_JOBS_MAX
-"""The old IDs that one batch deletes: more than it adds, and few enough to be quick."""
+"""The number of old IDs that one batch deletes. It is more than a batch adds, and small enough to be fast."""
 ALONE_BATCHES = 8
 """After this many batches in a row without another producer's put, a batch is sent without reading the put count first. A wrong guess
 costs a log entry, so at most one batch in eight pays for one."""
@@ -51,7 +51,7 @@ class Put:
 
 
 class Producer:
-    """Shared by all Queue objects of one client that have the same name, maxsize and ttl."""
+    """Batches the puts of all Queue objects of one client that have the same name, maxsize and TTL."""
 
     def __init__(self, place: KeyPlace, layout: Layout, maxsize: int, ttl: float) -> None:
         self._place = place
@@ -62,12 +62,12 @@ class Producer:
         self._waiting: OrderedDict[Put, None] = OrderedDict()
         self._call_count = 0
         self._covered_count = 0
-        """The calls that were made before the latest request was sent. Only they may use the put count in its reply as their position."""
+        """The number of calls made before the latest request was sent. Only they may use the put count in its reply as their position."""
         self._latest: Overview | None = None
         self._alone_count = 0
         self._task: asyncio.Task[None] | None = None
         self._room_wait: BlockCancellation | None = None
-        """Set while the task waits for room."""
+        """The cancellation of the wait for free space, while the task is waiting."""
 
     @classmethod
     def of(cls, place: KeyPlace, layout: Layout, maxsize: int, ttl: float) -> "Producer":
@@ -100,7 +100,7 @@ class Producer:
 
     def _on_timeout(self, put: Put) -> None:
         put.may_wait = False
-        if not put.is_sent:  # Busy promises that nothing was written, so a put that is under way waits for its reply.
+        if not put.is_sent:  # Busy guarantees that nothing was written, so a put that is in flight waits for its reply.
             self._withdraw(put)
 
     def _withdraw(self, put: Put) -> None:
@@ -125,7 +125,7 @@ class Producer:
             put.result.set_exception(error)
 
     def _full(self) -> Busy:
-        return Busy(f"queue {self._layout.name} is full: {self._maxsize} jobs are not done")
+        return Busy(f"queue {self._layout.name} is full: it has {self._maxsize} unfinished jobs")
 
     async def _run(self) -> None:
         while self._waiting:
@@ -136,7 +136,7 @@ class Producer:
                 self._fail(error)
 
     def _fail(self, error: QuorateError) -> None:
-        """Fail the puts that have waited for the whole failed request. Otherwise each batch would wait out an outage in its turn."""
+        """Fails the puts that have waited for the whole failed request. Otherwise the batches would time out one after another."""
         self._alone_count = 0
         for put in [put for put in self._waiting if put.is_sent or put.number < self._covered_count]:
             if put.is_sent or error.definite:
@@ -157,7 +157,7 @@ class Producer:
             self._room_wait = None
 
     async def _write_at_head(self, line: KeyHold) -> None:
-        """Write up to one batch's worth of jobs as room appears. Then it is the next process's turn."""
+        """Writes up to one batch's worth of jobs as space becomes free, and then yields to the next process."""
         left_count = BATCH_JOBS_MAX
         while left_count and self._waiting:
             written_count = await self._write_batch(left_count, line)
@@ -168,7 +168,7 @@ class Producer:
                 await change(self._store, *single(self._layout.done), self._latest.revision, lambda event: True)
 
     async def _write_batch(self, most: int, line: KeyHold | None = None) -> int | None:
-        """Write the first waiting jobs and return their number. If the queue is full, refuse those that may not wait and return None."""
+        """Writes the first waiting jobs and returns their number. If the queue is full, fails the non-waiting puts and returns None."""
         layout, previous = self._layout, self._latest
         self._covered_count = self._call_count
         is_guess = previous is not None and self._alone_count >= ALONE_BATCHES and previous.size < self._maxsize
@@ -199,7 +199,8 @@ class Producer:
                     leaving.end()
                 for put in batch:
                     self._answer(put)
-                if after.indexed_count - after.size >= REPAIRED_MAX:  # Only older workers are at work, and they leave the index behind.
+                # Only older workers are running, and they leave stale index entries behind.
+                if after.indexed_count - after.size >= REPAIRED_MAX:
                     with suppress(QuorateError):
                         await sweep(self._store, layout)
                 return most if leaving else len(batch)
@@ -215,7 +216,7 @@ class Producer:
         return None
 
     def _next_batch(self, most: int) -> list[Put]:
-        """A repeated ID closes the batch, so that the next batch finds the ID stored."""
+        """Returns the next batch. A duplicate ID closes the batch, so that the following batch finds the ID stored."""
         batch: list[Put] = []
         ids: set[str] = set()
         size = 0

@@ -21,31 +21,57 @@ from quorate.primitives.errors import Busy
 SIZE_MAX = 10_000
 """The default bound on the jobs of a queue. Every node keeps them in memory."""
 BACKOFF_S, BACKOFF_S_MAX = 0.5, 300.0
-"""The default backoff after the first failure, and its upper bound. Messages of topics use the same."""
+"""The default backoff after the first failure, and its upper bound. Topic messages use the same values."""
 DELAY_S_MAX = 10 * 365 * 24 * 3600
-"""Ten years. A longer delay is probably a Unix time that was passed by mistake."""
+"""The maximum delay, ten years. A longer delay is probably a Unix time that was passed by mistake."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueueStats:
-    """The number of jobs in each state. The numbers are read one after another, so they are approximate while jobs are moving."""
+    """The number of jobs in each state, as returned by `Queue.stats`.
+
+    The numbers are read one after another, so they are approximate while jobs change state.
+    """
 
     waiting: int
+    """The number of jobs that are ready to be taken."""
     running: int
+    """The number of jobs that workers are processing."""
     delayed: int
-    """Jobs that were put with a delay or wait for a retry, including those that are due but have not been taken yet."""
+    """The number of jobs that were put with a delay or are waiting for a retry, including those that are due but not yet taken."""
     dead: int
+    """The number of dead letters."""
 
 
 class Queue:
-    """A work queue. Add jobs with `put`, and process them with `async for job in queue: async with job: ...` in any number of processes.
+    """A distributed work queue with delayed jobs, retries and dead letters.
 
-    `maxsize` bounds the jobs that are waiting, running or delayed; all producers should use the same value. The other arguments apply to
-    the jobs that this object takes. `ttl` is the time in seconds after which the job of a crashed worker is free again. A job whose block
-    raises is retried after up to `backoff` seconds, which double with each failure up to `backoff_max`. With `backoff=0` it returns to its
-    old place at once. After `max_attempts` failed attempts it becomes a dead letter; with None it is retried forever.
+    Add jobs with `put`, and process them in any number of processes. The arguments from `ttl` onwards apply to the jobs that this object
+    takes.
 
-    Raises BadRequest if an argument is out of range."""
+    Args:
+        name: The name of the queue.
+        on: A `Client` or an `InMemoryBackend`.
+        maxsize: The maximum number of jobs that are waiting, running or delayed. All producers should use the same value.
+        ttl: The time in seconds after which the job of a crashed worker becomes available again.
+        max_attempts: The number of failed attempts after which a job becomes a dead letter. None retries forever.
+        backoff: The maximum delay in seconds before the first retry. It doubles with each failure. With 0, a failed job returns to its
+            original position immediately.
+        backoff_max: The upper bound of the backoff in seconds.
+
+    Raises:
+        BadRequest: An argument is out of range.
+
+    Example:
+        ```python
+        queue = Queue("mail", on=client, max_attempts=5)
+        await queue.put("welcome:42")
+
+        async for job in queue:
+            async with job:
+                await send_mail(job.value)
+        ```
+    """
 
     def __init__(
         self,
@@ -78,15 +104,23 @@ class Queue:
         return f"<Queue {self.name} on {self._place!r}>"
 
     async def put(self, job: Text, *, id: str = "", delay: float = 0, timeout: float | None = None) -> None:
-        """Add a job, given as bytes or text. No worker takes it until `delay` seconds after this call.
+        """Adds a job to the queue.
 
-        While the queue is full, wait for up to `timeout` seconds and then raise Busy; 0 does not wait and None waits forever. Raises
-        TooLarge for a job over 1,032,192 bytes, and Uncertain if the cluster did not reply in time. A put with an `id` can be repeated
-        safely: it adds nothing if one of the last 8,192 jobs had that ID."""
+        Args:
+            job: The payload, as bytes or a string.
+            id: An idempotency key. The call adds nothing if one of the last 8,192 jobs had this ID, so it is safe to retry.
+            delay: The time in seconds from this call until a worker may take the job.
+            timeout: The maximum time in seconds to wait while the queue is full. 0 does not wait, and None waits forever.
+
+        Raises:
+            Busy: The queue is still full when the timeout expires.
+            TooLarge: The job exceeds 1,032,192 bytes, or the ID is too long.
+            Uncertain: The cluster did not respond in time, so the job may or may not have been added.
+        """
         value = to_bytes(job)
         if len(value) > JOB_BYTES_MAX:
-            raise TooLarge(f"a job of {len(value)} bytes; at most {JOB_BYTES_MAX}")
-        # Checked here because a refusal by the cluster would fail the other puts of the same batch.
+            raise TooLarge(f"job must be at most {JOB_BYTES_MAX} bytes, got {len(value)}")
+        # The size is checked here because a rejection by the cluster would fail the other puts of the same batch.
         if id and len(self._layout.ids + f"{0:016x}/{id!s:.{KEY_BYTES_MAX}}".encode()) > KEY_BYTES_MAX:
             raise TooLarge(f"the id and the name of the queue must fit into a key of {KEY_BYTES_MAX} bytes, got id {id!r:.40}")
         due_ms = due_ms_after(self._store.timing, delay) if _checked_seconds("delay", delay) else None
@@ -99,12 +133,17 @@ class Queue:
         return await self.get()
 
     async def get(self, *, timeout: float | None = None) -> Job:
-        """Take the next job. It belongs to this process until its `async with` block ends or it is given back.
+        """Takes the next job. It belongs to this process until its `async with` block exits or it is requeued.
 
-        Wait for up to `timeout` seconds and then raise Busy; 0 does not wait for a job to arrive and None waits forever."""
+        Args:
+            timeout: The maximum time in seconds to wait for a job. 0 does not wait for a job to arrive, and None waits forever.
+
+        Raises:
+            Busy: No job became available before the timeout.
+        """
 
         def empty() -> Busy:
-            return Busy(f"queue {self.name} has no job that nobody works on")
+            return Busy(f"queue {self.name} has no available job")
 
         async with time_limit(self._store.timing, timeout or None, empty):
             while (taken := await self._worker.take(waits=timeout != 0)) is not None:
@@ -115,30 +154,48 @@ class Queue:
         raise empty()
 
     async def size(self) -> int:
-        """Return the number of jobs that are waiting, running or delayed. Dead letters do not count."""
+        """Returns the number of jobs that are waiting, running or delayed. Dead letters do not count."""
         return (await self._layout.read_overview(self._store)).size
 
     async def stats(self) -> QueueStats:
-        """Return the number of waiting, running and delayed jobs and of dead letters."""
+        """Returns the number of waiting, running and delayed jobs and of dead letters."""
         running, delayed = [(await self._store.range(prefix=index, limit=1)).total for index in (self._layout.held, self._layout.future)]
         return QueueStats(max(0, await self.size() - running - delayed), running, delayed, await self._dead_letters.count())
 
     async def dead_letters(self, *, after: int = 0, limit: int = 100) -> list[DeadLetter]:
-        """Return up to `limit` dead letters whose number is larger than `after`, in the order of their numbers.
+        """Returns one page of dead letters, in the order of their numbers.
 
-        For the next page, pass the last letter's number as `after`. Raises BadRequest if `limit` is below 1."""
+        Args:
+            after: Only dead letters with a larger number are returned. For the next page, pass the last number of the previous page.
+            limit: The maximum number of dead letters to return.
+
+        Raises:
+            BadRequest: `limit` is less than 1.
+        """
         if limit < 1:
             raise BadRequest(f"limit must be at least 1, got {limit}")
         return await self._dead_letters.read(after, limit)
 
     async def revive(self, numbers: Iterable[int] | None = None) -> int:
-        """Requeue the dead letters with these numbers, or all if `numbers` is None, and return how many there were.
+        """Requeues dead letters. Each goes to the back of the queue as a new job with a fresh attempt count, even if the queue is full.
 
-        Each goes to the back of the queue as a new job with all its attempts, even if the queue is full."""
+        Args:
+            numbers: The numbers of the dead letters, or None for all of them.
+
+        Returns:
+            The number of dead letters that were requeued.
+        """
         return await self._dead_letters.revive(numbers)
 
     async def drop(self, numbers: Iterable[int] | None = None) -> int:
-        """Discard the dead letters with these numbers, or all if `numbers` is None, and return how many there were."""
+        """Discards dead letters permanently.
+
+        Args:
+            numbers: The numbers of the dead letters, or None for all of them.
+
+        Returns:
+            The number of dead letters that were discarded.
+        """
         return await self._dead_letters.drop(numbers)
 
 

@@ -1,4 +1,4 @@
-"""Finds jobs without the index, and repairs the index. This is needed only after a worker has crashed and while older clients are at work.
+"""Finds jobs without the index, and repairs the index. This is needed only after a worker has crashed and while older clients are running.
 
 Nothing here affects safety: a job that a scan has found is still taken by the transaction that writes its claim.
 """
@@ -16,15 +16,15 @@ from quorate.primitives.backends.keys.store import Store, read_range
 from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, POSITIONED, SEGMENT, SEGMENT_BYTES, TRIES, Layout
 
 PAGE_MIN = 3 * SEGMENT + 4
-"""The keys in the first page of a scan: a whole segment with three keys for each job, and the beginning of the next."""
+"""The number of keys in the first page of a scan: a whole segment with three keys for each job, and the beginning of the next."""
 PAGE_MAX = 3_200
 """Each further page is twice as long, up to this many keys, so that a long scan needs few round trips."""
 REPAIRED_MAX = 160
-"""The index entries that one transaction adds or deletes. Each takes up to three of its 512 operations."""
+"""The number of index entries that one transaction adds or deletes. Each takes up to three of its 512 operations."""
 
 
 class Unclaimed(NamedTuple):
-    """A job that a scan has found free."""
+    """An unclaimed job that a scan has found."""
 
     name: bytes
     revision: int
@@ -32,7 +32,7 @@ class Unclaimed(NamedTuple):
 
 
 async def scan(store: Store, layout: Layout, missing_count: int) -> Unclaimed | None:
-    """Return the oldest free job. If `missing_count` jobs have dropped out of the index, add them again so that one scan serves all."""
+    """Returns the oldest free job. If `missing_count` jobs have dropped out of the index, adds them again so that one scan serves all."""
     boundary = layout.jobs + POSITIONED
     async with aclosing(_free_jobs(store, layout, layout.jobs, boundary)) as jobs:
         of_older_client = await anext(jobs, None)
@@ -51,7 +51,7 @@ async def scan(store: Store, layout: Layout, missing_count: int) -> Unclaimed | 
 
 
 async def sweep(store: Store, layout: Layout) -> None:
-    """Delete the first index entries of jobs that older workers have finished. Names are never reused, so no condition is needed."""
+    """Deletes the first index entries of jobs that older workers have finished. Names are never reused, so no condition is needed."""
     entries = await store.range(prefix=layout.free, limit=REPAIRED_MAX)
     names = [entry.key[-NAME_BYTES:] for entry in entries.items]
     if not names:
@@ -63,13 +63,13 @@ async def sweep(store: Store, layout: Layout) -> None:
 
 
 async def _free_jobs(store: Store, layout: Layout, start: bytes, end: bytes) -> AsyncGenerator[Unclaimed, None]:
-    """Yield the jobs of a range that have no claim, oldest first."""
+    """Yields the jobs of a range that have no claim, oldest first."""
     name_index, limit = len(layout.jobs), PAGE_MIN
     while True:
         page = await store.range(start, end, limit=limit, keys_only=True)
         for start, of_segment in groupby(page.items, lambda item: item.key[: name_index + SEGMENT_BYTES]):
             if page.more and page.items[-1].key.startswith(start):
-                break  # The next page begins with this segment, so that it is seen whole.
+                break  # The next page begins with this segment, so that the segment is read in full.
             items = {item.key: item for item in of_segment}
             for key, item in sorted(items.items(), key=lambda pair: pair[1].create_revision):
                 if len(key) == name_index + NAME_BYTES and key + CLAIM not in items:

@@ -1,7 +1,7 @@
 """Chooses the next job and claims it.
 
-A worker tries once on its own. If there is no job, or another worker was faster, it joins a line in which only the first worker looks.
-The cost of a job therefore does not depend on how many workers are idle or compete for it.
+A worker first tries once without coordination. If there is no job, or another worker was faster, it joins a wait queue in which only the
+first worker looks for jobs. The cost of a job therefore does not depend on how many workers are idle or compete for it.
 """
 
 import asyncio
@@ -28,8 +28,11 @@ from quorate.primitives.errors import Busy
 CLOCK_CHECK_MS = 60_000
 """A worker that waits for a delayed job reads the clock at least this often, because the clock may be set or the machine suspended."""
 WAITING_LINE, POLLING_LINE = "\1waiting", "\1polling"
-"""Suffixes of the queue's name. A worker that does not wait must not stand behind one that does, and neither may stand behind an older
-worker, which never takes a delayed job. As suffixes, they are covered by the access rights for the queue's name."""
+"""The suffixes of the queue's name that name the two wait queues.
+
+A non-blocking worker must not queue behind a blocking one, and neither may queue behind an older worker, which never takes a delayed job.
+As suffixes, they are covered by the permissions for the queue's name.
+"""
 
 
 class Taken(NamedTuple):
@@ -39,11 +42,11 @@ class Taken(NamedTuple):
 
 
 class Candidate(NamedTuple):
-    """A job that could be taken when it was read."""
+    """A job that was available when it was read."""
 
     name: bytes
     delayed: KeyValue | None = None
-    """Its index entry, if the job was delayed and is now due."""
+    """The job's index entry, if the job was delayed and is now due."""
 
 
 class Worker:
@@ -62,7 +65,7 @@ class Worker:
         """An entry under free/ whose job an older worker has taken."""
 
     async def take(self, *, waits: bool) -> Taken | None:
-        """Claim the next job. Return None if there is none and `waits` is false."""
+        """Claims the next job. Returns None if there is none and `waits` is false."""
         if not waits:
             return await self._take(waits=False)
         async with self._turn.get():  # The tasks of one process do not compete.
@@ -105,8 +108,10 @@ class Worker:
         return event.key == self._layout.put or event.key.startswith(self._layout.future)
 
     async def _choose(self, overview: Overview) -> Candidate | None:
-        """Of the first free job and the first due one, choose the one that was written first. A retry thus goes behind the jobs that were
-        waiting when it failed, and failing jobs cannot starve the others."""
+        """Returns the first free job or the first due job, whichever was written first.
+
+        A retry thus goes behind the jobs that were waiting when it failed, and failing jobs cannot starve the others.
+        """
         first, missing_count = overview.first_free, overview.size - overview.indexed_count
         is_stale = first is not None and first.key == self._stale_entry
         free = None if first is None else (first.key[-NAME_BYTES:], first.create_revision)
@@ -130,7 +135,7 @@ class Worker:
         return entry is not None and self._layout.due_ms_of(entry) <= now_ms(self._store.timing)
 
     async def _claim(self, candidate: Candidate, line: KeyHold | None) -> Taken | None:
-        """Return None if another worker was faster."""
+        """Claims the candidate. Returns None if another worker was faster."""
         while True:
             session = await self._place.sessions.get_with_room(self._ttl)
             claim = Claim(self._store, self._layout, candidate.name, session)
@@ -145,11 +150,11 @@ class Worker:
                 session.forget()
                 continue
             except GeneratorExit:
-                raise  # The event loop has gone, so no task can be started.
+                raise  # The event loop has been closed, so no task can be started.
             except BaseException:
                 claim.release(is_failure=False)
                 raise
-            # Unless this transaction wrote the claim, an earlier try whose reply was lost may have done so.
+            # If this transaction did not write the claim, an earlier attempt whose reply was lost may have done so.
             if any(item.key == claim.key and item.value == claim.value for item in items):
                 claim.returned_count = 0 if returned is None else returned.version
                 claim.last_error = "" if candidate.delayed is None else candidate.delayed.text
@@ -160,7 +165,7 @@ class Worker:
             return None
 
     async def _write_claim(self, candidate: Candidate, claim: Claim, line: KeyHold | None) -> TxnResult:
-        """Both branches end by reading the job's returned/ key, its free/ entry and its keys under job/."""
+        """Sends the claiming transaction. Both branches end by reading the job's returned/ key, its free/ entry and its keys under job/."""
         layout, job = self._layout, self._layout.jobs + candidate.name
         if candidate.delayed is None:
             conditions, replaced = [exists(job), absent(claim.key)], [layout.free + candidate.name]
