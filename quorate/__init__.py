@@ -1,13 +1,16 @@
 """Quorate: a cluster runtime for Python.
 
-from quorate import connect
+Example:
+    ```python
+    from quorate import connect
 
-async with connect("127.0.0.1:7001,127.0.0.1:7002") as client:
-    await client.put("x", "1")
-    item = await client.get("x")
+    async with connect("127.0.0.1:7001,127.0.0.1:7002") as client:
+        await client.put("x", "1")
+        item = await client.get("x")
+    ```
 
-The public names are listed in __init__.pyi. Each is imported when it is first used, because every part of Quorate imports this module,
-and the command line, a node and the simulator do not need what a client needs.
+The public names are listed in `__init__.pyi`. Each name is imported on first use, because every part of Quorate imports this module, and
+the command line, a node and the simulator do not need the dependencies of a client.
 """
 
 import lazy_loader

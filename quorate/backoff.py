@@ -1,7 +1,7 @@
-"""Capped exponential backoff, with optional jitter (Brooker, "Exponential Backoff And Jitter", 2015).
+"""Capped exponential backoff with optional jitter (Brooker, "Exponential Backoff And Jitter", 2015).
 
-Replicated state machines use it too, so it has no state and reads no clock, integer delays stay integers, and the caller supplies the
-random generator.
+Replicated state machines also use this module, so it must be deterministic. It has no state and reads no clock, integer delays remain
+integers, and the caller supplies the random generator.
 """
 
 from dataclasses import dataclass
@@ -9,22 +9,22 @@ from random import Random
 from typing import Generic, TypeVar
 
 DOUBLINGS_MAX = 64
-"""A delay has reached any practical cap by then, and a float would overflow after about 1,024 doublings."""
+"""The maximum number of doublings. A delay reaches any practical cap sooner, and a float would overflow after about 1,024."""
 
 Delay = TypeVar("Delay", int, float)
 
 
 @dataclass(frozen=True, slots=True)
 class Backoff(Generic[Delay]):
-    """Delays that double from `first` up to `longest`, in the unit of those two."""
+    """A sequence of delays that double from `first` up to `longest`. All delays are in the same unit as these two fields."""
 
     first: Delay
     longest: Delay
     jitter: float = 0.0
-    """The largest share of a delay that `jittered` takes off: 0.5 is "equal jitter", and 1 is "full jitter"."""
+    """The largest fraction of a delay that `jittered` subtracts. 0.5 is "equal jitter", and 1 is "full jitter"."""
 
     def delay(self, retry_index: int) -> Delay:
-        """Returns the delay before a retry, without jitter. The first retry has the index 0."""
+        """Returns the delay before a retry, without jitter. The first retry has index 0."""
         doubled: Delay = self.first * 2 ** min(retry_index, DOUBLINGS_MAX)
         return min(doubled, self.longest)
 
@@ -33,5 +33,5 @@ class Backoff(Generic[Delay]):
         return min(2 * delay, self.longest)
 
     def jittered(self, delay: Delay, rng: Random) -> float:
-        """Shortens a delay at random, with one draw from `rng`, so that callers that failed together do not retry together."""
+        """Shortens a delay by a random amount, so that callers that failed together do not retry together. Draws from `rng` once."""
         return delay * rng.uniform(1 - self.jitter, 1)

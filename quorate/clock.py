@@ -1,7 +1,7 @@
-"""Clocks and timers: the real ones, a skewed one for faults, and a manual one for tests.
+"""Clocks and timers: the real ones, a skewed clock for fault injection, and a manual clock for tests.
 
-Other modules do not import `time`; an import contract in pyproject.toml enforces that and lists the stand-alone exceptions. Leases and
-elections are timed by the boot clock, which is monotonic and keeps counting while the machine is suspended.
+Other modules do not import `time`. An import contract in pyproject.toml enforces this and lists the standalone modules that are exempt.
+Leases and elections use the boot clock, which is monotonic and keeps counting while the machine is suspended.
 
 asyncio is imported only where it is used, because commands such as `quorate logs` load this module and need no event loop.
 """
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 NS_PER_MS, NS_PER_S = 1_000_000, 1_000_000_000
 TIMEOUT_S_MAX = 24 * 3600.0
-"""A longer timeout is a mistake: the caller probably meant milliseconds."""
+"""The maximum timeout. A longer one is rejected, because the caller probably meant milliseconds."""
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
-# These are aliases and not wrappers, because hot paths call them.
+# These are aliases rather than wrappers, because they are called on hot paths.
 boot_ns = partial(time.clock_gettime_ns, _BOOTTIME)
 monotonic = time.monotonic
 perf_counter = time.perf_counter
@@ -34,7 +34,7 @@ unix_s = time.time
 
 
 def unix_ms() -> int:
-    """Returns the time of day, for what is compared between machines or shown to people. It can jump in either direction."""
+    """Returns the wall-clock time, for timestamps that are displayed or compared between machines. It can jump in either direction."""
     return time.time_ns() // 1_000_000
 
 
@@ -43,7 +43,7 @@ def utc_now() -> datetime:
 
 
 def utc_date(at_unix_s: float) -> str:
-    """Returns the date of a Unix time, such as "2031-04-09"."""
+    """Returns the UTC date of a Unix timestamp, such as "2031-04-09"."""
     return time.strftime("%F", time.gmtime(at_unix_s))
 
 
@@ -60,15 +60,25 @@ class Cancellable(Protocol):
 
 
 class Timing(Protocol):
-    """A clock with timers, as clients and primitives use it."""
+    """A monotonic clock with timers, used by clients and primitives. Tests can substitute a `ManualClock` for the real one."""
 
-    def now_ms(self) -> int: ...
+    def now_ms(self) -> int:
+        """Returns the current time in milliseconds since an arbitrary starting point."""
 
-    def call_later(self, delay_ms: int, callback: Callable[[], object]) -> Cancellable: ...
+    def call_later(self, delay_ms: int, callback: Callable[[], object]) -> Cancellable:
+        """Schedules a callback.
+
+        Args:
+            delay_ms: The delay in milliseconds.
+            callback: The function to call after the delay. It takes no arguments.
+
+        Returns:
+            A timer whose `cancel()` method prevents the call.
+        """
 
 
 class PreciseTiming(Protocol):
-    """A clock with timers in nanoseconds, for the fault proxy, whose delays can be shorter than a millisecond."""
+    """A clock with nanosecond timers. The fault proxy needs it, because its delays can be shorter than a millisecond."""
 
     def now_ns(self) -> int: ...
 
@@ -76,7 +86,7 @@ class PreciseTiming(Protocol):
 
 
 class BootClock:
-    """The machine's CLOCK_BOOTTIME."""
+    """A clock that reads the machine's CLOCK_BOOTTIME."""
 
     def now_ms(self) -> int:
         return time.clock_gettime_ns(_BOOTTIME) // 1_000_000
@@ -86,7 +96,7 @@ class BootClock:
 
 
 class LoopTiming:
-    """The real Timing and PreciseTiming: the boot clock, unless another clock is given, with the timers of the running event loop."""
+    """Implements Timing and PreciseTiming with the timers of the running event loop. It reads the boot clock by default."""
 
     def __init__(self, clock: Clock | None = None) -> None:
         from asyncio import get_running_loop
@@ -99,19 +109,21 @@ class LoopTiming:
         return self._running_loop().call_later(delay_ms / 1000, callback)
 
     def call_at(self, when_ns: int, callback: Callable[[], object]) -> Cancellable:
-        """The loop has a clock of its own, so a callback that must not run early has to check the time."""
+        """Schedules a callback. The event loop has its own clock, so a callback that must not run early has to check the time."""
         return self._first_loop.call_later(max(0, when_ns - self.now_ns()) / NS_PER_S, callback)
 
     @cached_property
     def _first_loop(self) -> "AbstractEventLoop":
-        """The proxy has one loop and calls `call_at` for each delayed frame, and looking up the running loop costs a system call."""
+        """The event loop, cached because the lookup costs a system call. The proxy has one loop and calls `call_at` for each
+        delayed frame.
+        """
         return self._running_loop()
 
 
 class SkewedClock:
-    """Another clock as a faulty machine would see it: ahead or behind, and running fast or slow.
+    """Wraps a clock to simulate a faulty one, which is ahead or behind and runs fast or slow.
 
-    It may go back, as a bad clock does; callers that count ticks must take that as no time passed.
+    Like a real faulty clock, it can move backwards. Callers that count ticks must treat that as no elapsed time.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -123,12 +135,12 @@ class SkewedClock:
         return now_ms + self._ahead_ms(now_ms)
 
     def skew(self, *, offset_ms: int = 0, drift_ppm: int = 0) -> None:
-        """From now on so far ahead of the true time, and fast by so many parts per million, whatever was before. Without either: right."""
+        """Sets the offset from the true time and the drift, replacing any earlier skew. Without arguments, it corrects the clock."""
         self._since_ms, self._offset_ms, self._drift_ppm = self._clock.now_ms(), offset_ms, drift_ppm
 
     @property
     def offset_ms(self) -> int:
-        """How far it is ahead of the true time."""
+        """The number of milliseconds by which this clock is ahead of the true time."""
         return self._ahead_ms(self._clock.now_ms())
 
     @property
@@ -140,7 +152,7 @@ class SkewedClock:
 
 
 class ManualTimer:
-    """A timer of a ManualClock."""
+    """A timer scheduled on a ManualClock."""
 
     def __init__(self, callback: Callable[[], object]) -> None:
         self.callback: Callable[[], object] | None = callback
@@ -150,7 +162,15 @@ class ManualTimer:
 
 
 class ManualClock:
-    """A Timing for tests that moves only when it is told to: `clock.advance(10)` lets ten seconds pass."""
+    """A `Timing` for tests, whose time passes only when `advance` is called. It starts at 0.
+
+    Example:
+        ```python
+        clock = ManualClock()
+        clock.call_later(5_000, lambda: print("fired"))
+        clock.advance(10)  # Prints "fired".
+        ```
+    """
 
     def __init__(self) -> None:
         self._now_ns = 0
@@ -158,13 +178,29 @@ class ManualClock:
         self._numbers = count()
 
     def now_ms(self) -> int:
+        """Returns the simulated time in milliseconds since the clock was created."""
         return self._now_ns // NS_PER_MS
 
     def call_later(self, delay_ms: int, callback: Callable[[], object]) -> ManualTimer:
+        """Schedules a callback, which runs during a later call to `advance`.
+
+        Args:
+            delay_ms: The delay in simulated milliseconds.
+            callback: The function to call after the delay. It takes no arguments.
+
+        Returns:
+            A timer whose `cancel()` method prevents the call.
+        """
         return self._call_at(self._now_ns + delay_ms * NS_PER_MS, callback)
 
     def advance(self, seconds: float) -> None:
-        """Moves the clock on, and fires the timers that become due, in order. Tasks that they wake run at the next `await`."""
+        """Advances the clock and fires the timers that become due, in order.
+
+        Tasks that the timers wake up run at the caller's next `await`.
+
+        Args:
+            seconds: The time to advance by, in seconds. It is rounded to whole milliseconds.
+        """
         self._advance_to(self._now_ns + round(seconds * 1000) * NS_PER_MS)
 
     def _call_at(self, when_ns: int, callback: Callable[[], object]) -> ManualTimer:
@@ -178,7 +214,7 @@ class ManualClock:
         self._now_ns = end_ns
 
     def _fire_next(self, end_ns: int) -> bool:
-        """Moves to the next timer and fires it. Returns False if none is due by `end_ns`."""
+        """Advances to the next timer and fires it. Returns False if no timer is due by `end_ns`."""
         while self._timers and self._timers[0][0] <= end_ns:
             due_ns, _, timer = heappop(self._timers)
             if timer.callback is not None:
@@ -189,17 +225,17 @@ class ManualClock:
 
 
 def ns_reader(clock: Clock | None) -> Callable[[], int]:
-    """Returns a function that reads `clock` in nanoseconds, or the boot clock if it is None."""
+    """Returns a function that reads `clock` in nanoseconds. If `clock` is None, the function reads the boot clock."""
     return boot_ns if clock is None else lambda: clock.now_ms() * 1_000_000
 
 
 def sleep_blocking(seconds: float) -> None:
-    """Pauses the calling thread. It is not an alias, so that a test can replace `time.sleep`."""
+    """Blocks the calling thread. This is a wrapper rather than an alias, so that a test can replace `time.sleep`."""
     time.sleep(seconds)
 
 
 async def sleep(timing: Timing, delay_ms: int) -> None:
-    """Pauses the calling task, and leaves no timer behind if the task is cancelled."""
+    """Suspends the calling task for `delay_ms`. Cancelling the task also cancels the timer."""
     import asyncio
 
     woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -211,10 +247,10 @@ async def sleep(timing: Timing, delay_ms: int) -> None:
 
 
 def to_ms(seconds: float, *, seconds_max: float = TIMEOUT_S_MAX) -> int:
-    """Converts a caller's time to whole milliseconds. Raises BadRequest unless it is a number above 0 and at most `seconds_max`."""
+    """Converts seconds to whole milliseconds. Raises BadRequest unless `seconds` is a number above 0 and at most `seconds_max`."""
     try:
         if seconds is not True and 0 < seconds <= seconds_max:
             return max(1, round(seconds * 1000))
     except TypeError:
         pass
-    raise BadRequest(f"a time is in seconds, above 0 and up to {seconds_max:.0f}, not {seconds!r:.40}")
+    raise BadRequest(f"a duration must be a number of seconds above 0 and at most {seconds_max:.0f}, got {seconds!r:.40}")

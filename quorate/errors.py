@@ -1,24 +1,24 @@
-"""Everything that can go wrong, with one flag that decides about retries.
+"""The exception hierarchy. The `definite` flag of an error determines whether the operation is safe to retry.
 
     QuorateError
-    ├── definite: nothing happened, and nothing will
-    │   ├── Refused              a service says no; retry_after where that is known
-    │   │   ├── Overloaded       try again later, after a pause
-    │   │   ├── Forbidden        no role of this user allows it, or there is no user
-    │   │   └── ChangeRefused    a membership change or hand-over that cannot be made now
-    │   ├── NotLeader            ask details.leader instead
-    │   ├── Superseded           another leader's entry took the place
-    │   ├── TooLarge             the request is over a limit
-    │   ├── Compacted            that revision is no longer kept
-    │   ├── LeaseNotFound        expired, revoked, or never granted
-    │   ├── BadRequest           malformed or impossible; do not repeat it
-    │   └── Unavailable          no leader, or no node answered; nothing was sent
+    ├── definite: the operation had no effect and never will
+    │   ├── Refused              a service refused the request; has retry_after if known
+    │   │   ├── Overloaded       retry after a backoff
+    │   │   ├── Forbidden        the caller is not authenticated or lacks the permission
+    │   │   └── ChangeRefused    a membership change or leadership transfer is not possible now
+    │   ├── NotLeader            send the request to details.leader instead
+    │   ├── Superseded           a new leader overwrote the log entry
+    │   ├── TooLarge             the request exceeds a limit
+    │   ├── Compacted            the revision has been compacted
+    │   ├── LeaseNotFound        the lease has expired, was revoked, or was never granted
+    │   ├── BadRequest           the request is malformed or invalid; do not retry it
+    │   └── Unavailable          there is no leader, or no node responded; nothing was sent
     └── not definite
-        ├── Uncertain            it may have happened, or may still happen
-        └── SessionExpired       what was in flight under the session may have happened
+        ├── Uncertain            the operation may have taken effect, or may still do so
+        └── SessionExpired       requests that were in flight in the session may have taken effect
 
-On the wire an error is [code, message, details]; `to_wire` and `from_wire` are the only places that know. An error that is defined
-elsewhere carries the code of the nearest one above, for clients that do not know it.
+On the wire, an error is encoded as [code, message, details]. Only `to_wire` and `from_wire` depend on this format. An error that is defined
+in another module also carries the code of its nearest base class above, for clients that do not know its own code.
 """
 
 from collections.abc import Mapping
@@ -30,17 +30,25 @@ REGISTRY: dict[str, type["QuorateError"]] = {}
 
 
 class QuorateError(Exception):
-    """Base of all errors that callers meet. `definite`: nothing happened and nothing will."""
+    """The base class of all errors that Quorate raises to its callers.
+
+    Args:
+        message: A description of the error. The default is the docstring of the class.
+        **details: Machine-readable facts about the error. They are available as the `details` attribute.
+    """
 
     code: ClassVar[str] = "error"
+    """The identifier of the error on the wire. For a subclass, it is the name of the class."""
     definite: ClassVar[bool] = True
+    """True if the operation had no effect and never will. False if it may have taken effect or may still do so."""
 
     def __init_subclass__(cls) -> None:
         known = REGISTRY.get(cls.__name__)
         if known is not None and (known.__module__, known.__qualname__) != (cls.__module__, cls.__qualname__):
-            # Errors are decoded by name: of two with one name, one would arrive as the other.
+            # Errors are decoded by class name. If two classes shared a name, one would be decoded as the other.
             raise TypeError(
-                f"{cls.__module__}.{cls.__qualname__}: there is an error of this name already, {known.__module__}.{known.__qualname__}"
+                f"{cls.__module__}.{cls.__qualname__}: an error class with this name already exists: "
+                f"{known.__module__}.{known.__qualname__}"
             )
         cls.code = cls.__name__
         REGISTRY[cls.code] = cls
@@ -51,66 +59,71 @@ class QuorateError(Exception):
 
     @property
     def message(self) -> str:
+        """The description of the error, which is the same as `str(error)`."""
         return str(self)
 
 
 class NotLeader(QuorateError):
-    """This node does not lead; ask the leader instead. Nothing was written."""
+    """This node is not the leader. Send the request to the leader instead. Nothing was written."""
 
     @property
     def leader(self) -> str | None:
-        """The leader's name, where this node knows it."""
+        """The name of the leader, or None if the node does not know it."""
         value = self.details.get("leader")
         return value if isinstance(value, str) else None
 
     @property
     def address(self) -> str | None:
-        """The leader's client address "host:port", where this node knows it."""
+        """The client address of the leader as "host:port", or None if the node does not know it."""
         value = self.details.get("address")
         return value if isinstance(value, str) and value else None
 
 
 class Superseded(QuorateError):
-    """A new leader's entry took the place of this one. Nothing was written."""
+    """A new leader overwrote the log entry of this request. Nothing was written."""
 
 
 class Refused(QuorateError):
-    """The answer is no. Nothing happened."""
+    """The request was refused and had no effect."""
 
     @property
     def retry_after(self) -> float | None:
-        """Seconds after which the answer may differ, where that is known."""
+        """The number of seconds after which a retry may succeed, or None if that is unknown."""
         value = self.details.get("retry_after")
         return float(value) if isinstance(value, int | float) else None
 
     def headers(self) -> dict[str, str]:
-        """Of the HTTP answer that passes the refusal on: Retry-After in whole seconds, where that is known."""
+        """Returns the headers for an HTTP response that reports this refusal.
+
+        Returns:
+            A `Retry-After` header with `retry_after` rounded up to whole seconds, or an empty dict if `retry_after` is None.
+        """
         return {} if self.retry_after is None else {"Retry-After": str(ceil(self.retry_after))}
 
 
 class Overloaded(Refused):
-    """The node has more work than it accepts; try again after a pause. Nothing was written."""
+    """The node is overloaded. Retry after a short delay. Nothing was written."""
 
     @property
     def is_over_quota(self) -> bool:
-        """True if the cluster's storage quota is exceeded. Retrying then helps only after data was deleted, so the client does not."""
+        """True if the storage quota is exceeded. The client does not retry in that case, because data must be deleted first."""
         return "quota_bytes" in self.details
 
 
 class Forbidden(Refused):
-    """The caller is no user of this cluster, or none of its roles allows this. Nothing happened."""
+    """The caller is not a user of this cluster, or none of its roles permits the request. The request had no effect."""
 
 
 class TooLarge(QuorateError):
-    """The request is over a size limit. Nothing was written."""
+    """The request exceeds a size limit. Nothing was written."""
 
 
 class Compacted(QuorateError):
-    """That revision is no longer kept; read the present state and go on from its revision."""
+    """The revision has been compacted. Read the current state and continue from its revision."""
 
     @property
     def revision(self) -> int:
-        """The oldest revision that is still kept."""
+        """The oldest revision that is still available."""
         value = self.details.get("revision")
         return value if isinstance(value, int) else 0
 
@@ -120,35 +133,35 @@ class LeaseNotFound(QuorateError):
 
 
 class BadRequest(QuorateError):
-    """The request is malformed or impossible; repeating it will not help."""
+    """The request is malformed or invalid. Retrying it will not help."""
 
 
 class Unavailable(QuorateError):
-    """No node that could answer was reached, or there is no leader. Nothing was written."""
+    """The cluster has no leader, or no node that could serve the request was reachable. Nothing was written."""
 
 
 class ChangeRefused(Refused):
-    """The membership change or hand-over cannot be made now. Nothing was changed."""
+    """The membership change or leadership transfer is not possible now. Nothing was changed."""
 
 
 class Uncertain(QuorateError):
-    """The outcome is not known: it may have happened, or may still happen."""
+    """The outcome is unknown. The operation may have taken effect, or may still do so."""
 
     definite = False
 
 
 class SessionExpired(QuorateError):
-    """The session is no longer known; what was in flight under it may have happened."""
+    """The session has expired. Requests that were in flight in the session may have taken effect."""
 
     definite = False
 
 
 class ProtocolError(QuorateError):
-    """The peer sent something that is not this protocol; the connection is closed."""
+    """The peer sent data that violates the protocol, so the connection was closed."""
 
 
 NEAREST = "nearest"
-"""The detail with that code."""
+"""The key of the detail that holds the code of the error's nearest base class in this module."""
 
 
 def to_wire(error: QuorateError) -> list[object]:
@@ -160,11 +173,11 @@ def to_wire(error: QuorateError) -> list[object]:
 
 
 def from_wire(body: object) -> QuorateError:
-    """The error that a reply carries. One that is not known here becomes the nearest that is, or else an Uncertain that quotes it."""
+    """Decodes the error in a response. An unknown error becomes its nearest known base class, or else an Uncertain that quotes it."""
     match body:
         case [str(code), str(message), dict(details), *_]:
             nearest = details.pop(NEAREST, None)
             kind = REGISTRY.get(code) or (REGISTRY.get(nearest) if isinstance(nearest, str) else None)
             if kind is not None:
                 return kind(message, **{str(key): value for key, value in details.items()})
-    return Uncertain(f"the node answered with an error this client does not know: {body!r}")
+    return Uncertain(f"the node responded with an error that this client does not recognize: {body!r}")

@@ -1,7 +1,7 @@
-"""What a forked child must not use: connections, sessions, leases and child processes that belong to its parent.
+"""Notifies objects after a fork, so that the child does not use its parent's connections, sessions, leases or child processes.
 
-Each object that holds such a thing is called once in the child, before any other code runs there, so that nothing has to compare
-process ids on every use.
+Each object that owns such a resource is called once in the child, before any other code runs there. This avoids comparing process ids on
+every use.
 """
 
 import os
@@ -12,19 +12,19 @@ from weakref import WeakSet
 
 class Forkable(Protocol):
     def _on_forked(self) -> None:
-        """This is a forked child, and the object a copy of the parent's."""
+        """Handles a fork. It is called in the child process, where this object is a copy of the parent's object."""
 
 
 _copied: WeakSet[Forkable] = WeakSet()
 
 
 def call_in_forked_child(owner: Forkable) -> None:
-    """Call `owner._on_forked()` in every child that is forked from now on, for as long as the object is alive."""
+    """Registers `owner._on_forked()` to be called in every child that is forked while `owner` is alive."""
     _copied.add(owner)
 
 
 def _call_all() -> None:
-    with ExitStack() as calls:  # calls all of them, even if one raises
+    with ExitStack() as calls:  # ExitStack runs every callback, even if one of them raises.
         for owner in list(_copied):
             calls.callback(owner._on_forked)
 

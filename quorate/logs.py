@@ -1,4 +1,7 @@
-"""Structured log lines on standard error: readable on a terminal, JSON otherwise. Those of a node inside a program go to its logging."""
+"""Structured logging to standard error, in a human-readable format on a terminal and as JSON otherwise.
+
+A node that is embedded in an application logs through the standard `logging` module instead.
+"""
 
 import logging
 import sys
@@ -26,7 +29,9 @@ class Logger(Protocol):
 
 
 def set_up(node: str, *, form: str = "auto", level: str = "info") -> None:
-    """Once per process. `form`: "human", "json", or "auto" (human on a terminal)."""
+    """Configures logging, and must be called once per process. `form` is "human", "json", or "auto" (human on a terminal,
+    otherwise JSON).
+    """
     import structlog
 
     human = form == "human" or (form == "auto" and sys.stderr.isatty())
@@ -46,7 +51,9 @@ def set_up(node: str, *, form: str = "auto", level: str = "info") -> None:
 
 
 class _StandardError:
-    """Writes each line at once. A line that cannot be written is lost, so a node outlives its terminal and a full log disk."""
+    """Writes and flushes each log line. A line that cannot be written is dropped, so a node survives a closed terminal or a
+    full log disk.
+    """
 
     def msg(self, line: str) -> None:
         with suppress(OSError):
@@ -57,12 +64,14 @@ class _StandardError:
 
 
 def leave_to_program() -> None:
-    """Loggers made in this context from now on are the program's own `logging.getLogger("quorate")`, set up as the program likes."""
+    """Makes loggers that are later created in this context write to `logging.getLogger("quorate")`, which the application configures."""
     _is_in_program.set(True)
 
 
 def logger() -> Logger:
-    """Returns the logger of a node: structlog's in a process of its own, and the program's in an embedded node."""
+    """Returns the logger of a node, which is a structlog logger in a standalone process and the application's logger in an
+    embedded node.
+    """
     if _is_in_program.get():
         return program_logger()
     import structlog
@@ -77,7 +86,7 @@ def program_logger() -> Logger:
 
 
 class _ProgramLogger:
-    """Writes `event name=value ...` to `logging.getLogger("quorate")`. Applications are spared the import of structlog."""
+    """Writes `event name=value ...` to `logging.getLogger("quorate")`, so that applications do not have to import structlog."""
 
     def __init__(self, bound: dict[str, Any]) -> None:
         self._bound = bound

@@ -1,4 +1,4 @@
-"""What a service of one's own is made of: see docs/internals/writing-a-service.md."""
+"""The building blocks for writing a custom service. See docs/internals/writing-a-service.md."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -44,15 +44,27 @@ T = TypeVar("T")
 
 
 def with_client(context: "Context", work: "Callable[[Client], Awaitable[T]]", *, timeout: float = 5.0) -> T:
-    """For a sub-command of `quorate`: connect to the cluster and group that the command line means, do the work, give its result."""
+    """Runs a coroutine function with a connected client, on behalf of a subcommand of `quorate`.
+
+    The client connects to the cluster and group that the command line selects, and is closed afterwards. If connecting or `work` raises a
+    `QuorateError`, the command prints the error and exits with the matching exit code.
+
+    Args:
+        context: The Typer context of the subcommand.
+        work: A coroutine function that receives the client.
+        timeout: The default timeout of each client operation, in seconds.
+
+    Returns:
+        The return value of `work`.
+    """
     invocation: Invocation = context.obj
     return replace(invocation, timeout=timeout).with_client(work)
 
 
-if not TYPE_CHECKING:  # to a type checker a module with __getattr__ has every name, also a mistyped one
+if not TYPE_CHECKING:  # A type checker accepts any name, even a mistyped one, from a module that has __getattr__.
 
     def __getattr__(name: str) -> object:
-        """Replica is wanted for annotations, and takes long to import: commands of services do without."""
+        """Imports Replica lazily. It is slow to import and is needed only for annotations, so service commands avoid loading it."""
         if name != "Replica":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from quorate.cluster.replica.replica import Replica

@@ -1,25 +1,25 @@
-"""Text for people, as commands, reports, error messages and the pages of a node write it."""
+"""Formats human-readable text for commands, reports, error messages and the web pages of a node."""
 
 
 def counted(number: int, noun: str) -> str:
-    """Returns the number with its noun: "1 node", "2,000 nodes"."""
+    """Returns the number followed by the singular or plural noun, such as "1 node" or "2,000 nodes"."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def visible(text: str | bytes) -> str:
-    """Escapes invalid UTF-8, line breaks, and the characters that control a terminal or change the direction of text."""
+    """Escapes invalid UTF-8, line breaks, terminal control characters and bidirectional text controls."""
     if isinstance(text, bytes):
         text = text.decode("utf-8", "backslashreplace")
     return "".join(letter if letter.isprintable() else letter.encode("unicode_escape").decode() for letter in text)
 
 
 def capitalized(text: str) -> str:
-    """Makes the first letter a capital. Unlike `str.capitalize`, it leaves the other letters as they are."""
+    """Capitalizes the first letter. Unlike `str.capitalize`, it leaves the other letters unchanged."""
     return text[:1].upper() + text[1:]
 
 
 def quoted(value: object) -> str:
-    """Returns the beginning of a refused value, for an error message."""
+    """Returns a truncated representation of a rejected value, for use in an error message."""
     if isinstance(value, int) and value.bit_length() > 256:  # Python refuses to format very long integers.
         return f"a number of {value.bit_length()} bits"
     return str(value).lower() if isinstance(value, bool) else f"{value!r:.60}"

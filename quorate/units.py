@@ -1,7 +1,7 @@
 """Parses and formats numbers, durations and sizes, with one table of units for each.
 
-A parser takes text, or a value from a TOML, YAML or JSON document. It raises ValueError with a message that quotes the input and says what
-to write instead; the caller adds the name of the setting or option. A form that has two meanings is refused, never guessed.
+A parser accepts text, or a value from a TOML, YAML or JSON document. It raises ValueError with a message that quotes the input and says
+what to write instead. The caller adds the name of the setting or option. Ambiguous input is always rejected.
 """
 
 import re
@@ -14,13 +14,15 @@ from typing import Literal
 from quorate.text import counted, quoted
 
 Style = Literal["rounded", "precise", "parseable"]
-"""Rounded text is for status displays, precise text for measurements and limits. Parseable text is one word that reads back unchanged."""
+"""An output style. "rounded" is for status displays, and "precise" is for measurements and limits. "parseable" produces a single word that
+parses back to the same value.
+"""
 INTEGER_MAX = (1 << 63) - 1
-"""Numbers are stored and sent as signed 64-bit integers."""
+"""The largest accepted integer. Numbers are stored and sent as signed 64-bit integers."""
 YEARS_MAX = 100
-"""A deadline this far away still fits 64 bits as nanoseconds."""
+"""The longest accepted duration. A deadline this far in the future still fits in 64 bits as nanoseconds."""
 LENGTH_MAX = 100
-"""No number with its unit is longer, and the bound keeps the arithmetic on it cheap."""
+"""The maximum length of a number with its unit. No realistic value is longer, and the limit keeps the arithmetic cheap."""
 
 
 def _table(values: Mapping[str, int | str]) -> dict[str, Fraction]:
@@ -38,13 +40,13 @@ SECONDS = _table(
         "w wk wks week weeks": 604_800,
     }
 )
-"""The seconds in each unit of time."""
+"""The number of seconds in each unit of time."""
 BYTES = _table(
     {"b byte bytes": 1}
     | {f"{prefix}b": 1000**power for power, prefix in enumerate("kmgt", 1)}
     | {f"{prefix} {prefix}i {prefix}ib": 1024**power for power, prefix in enumerate("kmgt", 1)}
 )
-"""The bytes in each unit of size. A single letter is a power of 1,024, as in Docker and systemd."""
+"""The number of bytes in each unit of size. A single letter denotes a power of 1,024, as in Docker and systemd."""
 
 _TERM = re.compile(r"(?P<digits>[0-9.,](?:[0-9.,_' ]*[0-9.])?)(?P<exponent>e[+-]?[0-9]{1,3})? *(?P<unit>[^\W\d_]+|%|) *")
 _GROUPED = re.compile(r"[0-9]{1,3}(?:([ '])[0-9]{3}(?:\1[0-9]{3})*|([,.])[0-9]{3}(?:\2[0-9]{3})+)")
@@ -52,13 +54,14 @@ _THOUSANDS_OR_FRACTION = re.compile(r"\s*[+-]?([1-9][0-9]{0,2})([.,])([0-9]{3})(
 
 
 class Ambiguous(ValueError):
-    """The text has two meanings."""
+    """The input can be interpreted in two ways."""
 
 
 def parse_quantity(value: object, units: Mapping[str, Fraction], *, expected: str, signed: bool = False, summed: bool = False) -> Fraction:
-    """Reads a number and one of `units`, in any letter case, and returns their product. The unit "" allows a plain number.
+    """Parses a number followed by one of `units`, ignoring case, and returns their product. The unit "" allows a plain number.
 
-    `expected` describes the accepted forms in the error. `summed` allows several terms with decreasing units, as in `1m30s`."""
+    `expected` describes the accepted forms in the error message. `summed` allows several terms with decreasing units, as in `1m30s`.
+    """
     wrong = ValueError(f"expected {expected}, got {quoted(value)}")
     if isinstance(value, int) and abs(value) > INTEGER_MAX:
         raise _too_large(value, f"{INTEGER_MAX:,}")
@@ -80,13 +83,13 @@ def parse_quantity(value: object, units: Mapping[str, Fraction], *, expected: st
     if position < len(text) or not terms or (len(terms) > 1 and not is_sum):
         raise wrong
     if is_negative and not signed:
-        raise ValueError(f"it must not be negative, got {quoted(value)}")
+        raise ValueError(f"the value must not be negative, got {quoted(value)}")
     total = sum((count * units[unit] for count, unit in terms), Fraction())
     return -total if is_negative else total
 
 
 def parse_number(value: object) -> float:
-    """Reads a finite number, which may be negative."""
+    """Parses a finite number, which may be negative."""
     found = parse_quantity(value, {"": Fraction(1)}, expected="a number", signed=True)
     if abs(found) > INTEGER_MAX:
         raise _too_large(value, f"{INTEGER_MAX:,}")
@@ -94,7 +97,7 @@ def parse_number(value: object) -> float:
 
 
 def parse_whole_number(value: object) -> int:
-    """Reads an integer of at most 64 bits, which may be negative."""
+    """Parses an integer of at most 64 bits, which may be negative."""
     found = parse_quantity(value, {"": Fraction(1)}, expected="a whole number", signed=True)
     _refuse_separator(str(value), ".")
     if found.denominator != 1:
@@ -105,7 +108,7 @@ def parse_whole_number(value: object) -> int:
 
 
 def parse_duration(value: object, unit: str = "s", *, signed: bool = False, years_max: int = YEARS_MAX) -> float:
-    """Reads a duration such as `30s`, `1.5h` or `1m30s`, and returns it in `unit`, which is also the unit of a plain number."""
+    """Parses a duration such as `30s`, `1.5h` or `1m30s`, and returns it in `unit`. A plain number is also interpreted in `unit`."""
     expected = f"a duration such as 500ms, 30s or 1m30s, or a number of {'seconds' if unit == 's' else unit}"
     seconds = parse_quantity(value, {**SECONDS, "": SECONDS[unit]}, expected=expected, signed=signed, summed=True)
     if re.fullmatch(r"[^a-zA-Z]*M\s*", str(value)):
@@ -116,12 +119,12 @@ def parse_duration(value: object, unit: str = "s", *, signed: bool = False, year
 
 
 def parse_whole_duration(value: object, unit: str) -> int:
-    """Reads a duration like `parse_duration`, and rounds it to whole units."""
+    """Parses a duration like `parse_duration`, and rounds it to whole units."""
     return _rounded(parse_duration(value, unit), value, unit)
 
 
 def parse_size(value: object, unit: str = "B") -> int:
-    """Reads a size such as `1GiB`, `512 MB` or `2Gi`, and returns it rounded to whole `unit`s, which a plain number counts too."""
+    """Parses a size such as `1GiB`, `512 MB` or `2Gi`, and returns it in `unit`, rounded. A plain number is also interpreted in `unit`."""
     expected = f"a size such as 512MiB or 1GB, or an integer number of {'bytes' if unit == 'B' else unit}"
     found = parse_quantity(value, {**BYTES, "": BYTES[unit.lower()]}, expected=expected)
     _refuse_separator(str(value), ".")
@@ -160,7 +163,7 @@ def format_size(byte_count: int, style: Style = "rounded") -> str:
 
 
 def format_number(value: float) -> str:
-    """Formats a number to a millionth, without an exponent or trailing zeros."""
+    """Formats a number with up to six decimal places, without an exponent or trailing zeros."""
     return f"{value:.6f}".rstrip("0").rstrip(".")
 
 
@@ -171,13 +174,13 @@ def _refuse_separator(text: str, separator: str) -> None:
 
 
 def _rounded(amount: float | Fraction, value: object, unit: str) -> int:
-    """A plain number must be whole already. A value with a unit is rounded, but never to 0, which turns many settings off."""
+    """Rounds a value that has a unit, but never to 0, which disables many settings. A plain number must already be an integer."""
     if not str(value).rstrip()[-1].isalpha():
         return parse_whole_number(value)
     if amount and not round(amount):
-        raise ValueError(f"it must be 0 or at least 1 {unit}, got {quoted(value)}")
+        raise ValueError(f"the value must be 0 or at least 1 {unit}, got {quoted(value)}")
     return round(amount)
 
 
 def _too_large(value: object, limit: str) -> ValueError:
-    return ValueError(f"it must be at most {limit}, got {quoted(value)}")
+    return ValueError(f"the value must be at most {limit}, got {quoted(value)}")

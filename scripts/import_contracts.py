@@ -1,4 +1,4 @@
-"""The contract of import-linter that forbids import cycles. pyproject.toml registers it."""
+"""An import-linter contract that forbids import cycles. It is registered in pyproject.toml."""
 
 from graphlib import CycleError, TopologicalSorter
 
@@ -7,9 +7,10 @@ from importlinter import Contract, ContractCheck, output
 
 
 class NoCycles(Contract):
-    """No module imports itself through other modules. Imports under TYPE_CHECKING and inside functions count.
+    """Checks that no module imports itself through other modules. Imports under TYPE_CHECKING and inside functions are included.
 
-    The built-in contract `acyclic_siblings` compares whole packages, and would forbid folders that only group modules by topic."""
+    The built-in `acyclic_siblings` contract compares whole packages, so it would reject folders that only group modules by topic.
+    """
 
     def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
         try:

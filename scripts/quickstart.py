@@ -1,7 +1,7 @@
-"""The show behind scripts/quickstart: three real nodes, writes, kill -9 of the leader under writes, the gap as measured.
+"""The demo that scripts/quickstart runs. It starts three real nodes, kills the leader during writes, and measures the failover gap.
 
-Commands are shown as a person would type them and are run just so. The gap is the longest time between two acknowledged
-writes of one client that writes without a pause, one write at a time; afterwards every acknowledged write is read back.
+Each command is printed exactly as it is run. The gap is the longest time between two acknowledged writes of a client that writes
+continuously, one write at a time. Afterwards, every acknowledged write is read back.
 """
 
 import asyncio
@@ -21,14 +21,14 @@ from quorate.cluster.local import LocalCluster
 
 QUORATE = Path(sys.executable).with_name("quorate")
 BEFORE_S, AFTER_S = 1.5, 1.5
-"""Writing before the kill, and after the first write that the new leader acknowledged."""
+"""How long the client writes before the kill, and after the first write that the new leader acknowledges."""
 DEADLINE_S = 30.0
-"""No failover takes so long: after this something is wrong, and the show says so."""
+"""The time limit for the failover. It is far longer than any healthy failover, so the demo fails when it is reached."""
 COMMAND_S = 120.0
 
 
 class Show:
-    """One run in one directory."""
+    """One run of the demo, with its own cluster directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -36,14 +36,14 @@ class Show:
         self._environment = {**inherited, "QUORATE_LOCAL": str(directory)}
 
     def type(self, *words: str) -> str:
-        """Show a command and run it; its output, which is shown too."""
+        """Prints a command, runs it, and then prints and returns its output."""
         print(f"\n$ quorate {' '.join(words)}", flush=True)
         done = subprocess.run(
             [str(QUORATE), *words], env=self._environment, stdout=subprocess.PIPE, text=True, timeout=COMMAND_S, check=False
         )
         print(done.stdout, end="", flush=True)
         if done.returncode:
-            raise SystemExit(f"quickstart: `quorate {' '.join(words)}` ended with {done.returncode}")
+            raise SystemExit(f"quickstart: `quorate {' '.join(words)}` exited with code {done.returncode}")
         return done.stdout
 
     def expect(self, wanted: str, *words: str) -> None:
@@ -52,18 +52,18 @@ class Show:
             raise SystemExit(f"quickstart: expected {wanted!r}")
 
     def play(self) -> None:
-        say("Three nodes, each a process of its own with its own disk and ports.")
+        say("Start three nodes. Each is a separate process with its own data directory and ports.")
         self.type("up", "--detach")
-        say("A write is answered once a majority has it on disk.")
+        say("A write is acknowledged once a majority of the nodes has it on disk.")
         self.type("put", "greeting", "hello")
         self.expect("hello", "get", "greeting")
-        say("Now a Python client writes without a pause, and the leader dies by kill -9.")
+        say("Now a Python client writes continuously, and the leader is killed with kill -9.")
         cluster = LocalCluster.open(self.directory, attached=False)
         asyncio.run(crash_under_writes(cluster))
-        say("The dead node is shown as down; the others go on and nothing is lost.")
+        say("The killed node is shown as down. The others keep serving, and no data is lost.")
         self.type("status")
         self.expect("hello", "get", "greeting")
-        say("It comes back and catches up by itself.")
+        say("Restart the node. It catches up automatically.")
         self.type("start")
         self.type("status")
 
@@ -73,7 +73,7 @@ def say(text: str) -> None:
 
 
 async def crash_under_writes(cluster: LocalCluster) -> None:
-    """Write, kill the leader in the middle, go on writing; tell the gap, and look for every acknowledged write."""
+    """Kills the leader while a client is writing, prints the failover gap, and verifies every acknowledged write."""
     leader = cluster.wait_leader()
     pid = cluster.pid(leader)
     written: list[tuple[str, float]] = []
@@ -91,16 +91,16 @@ async def crash_under_writes(cluster: LocalCluster) -> None:
         gap_s = max(later - earlier for earlier, later in pairwise(times) if later > killed)
         lost = [key for key, _ in written if await client.get(key) is None]
     successor = await asyncio.to_thread(cluster.wait_leader, other_than=leader)
-    print(f"  {leader} (pid {pid}) led: killed after {before:,} writes")
-    print(f"  {successor} leads: {len(written) - before:,} writes more")
+    print(f"  killed the leader {leader} (pid {pid}) after {before:,} writes")
+    print(f"  the new leader {successor} acknowledged {len(written) - before:,} more writes")
     print(f"  longest wait for a write around the crash: {gap_s * 1000:,.0f} ms")
     print(f"  acknowledged writes read back: {len(written) - len(lost):,} of {len(written):,}", flush=True)
     if lost:
-        raise SystemExit(f"quickstart: {len(lost)} acknowledged writes are gone, the first is {lost[0]}")
+        raise SystemExit(f"quickstart: {len(lost)} acknowledged writes were lost, starting with {lost[0]}")
 
 
 async def write_on(client: Client, written: list[tuple[str, float]]) -> None:
-    """One write after the other until cancelled. What fails is not written down; the client repeats what it safely can."""
+    """Writes keys one at a time until cancelled, and records those that succeed. The client itself retries whenever that is safe."""
     number = 0
     while True:
         number += 1
@@ -108,7 +108,7 @@ async def write_on(client: Client, written: list[tuple[str, float]]) -> None:
         try:
             await client.put(key, "x")
         except QuorateError as error:
-            print(f"  a write ended with {type(error).__name__}: {error}", flush=True)
+            print(f"  a write failed with {type(error).__name__}: {error}", flush=True)
         else:
             written.append((key, time.perf_counter()))
 
@@ -119,7 +119,7 @@ async def wait_for_writes(written: list[tuple[str, float]], *, more_than: int, w
         if writing.done():
             writing.result()
         if time.perf_counter() > deadline:
-            raise SystemExit(f"quickstart: no write for {DEADLINE_S:g} s after the leader died")
+            raise SystemExit(f"quickstart: no write succeeded within {DEADLINE_S:g} s after the leader was killed")
         await asyncio.sleep(0.005)
 
 
@@ -130,7 +130,7 @@ def end(number: int, frame: FrameType | None) -> None:
 def main() -> int:
     keep = sys.argv[1:] == ["--keep"]
     if sys.argv[1:] and not keep:
-        print(f"usage: scripts/quickstart [--keep]; not {' '.join(sys.argv[1:])}", file=sys.stderr)
+        print(f"usage: scripts/quickstart [--keep]; unexpected arguments: {' '.join(sys.argv[1:])}", file=sys.stderr)
         return 2
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, end)
@@ -143,16 +143,16 @@ def main() -> int:
         return 130
     finally:
         if finished and keep:
-            say("It runs on. To play with it, and to end it:")
+            say("The cluster is still running. Run the first command to use it, and the second to remove it:")
             print(f"export QUORATE_LOCAL={show.directory} PATH={QUORATE.parent}:$PATH\nquorate down --wipe --yes")
         else:
             clean_up(show)
-    say("Next: the tour in README.md.")
+    say("Next, follow the tour in README.md.")
     return 0
 
 
 def clean_up(show: Show) -> None:
-    """Nothing stays, whatever happened."""
+    """Stops all nodes and removes the cluster directory, even if the demo failed."""
     if (show.directory / "cluster.json").exists():
         try:
             show.type("down")

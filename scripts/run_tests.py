@@ -1,4 +1,4 @@
-"""Runs the tests in stages, one after the other, and prints the time of each stage. scripts/test calls this program."""
+"""Runs the tests in sequential stages and prints the duration of each stage. It is called by scripts/test."""
 
 import argparse
 import csv
@@ -17,19 +17,19 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS = Path("build/test-results")
 CORE_COUNT = len(os.sched_getaffinity(0))
 RERUN_COUNT_MAX = 5
-"""More timeouts than this in one stage are not an accident of a slow machine, so they fail without a rerun."""
+"""The maximum number of timed-out tests to rerun in one stage. A slow machine does not explain more timeouts, so the stage then fails."""
 NO_TESTS = 5
-"""The exit code of pytest when it has selected nothing."""
+"""The exit code of pytest when no tests were selected."""
 
 EXAMPLES = """\
-Other arguments go to pytest. The duration of each test is written to build/test-results/STAGE.csv.
-A test whose server is not installed is skipped with a reason; with REQUIRE_SERVERS=1 it fails.
+Other arguments are passed to pytest. The duration of each test is written to build/test-results/STAGE.csv.
+A test whose server is not installed is skipped with a reason. With REQUIRE_SERVERS=1, it fails instead.
 
 examples:
-  scripts/test                                   the gate: the stages deterministic, integration and smoke
-  scripts/test --area transactions               the part of the gate for one area
+  scripts/test                                   the gate: the deterministic, integration and smoke stages
+  scripts/test --area transactions               the gate for one area
   scripts/test --all --area cluster/storage      the full suite for one area
-  scripts/test tests/deterministic -k vote       some tests of one stage
+  scripts/test tests/deterministic -k vote       selected tests of one stage
   scripts/test tests/smoke/test_wheel.py --pdb   one file, in a debugger
 """
 
@@ -39,7 +39,7 @@ class Stage:
     name: str
     folder: Path
     worker_count: int
-    """The number of xdist workers; 0 runs one test at a time."""
+    """The number of xdist workers. With 0, the tests run one at a time."""
     distribution: str = "loadfile"
     reruns_timeouts: bool = True
     is_in_gate: bool = True
@@ -54,7 +54,7 @@ STAGES = (
     Stage("full", Path("tests/full"), max(2, CORE_COUNT // 2), is_in_gate=False),
 )
 CHECKS = {"lowest versions": ["scripts/test-lowest"], "new seeds": ["scripts/simulate", "20"]}
-"""The parts of the full suite that are programs of their own. They belong to no area."""
+"""The parts of the full suite that run as separate programs. They do not belong to any area."""
 
 
 @dataclass
@@ -85,12 +85,12 @@ def run_pytest(arguments: Sequence[str], results: Path) -> tuple[int, dict[str, 
 
 
 def stops_early(options: Sequence[str]) -> bool:
-    """Whether pytest stops at a failure. The remaining tests have then not run, so a successful rerun must not pass the stage."""
+    """Returns True if pytest stops at a failure. The remaining tests have then not run, so a successful rerun must not pass the stage."""
     return any(re.match(r"-[qsv]*x|--exitfirst|--maxfail", option) for option in options)
 
 
 def run_stage(stage: Stage, targets: Sequence[str], options: Sequence[str]) -> Report:
-    """Runs one stage. If its only failures are a few timeouts, these tests run once more, one at a time."""
+    """Runs one stage. If its only failures are a few timeouts, those tests are rerun once, one at a time."""
     print(f"\n=== Stage: {stage.name}", flush=True)
     started = time.monotonic()
     is_parallel = stage.worker_count > 1 and "--pdb" not in options
@@ -137,7 +137,7 @@ def print_summary(reports: Sequence[Report]) -> None:
 
 
 def split_paths(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Returns the paths of tests, relative to the checkout, and the other arguments."""
+    """Splits the arguments into test paths, relative to the checkout, and other arguments."""
     paths, options = [], []
     for previous, word in zip(["", *arguments], arguments):
         path = word.removeprefix(f"{ROOT}/").removeprefix("./")
@@ -149,7 +149,7 @@ def split_paths(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
 
 
 def targets_of(stage: Stage, paths: Sequence[str], areas: Sequence[str], *, with_full: bool) -> list[str]:
-    """Returns what pytest collects in this stage. A path inside tests/full is run even without --all."""
+    """Returns the paths that pytest collects in this stage. A path inside tests/full is run even without --all."""
     targets = [path for path in paths if Path(path.partition("::")[0]).is_relative_to(stage.folder)]
     if stage.is_in_gate or with_full:
         if not paths and not areas:
@@ -162,12 +162,14 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="scripts/test",
         usage="%(prog)s [--all [--exhaustive]] [--area AREA] [tests/STAGE/PATH ...] [pytest options]",
-        description="Runs the tests in stages and prints the time of each stage.",
+        description="Run the tests in stages and print the duration of each stage.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("--all", action="store_true", help="run the full suite: add tests/full, long campaigns, other engines and drivers")
+    parser.add_argument(
+        "--all", action="store_true", help="run the full suite, including tests/full, long campaigns, other engines and drivers"
+    )
     parser.add_argument("--exhaustive", action="store_true", help="with --all: run every seed of the campaigns, and every engine")
     parser.add_argument("--area", action="append", default=[], help="run only this folder of each stage; may be repeated")
     chosen, others = parser.parse_known_args(arguments)
@@ -176,13 +178,13 @@ def main(arguments: Sequence[str]) -> int:
 
     for path in paths:
         if not any(targets_of(stage, [path], [], with_full=True) for stage in STAGES):
-            parser.error(f"{path} is in none of the stages {', '.join(str(stage.folder) for stage in STAGES)}; try --area")
+            parser.error(f"{path} is not in any of the stages {', '.join(str(stage.folder) for stage in STAGES)}; try --area")
     for area in chosen.area:
         if not any(targets_of(stage, [], [area], with_full=True) for stage in STAGES):
             known = {folder.name for stage in STAGES for folder in stage.folder.glob("[a-z]*") if folder.is_dir()}
             parser.error(f"there is no area {area!r}; the areas are {', '.join(sorted(known))} and their subfolders")
 
-    # The tests start hundreds of processes, each of which would compile its modules again without cached bytecode.
+    # The tests start hundreds of processes. Without cached bytecode, each of them would recompile its modules.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     os.environ.setdefault("PYTHONHASHSEED", "0")
     shutil.rmtree(RESULTS, ignore_errors=True)

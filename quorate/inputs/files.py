@@ -1,4 +1,4 @@
-"""Paths as people type them, and text files as editors save them. Every read is bounded."""
+"""Expands user-supplied paths and reads text files in the encodings that editors produce. Every read has a size limit."""
 
 import codecs
 import io
@@ -11,12 +11,12 @@ from typing import IO
 from quorate.units import format_size
 
 TEXT_BYTES_MAX = 4 << 20
-"""Of a configuration file. One with 10,000 groups takes about 1 MiB."""
+"""The maximum size of a configuration file. A file with 10,000 groups is about 1 MiB."""
 SECRET_BYTES_MAX = 64 << 10
-"""Of a file with a token, a password or a database URL."""
+"""The maximum size of a file that contains a token, a password or a database URL."""
 CHUNK_BYTES = 64 << 10
 
-# UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
+# UTF-32 comes first, because its little-endian byte order mark begins with the UTF-16 one.
 _MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -30,14 +30,15 @@ _MARKS_AFTER_LINE_END = re.compile(f"\n{_MARK}+")
 
 
 class InputTooLarge(ValueError):
-    """A file, or one of its lines, exceeds its limit."""
+    """A file or one of its lines exceeds the size limit."""
 
 
 def expand_path(path: str | os.PathLike[str], *, marker: str = "") -> Path:
     """Replaces a leading `~` or `~user` with the home directory. Raises ValueError if there is no such directory.
 
-    A path that exists below a directory literally named `~` is returned unchanged, so that its files are not abandoned. With `marker`,
-    it must be a directory that holds a file of that name."""
+    If the path exists under a directory that is literally named `~`, it is returned unchanged, so that the files there stay in use. If
+    `marker` is given, this applies only to a directory that contains a file with that name.
+    """
     written = Path(path)
     if "\0" in str(written):
         raise ValueError(f"a path cannot contain a NUL character, got {str(written)!r:.80}")
@@ -46,30 +47,30 @@ def expand_path(path: str | os.PathLike[str], *, marker: str = "") -> Path:
     try:
         return written.expanduser()
     except RuntimeError:
-        raise ValueError(f"{written.parts[0]!r} names no home directory on this machine; write the full path") from None
+        raise ValueError(f"cannot find the home directory {written.parts[0]!r} on this machine; specify the full path") from None
 
 
 def read_bytes(stream: IO[bytes], *, bytes_max: int) -> bytes:
-    """Reads a stream to its end. Raises InputTooLarge as soon as it has more than `bytes_max` bytes."""
+    """Reads a stream to the end. Raises InputTooLarge as soon as more than `bytes_max` bytes have been read."""
     data = bytearray()
     while chunk := stream.read(CHUNK_BYTES):
         data += chunk
         if len(data) > bytes_max:
-            raise InputTooLarge(f"it is larger than the limit of {format_size(bytes_max, 'precise')}")
-        if len(chunk) < CHUNK_BYTES and stream.isatty():  # Ctrl-D ends one read, not the terminal's input.
+            raise InputTooLarge(f"the input is larger than the limit of {format_size(bytes_max, 'precise')}")
+        if len(chunk) < CHUNK_BYTES and stream.isatty():  # On a terminal, Ctrl-D ends only one read, so another read would block.
             break
     return bytes(data)
 
 
 def read_text(path: str | os.PathLike[str], *, bytes_max: int = TEXT_BYTES_MAX) -> str:
-    """Reads a text file as `decode_text` describes. Raises OSError, InputTooLarge or ValueError."""
+    """Reads a text file and decodes it with `decode_text`. Raises OSError, InputTooLarge or ValueError."""
     with open(path, "rb") as file:
         return decode_text(read_bytes(file, bytes_max=bytes_max))
 
 
 def decode_text(data: bytes) -> str:
-    """Decodes UTF-8, UTF-16 or UTF-32, removes byte order marks, and turns CRLF and CR into LF. Raises ValueError for anything else."""
-    # No loop over the lines: a node decodes request bodies in its event loop, and a body may consist of a million line ends.
+    """Decodes UTF-8, UTF-16 or UTF-32, removes byte order marks, and converts CRLF and CR to LF. Raises ValueError for other encodings."""
+    # Avoid a loop over the lines, because a node decodes request bodies in its event loop and a body may consist of a million newlines.
     encoding = _encoding_of(data)
     try:
         text = data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
@@ -79,7 +80,7 @@ def decode_text(data: bytes) -> str:
 
 
 def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict") -> Iterator[str]:
-    """Yields the lines of a stream of any length, decoded as by `decode_text`. `errors` is as in `bytes.decode`."""
+    """Yields the lines of a stream of any length, decoded in the same way as by `decode_text`. `errors` is passed to the decoder."""
     chunk = stream.read(CHUNK_BYTES)
     encoding = _encoding_of(chunk)
     decoder = codecs.getincrementaldecoder(encoding)(errors)
@@ -96,7 +97,7 @@ def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict
             if (length := length + len(part)) > line_length_max:
                 raise InputTooLarge(f"line {number} is longer than the limit of {format_size(line_length_max, 'precise')}")
             if part.endswith("\n"):
-                yield "".join(parts).lstrip(_MARK)  # Files that were concatenated have a mark on later lines too.
+                yield "".join(parts).lstrip(_MARK)  # Concatenated files also have byte order marks on later lines.
                 number, length, parts = number + 1, 0, []
         if not chunk:
             break

@@ -1,4 +1,4 @@
-"""Booleans, choices, lists and nested settings, from text or from the values of a parsed TOML, YAML or JSON document."""
+"""Parses booleans, choices, lists and nested settings from text, or from the values of a parsed TOML, YAML or JSON document."""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -11,7 +11,7 @@ _ABBREVIATIONS = {"warn": "warning"}
 
 
 def boolean(value: object) -> bool:
-    """Reads true, false, yes, no, on, off, 1 or 0, in any letter case."""
+    """Parses true, false, yes, no, on, off, 1 or 0, ignoring case."""
     found = _BOOLEANS.get(str(value).strip().lower()) if isinstance(value, str | int) else None
     if found is None:
         raise ValueError(f"expected true or false, got {quoted(value)}")
@@ -19,7 +19,7 @@ def boolean(value: object) -> bool:
 
 
 def choice(value: object, choices: Iterable[str]) -> str:
-    """Returns the one of `choices` that `value` names. Letter case, surrounding spaces, `-` and `_` do not matter."""
+    """Returns the item of `choices` that matches `value`, ignoring case, surrounding spaces, `-` and `_`."""
     known = list(choices)
     found = [each for each in known if isinstance(value, str) and folded(each) == folded(value)]
     if not found and isinstance(value, str):
@@ -31,17 +31,17 @@ def choice(value: object, choices: Iterable[str]) -> str:
 
 
 def folded(word: str) -> str:
-    """Returns the form in which keywords are compared: lower case, without surrounding spaces, and with `-` in place of `_`."""
+    """Normalizes a keyword for comparison by lowercasing it, stripping surrounding spaces, and replacing `_` with `-`."""
     return word.strip().lower().replace("_", "-")
 
 
 def split_list(text: str) -> list[str]:
-    """Splits a list whose items are separated by commas, semicolons, spaces or line ends."""
+    """Splits a list whose items are separated by commas, semicolons, spaces or newlines."""
     return re.findall(r"[^\s,;\ufeff]+", text)
 
 
 def merged(earlier: Mapping[str, Any], later: Mapping[str, object]) -> dict[str, Any]:
-    """Combines nested settings section by section. The later value of a setting wins."""
+    """Merges nested settings section by section. Values in `later` take precedence."""
     result = dict(earlier)
     for name, value in later.items():
         result[name] = merged(result[name], value) if isinstance(value, Mapping) and isinstance(result.get(name), Mapping) else value
