@@ -1,1 +1,1 @@
-"""The `quorate` command: one module per group of sub-commands, put together in main."""
+"""The `quorate` command. Each module defines a group of subcommands, and `dispatch` assembles them."""

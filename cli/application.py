@@ -1,4 +1,4 @@
-"""The complete Typer application of `quorate` as a module attribute, for tools that inspect the commands."""
+"""Exposes the complete Typer application of `quorate` as a module attribute, for tools that inspect the commands."""
 
 from quorate.cli.dispatch import PLUGINS, add_plugins, complete_application, run
 

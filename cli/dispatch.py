@@ -1,6 +1,6 @@
-"""Runs a command line with Typer, importing only the module of the sub-command that it names.
+"""Runs a command line with Typer, importing only the module of the subcommand that it names.
 
-Help, shell completion and unknown commands need every sub-command, and use the complete application.
+Help, shell completion and unknown commands need every subcommand, so they use the complete application.
 """
 
 import os
@@ -54,15 +54,17 @@ COMMANDS = {
     "primitives.ring": ("ring",),
     "transactions.unfinished": ("transactions",),
 }
-"""The modules of this package in the order of the help, each with the sub-commands that its `add_to` adds."""
+"""The modules of this package in help order, each with the subcommands that its `add_to` registers."""
 PLUGINS = "quorate.commands"
-"""Entry points that add sub-commands: each is a typer.Typer, or a function that is given the application."""
+"""The entry-point group for additional subcommands. Each entry is a typer.Typer, or a function that receives the application."""
 SERVICE_COMMANDS = "quorate.service_commands"
-"""Entry points, named after a sub-command of `Service.add_commands`, that add this sub-command without importing any service."""
+"""The entry-point group that adds a subcommand of `Service.add_commands` without importing any service. Each entry has the name of its
+subcommand.
+"""
 PLAIN_COMMANDS = ("put", "get", "del", "cas")
-"""The sub-commands that scripts call most often. Their parameters use no callback, prompt or environment variable of Typer."""
+"""The subcommands that scripts call most often. Their parameters do not use Typer's callbacks, prompts or environment variables."""
 COMPLETION = "_QUORATE_COMPLETE"
-"""The variable with which a shell asks for completions."""
+"""The environment variable that a shell sets to request completions."""
 ROOT_SWITCHES = ("--version", "--help", "-h", "--install-completion", "--show-completion")
 """The options of `quorate` itself that take no value."""
 
@@ -85,24 +87,26 @@ def _credential(name: str, text: str, metavar: str = "FILE") -> object:
 
 def quorate(
     context: typer.Context,
-    endpoints: Annotated[str | None, typer.Option("--endpoints", "-e", metavar="HOST:PORT,...", help="As after the sub-command.")] = None,
-    data: Annotated[str | None, typer.Option("--data", "-d", metavar="DIR", help="As after the sub-command.")] = None,
-    group: Annotated[
-        str | None, typer.Option("--group", "-g", metavar="NAME", help="Which group of the cluster. Default: $QUORATE_GROUP, else default.")
+    endpoints: Annotated[
+        str | None, typer.Option("--endpoints", "-e", metavar="HOST:PORT,...", help="Same as the subcommand's option.")
     ] = None,
-    authority: Annotated[str | None, _credential("authority", "Speak TLS, and trust this authority.")] = None,
-    certificate: Annotated[str | None, _credential("certificate", "Be the user of this certificate.")] = None,
-    key: Annotated[str | None, _credential("key", "Its key, unless that is NAME.key beside it.")] = None,
-    token_file: Annotated[str | None, _credential("token_file", "Be the user of this token.")] = None,
-    user: Annotated[str | None, _credential("user", "Be this user, by its password.", "NAME")] = None,
-    password_file: Annotated[str | None, _credential("password_file", "Its password.")] = None,
+    data: Annotated[str | None, typer.Option("--data", "-d", metavar="DIR", help="Same as the subcommand's option.")] = None,
+    group: Annotated[
+        str | None, typer.Option("--group", "-g", metavar="NAME", help="The group to use. Default: $QUORATE_GROUP, or the default group.")
+    ] = None,
+    authority: Annotated[str | None, _credential("authority", "Use TLS and trust this certificate authority.")] = None,
+    certificate: Annotated[str | None, _credential("certificate", "Authenticate with this client certificate.")] = None,
+    key: Annotated[str | None, _credential("key", "The certificate's private key, unless it is NAME.key in the same directory.")] = None,
+    token_file: Annotated[str | None, _credential("token_file", "Authenticate with the token in this file.")] = None,
+    user: Annotated[str | None, _credential("user", "Authenticate as this user, with a password.", "NAME")] = None,
+    password_file: Annotated[str | None, _credential("password_file", "The file that contains the user's password.")] = None,
     version: Annotated[bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")] = False,
 ) -> None:
     """Replicated, linearizable coordination: a key-value service, its nodes, and tools to test them.
 
-    Try it: `quorate up` in one terminal; `quorate put greeting hello`, `quorate get greeting`, `quorate status` in another.
+    To try it, run `quorate up` in one terminal, and `quorate put greeting hello`, `quorate get greeting` and `quorate status` in another.
     """
-    resume_garbage_collection()  # The sub-command comes next.
+    resume_garbage_collection()  # The subcommand runs next.
     if not isinstance(context.obj, Invocation):
         context.obj = Invocation()
     context.obj.endpoints, context.obj.data, context.obj.named_group = endpoints, data, group
@@ -114,13 +118,14 @@ def quorate(
         "user": user,
         "password_file": password_file,
     }
-    if empty := [name for name, value in given.items() if value == ""]:  # else the command would be another user's
-        raise UsageError(f"{_flag(empty[0])} is empty; is a variable of the shell not set?")
+    # Ignoring an empty value would run the command as a different user.
+    if empty := [name for name, value in given.items() if value == ""]:
+        raise UsageError(f"{_flag(empty[0])} is empty; check for an unset shell variable")
     context.obj.named_credentials = {name: value for name, value in given.items() if value}
 
 
 def root_application() -> typer.Typer:
-    """Returns a new application with the options of `quorate` itself and no sub-commands."""
+    """Returns a new application with the options of `quorate` itself and no subcommands."""
     app = typer.Typer(
         name="quorate",
         cls=RootGroup,
@@ -128,20 +133,20 @@ def root_application() -> typer.Typer:
         pretty_exceptions_enable=False,
         rich_markup_mode="markdown",
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
-        epilog="Exit codes: 0 yes, 1 no (no such key, not swapped), 2 usage, 3 unavailable, 4 uncertain, 5 refused, 74 a file or the "
-        "output cannot be used. `verify` and `chaos run` have their own.",
+        epilog="Exit codes: 0 success, 1 negative result (no such key, not swapped), 2 usage error, 3 unavailable, 4 uncertain "
+        "outcome, 5 refused, 74 I/O error. `verify` and `chaos run` have their own exit codes.",
     )
     app.callback()(quorate)
     return app
 
 
 def add_module(app: typer.Typer, module: str) -> None:
-    """Adds the sub-commands of one of the modules in COMMANDS."""
+    """Adds the subcommands of one of the modules in COMMANDS."""
     import_module(f"quorate.cli.{module}").add_to(app)
 
 
 def add_plugin(app: typer.Typer, point: "EntryPoint") -> None:
-    """Adds the sub-commands of one entry point."""
+    """Adds the subcommands of one entry point."""
     loaded = point.load()
     if isinstance(loaded, typer.Typer):
         app.add_typer(loaded, name=point.name)
@@ -150,14 +155,14 @@ def add_plugin(app: typer.Typer, point: "EntryPoint") -> None:
 
 
 def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
-    """Runs one command and returns its exit code. KeyboardInterrupt is left to `main`."""
+    """Runs one command and returns its exit code. KeyboardInterrupt propagates to `main`."""
 
     def invoke() -> int:
         try:
             app, here = application_for(words), invocation or Invocation()
             if not _run_plain(app, words, here):
                 app(args=words, prog_name="quorate", obj=here)
-        except SystemExit as end:  # Typer ends a finished command, a usage error and --help alike with SystemExit.
+        except SystemExit as end:  # Typer raises SystemExit after a finished command, a usage error and --help.
             if end.code == Exit.USAGE:
                 _tell_of_misplaced_credentials(words)
             return end.code if isinstance(end.code, int) else Exit.OK
@@ -199,7 +204,7 @@ def application_for(words: Sequence[str]) -> typer.Typer:
 
 @cache
 def complete_application() -> typer.Typer:
-    """Returns the application with every built-in sub-command."""
+    """Returns the application with every built-in subcommand."""
     app = root_application()
     for module in COMMANDS:
         add_module(app, module)
@@ -208,7 +213,7 @@ def complete_application() -> typer.Typer:
 
 @cache
 def add_plugins() -> None:
-    """Adds the sub-commands of installed packages and of services to the complete application."""
+    """Adds the subcommands of installed packages and of services to the complete application."""
     from importlib.metadata import entry_points
 
     from quorate.cluster.node.services import installed
@@ -219,14 +224,14 @@ def add_plugins() -> None:
     try:
         services = installed()
     except QuorateError as error:
-        error_line(f"warning: {error}")  # the other commands work all the same
+        error_line(f"warning: {error}")  # The other commands still work.
         return
     for service in services.values():
         service.add_commands(app)
 
 
 def _add_module_of(app: typer.Typer, name: str) -> bool:
-    """Adds the module of this sub-command. Returns False if neither COMMANDS nor an entry point of this name provides it."""
+    """Adds the module that provides this subcommand. Returns False if neither COMMANDS nor an entry point with this name provides it."""
     if module := next((module for module, names in COMMANDS.items() if name in names), None):
         add_module(app, module)
     else:
@@ -239,17 +244,20 @@ def _add_module_of(app: typer.Typer, name: str) -> bool:
 
 
 def _without_root_options(words: Sequence[str]) -> Sequence[str]:
-    """Returns the arguments from the sub-command on, or from the first of ROOT_SWITCHES."""
+    """Returns the arguments starting at the subcommand, or at the first of ROOT_SWITCHES."""
     while words and words[0].startswith("-") and words[0] not in ROOT_SWITCHES:
-        # The value is in the same word in `--data=DIR` and `-dDIR`, and `--` has none.
+        # `--data=DIR` and `-dDIR` include their value in the same argument, and `--` takes no value.
         stands_alone = "=" in words[0] or words[0] == "--" or (len(words[0]) > 2 and not words[0].startswith("--"))
         words = words[1 if stands_alone else 2 :]
     return words
 
 
 def _tell_of_misplaced_credentials(words: Sequence[str]) -> None:
-    """Errors say which flag to give, and people add it at the end. Some sub-commands have a --key or --user of their own."""
+    """Prints a hint if a credential flag follows the subcommand, where users tend to append it after an error message mentions it.
+
+    --key and --user are not checked, because some subcommands have their own options with these names.
+    """
     rest = _without_root_options(words)
     for flag in (word.partition("=")[0] for word in rest):
         if flag in map(_flag, ("authority", "certificate", "token_file", "password_file")):
-            error_line(f"  next: put {flag} before the sub-command: `quorate {flag} FILE {rest[0]} ...`")
+            error_line(f"  next: put {flag} before the subcommand: `quorate {flag} FILE {rest[0]} ...`")

@@ -1,14 +1,14 @@
-"""Exit codes, and error messages for people: what happened, and what to do next.
+"""Exit codes, and error messages that tell the user what happened and what to do next.
 
-  0  done; the answer is yes
-  1  done; the answer is no: no such key, the swap was not made, the transaction took its else branch. Of `node`: it could not run
-  2  the command cannot be understood, or asks for the impossible
-  3  nothing was done: no node answered in time, or there is no leader
-  4  uncertain: it may have happened, or may still happen, or half of it has
-  5  refused, nothing was done: over a limit, overloaded, a change that cannot be made now
- 64  of `verify`, `chaos run` and `chaos report`, where 2 is a verdict: the command cannot be understood
- 65  of `verify` and `chaos report`: a file cannot be read, or is no history or record
- 74  this machine does not allow it: a file, a folder or the output cannot be read or written, or memory is exhausted
+  0  success
+  1  negative result: no such key, the swap was not made, or the transaction took its else branch. For `node`: the node could not run
+  2  usage error: the command is malformed or invalid
+  3  unavailable: no node responded in time, or there is no leader. Nothing was changed
+  4  uncertain: the operation may have taken effect, may still take effect, or was partly applied
+  5  refused: a limit was exceeded, the node is overloaded, or the change is not possible now. Nothing was changed
+ 64  usage error in `verify`, `chaos run` and `chaos report`, which use code 2 for a verdict
+ 65  for `verify` and `chaos report`: a file cannot be read, or is not a history or a record
+ 74  system error: a file, a directory or the output cannot be read or written, or memory is exhausted
 130  interrupted by Ctrl-C
 """
 
@@ -36,7 +36,7 @@ from quorate.text import visible
 
 
 class Exit(IntEnum):
-    """See the table above."""
+    """The exit codes of `quorate`, which are described in the module docstring."""
 
     OK = 0
     NO = 1
@@ -52,21 +52,21 @@ class Exit(IntEnum):
 
 
 class UsageError(QuorateError):
-    """The command cannot be understood."""
+    """The command line is invalid."""
 
 
 class Misused(QuorateError):
-    """A usage error of a command for which exit code 2 means something else."""
+    """A usage error in a command that uses exit code 2 for another purpose."""
 
 
 class Unfinished(QuorateError):
-    """Some of several changes were not made."""
+    """Only some of the requested changes were applied."""
 
     definite = False
 
 
 class ExitWith(Exception):
-    """Ends a command that has printed its result, with this exit code."""
+    """Raised to exit with the given code after a command has printed its result."""
 
     def __init__(self, code: int) -> None:
         super().__init__(code)
@@ -74,7 +74,7 @@ class ExitWith(Exception):
 
 
 class HintedError(Exception):
-    """An error, with what to do next."""
+    """Wraps an error with a hint about what to do next."""
 
     def __init__(self, error: QuorateError, hint: str) -> None:
         super().__init__(error)
@@ -86,24 +86,26 @@ _UNAVAILABLE = (Unavailable, NotLeader)
 _USAGE = (UsageError, BadRequest)
 _NO = (LeaseNotFound,)
 
-# By the error's code, so that the modules of these errors need not be imported here.
+# These errors are matched by code, so that their modules need not be imported here.
 _USAGE_CODES = ("ConfigError",)
 _UNAVAILABLE_CODES = ("NoLocalCluster", "NotReady")
 
 _NEXT: tuple[tuple[type[QuorateError], str], ...] = (
-    (NotLeader, "try again in a moment, or look at `quorate status`"),
-    (Superseded, "repeat the command"),
-    (Overloaded, "repeat it after a pause"),
-    (TooLarge, "the limits: a key 4 KiB, a value 1 MiB, a transaction 2 MiB and 512 operations"),
-    (Compacted, "read the present state, or watch from a later revision"),
-    (LeaseNotFound, "`quorate lease list` shows those that are alive"),
-    (ChangeRefused, "`quorate member list` shows the members and how far they are"),
-    (SessionExpired, "read the key to see whether it was done before you repeat it"),
+    (NotLeader, "try again in a moment, or check `quorate status`"),
+    (Superseded, "retry the command"),
+    (Overloaded, "retry after a short delay"),
+    (TooLarge, "the limits are 4 KiB per key, 1 MiB per value, and 2 MiB and 512 operations per transaction"),
+    (Compacted, "read the current state, or watch from a later revision"),
+    (LeaseNotFound, "`quorate lease list` shows the active leases"),
+    (ChangeRefused, "`quorate member list` shows the members and their progress"),
+    (SessionExpired, "before retrying, read the key to check whether the operation took effect"),
 )
 
-_NEXT_BY_CODE = {"NotReady": "`quorate status` shows every node, `quorate logs` what they say; `quorate down` stops those that run"}
+_NEXT_BY_CODE = {
+    "NotReady": "`quorate status` shows every node, `quorate logs` shows their logs, and `quorate down` stops the running nodes"
+}
 
-UNCERTAIN_NEXT = "read the key to see whether it was done before you repeat it"
+UNCERTAIN_NEXT = "before retrying, read the key to check whether the operation took effect"
 
 
 def run_and_report(command: Callable[[], int]) -> int:
@@ -119,7 +121,7 @@ def run_and_report(command: Callable[[], int]) -> int:
         error_line(explain(error))
         return exit_code(error)
     except BrokenPipeError:
-        discard_output()  # the reader of our output has closed it (`quorate range | head`)
+        discard_output()  # The reader has closed the pipe, as in `quorate range | head`.
         return Exit.OK
     except OSError as error:
         discard_output()
@@ -130,7 +132,7 @@ def run_and_report(command: Callable[[], int]) -> int:
         return Exit.SYSTEM
     except Exception:
         traceback.print_exc()
-        error_line("This is a mistake in quorate, not yours: please report it with the lines above.")
+        error_line("This is a bug in Quorate. Please report it and include the lines above.")
         return Exit.BUG
 
 
@@ -147,9 +149,9 @@ def exit_code(error: QuorateError) -> Exit:
 
 
 def system_error(error: OSError) -> str:
-    """The error of the operating system, and its file."""
+    """Returns the message of an operating system error, including the file name if there is one."""
     if error.errno == ENOENT and not _has_working_folder():
-        return "the folder that this command was started in no longer exists; change to another one"
+        return "the working directory no longer exists; change to another directory"
     words = error.strerror or str(error) or type(error).__name__
     return f"{error.filename}: {words}" if error.filename is not None else words
 
@@ -163,7 +165,7 @@ def _has_working_folder() -> bool:
 
 
 def explain(error: QuorateError, hint: str = "") -> str:
-    """The lines for standard error. `hint`: what to do next, if the caller has a better one."""
+    """Formats an error for standard error. A nonempty `hint` replaces the default advice about what to do next."""
     known = next((words for kind, words in _NEXT if isinstance(error, kind)), "")
     if isinstance(error, Overloaded) and error.is_over_quota:
         known = "`quorate status` shows the size of the store, and `quorate del --prefix` deletes keys"

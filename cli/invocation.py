@@ -1,6 +1,7 @@
-"""How a command finds and reaches its cluster, and runs its coroutine.
+"""Finds the cluster that a command addresses, connects to it, and runs the command's coroutine.
 
-Which cluster: --endpoints, else QUORATE_ENDPOINTS, else the local cluster in --data, QUORATE_LOCAL or the default directory.
+The cluster is selected by --endpoints, then by QUORATE_ENDPOINTS. If neither is set, the command uses the local cluster in --data,
+QUORATE_LOCAL or the default directory.
 """
 
 import os
@@ -22,25 +23,27 @@ if TYPE_CHECKING:
     from quorate.cluster.security.tls.credentials import Credentials
 
 TIMEOUT_S = 5.0
-"""The default of --timeout: short enough to wait for, and several times as long as an election."""
+"""The default of --timeout. It is short enough for interactive use, and several times as long as an election."""
 
 T = TypeVar("T")
 Connector = Callable[[str, float, bool, "Credentials"], "AbstractAsyncContextManager[Client]"]
-"""(endpoints, timeout of an operation in seconds, whether to use only these endpoints, credentials) -> a client."""
+"""A function that opens a client, given the endpoints, the operation timeout in seconds, whether to use only these endpoints, and the
+credentials.
+"""
 
 
 @asynccontextmanager
 async def connector(endpoints: str, timeout_s: float, only_given: bool, credentials: "Credentials") -> "AsyncIterator[Client]":
     from quorate.cluster.client import Client
 
-    # The client is entered before it is connected, so that Ctrl-C while it connects closes it too.
+    # Enter the client's context before connecting, so that Ctrl-C during the connection attempt also closes the client.
     async with Client(endpoints, timeout=timeout_s, only_given=only_given, credentials=credentials) as client:
         yield await client.start()
 
 
 @dataclass(slots=True)
 class Invocation:
-    """One run of a command, with the values of its common options. Tests give their own connector and environment."""
+    """One run of a command, with the values of its common options. Tests supply their own connector and environment."""
 
     connect: Connector = connector
     environment: Mapping[str, str] = field(default_factory=lambda: os.environ)
@@ -50,16 +53,16 @@ class Invocation:
     json: bool = False
     named_group: str | None = None
     named_credentials: Mapping[str, str] = field(default_factory=dict)
-    """By the fields of Credentials."""
+    """The credential options from the command line, keyed by the field names of Credentials."""
 
     def narrowed(self, *, endpoints: str | None, data: str | None, timeout: float, json: bool) -> "Invocation":
-        """Applies the options of a sub-command. A cluster that it names takes precedence over one that was named before it."""
+        """Applies the options of a subcommand. A cluster specified after the subcommand takes precedence over one specified before it."""
         endpoints = endpoints or (None if data else self.endpoints)
         return replace(self, endpoints=endpoints, data=data or self.data, timeout=timeout, json=json)
 
     @property
     def group(self) -> str:
-        """The group whose keys, leader and members the command uses. Empty where none is named."""
+        """The group whose keys, leader and members the command uses, or an empty string if no group was specified."""
         return (self.named_group or self.environment.get("QUORATE_GROUP") or "").strip()
 
     def report(self, document: output.Json, text: str) -> None:
@@ -67,32 +70,31 @@ class Invocation:
         output.line(output.json_text(document) if self.json else text)
 
     def directory(self) -> Path:
-        """The directory of the local cluster."""
+        """Returns the directory of the local cluster."""
         chosen = self.data or self.environment.get("QUORATE_LOCAL", "").rstrip("\r\n")
         try:
             if chosen:
                 return Path(chosen).expanduser().absolute()
             state = self.environment.get("XDG_STATE_HOME")
             home = Path(state).expanduser() if state else Path(self.environment.get("HOME") or "~").expanduser() / ".local" / "state"
-        except RuntimeError:  # a user id without an entry in the system's list of users
+        except RuntimeError:  # The user id has no entry in the system's user database.
             if chosen:
-                raise UsageError(f"{chosen!r} names no home directory on this machine; write the full path") from None
-            raise UsageError("this user has no home directory to keep a local cluster in; give a directory with --data") from None
+                raise UsageError(f"cannot find the home directory in {chosen!r} on this machine; specify the full path") from None
+            raise UsageError("this user has no home directory in which to store a local cluster; specify a directory with --data") from None
         return home / "quorate" / "local"
 
     def local_cluster(self) -> "LocalCluster":
-        """Opens the local cluster. Nodes that the command starts outlive it."""
+        """Opens the local cluster. Nodes that the command starts keep running after it exits."""
         from quorate.cluster.local import LocalCluster
 
         return LocalCluster.open(self.directory(), attached=False)
 
     def named_endpoints(self) -> str | None:
-        """The endpoints that the caller gave, if any. A directory given in the command takes precedence over endpoints of the
-        environment."""
+        """Returns the endpoints that the user specified, if any. --data takes precedence over endpoints from the environment."""
         return self.endpoints or (None if self.data else self.environment.get("QUORATE_ENDPOINTS")) or None
 
     def reach(self) -> str:
-        """The endpoints to connect to. Raises at once if they belong to a local cluster that does not run."""
+        """Returns the endpoints to connect to. Raises an error immediately if they belong to a local cluster that is not running."""
         named = self.named_endpoints()
         if named:
             return named
@@ -104,15 +106,19 @@ class Invocation:
             nodes = place.read().remaining
         except NoLocalCluster:
             raise NoLocalCluster(
-                f"no cluster to talk to: there is no local one in {place.path}; "
-                "start it with `quorate up`, or name nodes with --endpoints HOST:PORT,... or QUORATE_ENDPOINTS"
+                f"no cluster to connect to: there is no local cluster in {place.path}; start one with `quorate up`, or specify "
+                "nodes with --endpoints HOST:PORT,... or QUORATE_ENDPOINTS"
             ) from None
         if not any(node.running for node in nodes.values()):
-            raise Unavailable(f"no node of the local cluster in {place.path} runs; start it with `quorate up`")
+            raise Unavailable(f"no node of the local cluster in {place.path} is running; start the cluster with `quorate up`")
         return ",".join(node.client for node in nodes.values())
 
     def credentials(self) -> "Credentials":
-        """The authority and the user each come from the first that names one: the flags, the environment, the local cluster."""
+        """Returns the credentials to connect with.
+
+        The certificate authority and the user are each taken from the first source that has them: the flags, the environment, or the local
+        cluster.
+        """
         from quorate.cluster.local.directory import Directory
         from quorate.cluster.security.tls.credentials import VARIABLES, Credentials
 
@@ -121,17 +127,17 @@ class Invocation:
         if not self.named_endpoints():
             local = Directory(self.directory()).read().credentials.as_environment()
             if not local and not named:
-                return Credentials()  # those of the environment are for another cluster
+                return Credentials()  # Any credentials in the environment are meant for another cluster.
             sources.append(local)
         authority, proofs = VARIABLES["authority"], [VARIABLES[name] for name in ("certificate", "token_file", "user")]
         trusted = next((source[authority] for source in sources if source.get(authority)), "")
         user = next((source for source in sources if any(map(source.get, proofs))), named)
         credentials = Credentials.from_environment({**user, **named, authority: trusted})
-        credentials.login()  # a pipe is read here, before several threads ask for what it holds
+        credentials.login()  # A credential file may be a pipe, so read it once here, before several threads need its contents.
         return credentials
 
     def _tell_of_mistyped_variables(self) -> None:
-        """Warn of unknown variables: with a mistyped QUORATE_ENDPOINTS a command would use another cluster than intended."""
+        """Warns about unknown variables. With a mistyped QUORATE_ENDPOINTS, a command would use the wrong cluster."""
         if any(name.startswith("QUORATE_") and name not in ("QUORATE_LOCAL", "QUORATE_GROUP") for name in self.environment):
             from quorate.cluster.config.loading import unknown_variables
 
@@ -139,7 +145,9 @@ class Invocation:
                 output.error_line(f"warning: {sentence}")
 
     def local_address(self, name: str) -> str:
-        """The client address of that node, if the command uses the local cluster and it has this node; else empty."""
+        """Returns the client address of a node in the local cluster, or an empty string if the command uses another cluster or there is no
+        such node.
+        """
         if self.named_endpoints():
             return ""
         from quorate.cluster.local.directory import Directory
@@ -148,8 +156,7 @@ class Invocation:
         return node.client if node else ""
 
     def record_removed(self, name: str, *, removed: bool) -> None:
-        """Keep in the record of the local cluster, if the command changed its members, whether this node belongs to it. The default group
-        decides that."""
+        """Updates the local cluster's record after a node was added or removed. Only a change to the default group affects the record."""
         from quorate.cluster.replicated_log import DEFAULT_GROUP
 
         if self.named_endpoints() or self.group not in ("", DEFAULT_GROUP):
@@ -159,11 +166,11 @@ class Invocation:
         Directory(self.directory()).record_removed(name, removed=removed)
 
     def hint(self, error: QuorateError) -> str:
-        """What to do next about an unreachable local cluster."""
+        """Returns advice on what to do about an unavailable cluster, or an empty string if there is none."""
         if not isinstance(error, (Unavailable, NotLeader)):
             return ""
         if self.named_endpoints():
-            return "`quorate status` shows which nodes answer"
+            return "`quorate status` shows which nodes respond"
         from quorate.cluster.local.directory import Directory
 
         try:
@@ -172,16 +179,21 @@ class Invocation:
             return ""
         down = [name for name, node in nodes.items() if not node.running]
         if down:
-            return f"start the others with `quorate start {' '.join(down)}`, or look at `quorate status`"
+            return f"start the other nodes with `quorate start {' '.join(down)}`, or check `quorate status`"
         paused = [name for name, node in nodes.items() if node.paused]
         if paused:
-            return f"{', '.join(paused)} stands still (SIGSTOP); let it go on with `quorate kill {paused[0]} --signal CONT`"
-        return "`quorate status` shows the nodes, `quorate logs` what they say"
+            return (
+                f"{', '.join(paused)} {'is' if len(paused) == 1 else 'are'} paused (SIGSTOP); resume with `quorate kill {paused[0]} "
+                "--signal CONT`"
+            )
+        return "`quorate status` shows the nodes, and `quorate logs` shows their logs"
 
     def with_client(self, work: "Callable[[Client], Awaitable[T]]", *, heavy: bool = False, only_named: bool = False) -> T:
-        """Connects, does the work, closes the client and returns the result of the work.
+        """Connects a client, runs `work` with it, closes the client, and returns the result.
 
-        `heavy` loads a faster event loop, which takes some time. `only_named` asks only the nodes that the caller named, if any."""
+        `heavy` selects a faster event loop, which takes some time to load. `only_named` restricts the client to the endpoints that the user
+        specified, if any.
+        """
         import asyncio
 
         reached = self.reach()

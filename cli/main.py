@@ -1,5 +1,7 @@
-"""The entry point of the `quorate` command. It imports nothing heavy itself, so that Ctrl-C during the other imports ends it without a
-traceback."""
+"""The entry point of the `quorate` command.
+
+This module defers all slow imports, so that Ctrl-C during those imports exits without a traceback.
+"""
 
 import io
 import os
@@ -15,22 +17,22 @@ if TYPE_CHECKING:
     from quorate.cli.invocation import Invocation
 
 INTERRUPTED = 130
-"""As in exits, which is not imported yet where this is needed."""
+"""A copy of `Exit.INTERRUPTED`, because `exits` may not have been imported yet when this code is needed."""
 
 
 def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | None" = None) -> int:
-    """Run one command; its exit code."""
+    """Runs one command and returns its exit code."""
     if arguments is None and sys.argv[1:2] == ["node"]:
-        hold_back()  # before the imports, which take most of a node's start
+        hold_back()  # This must precede the imports, which account for most of a node's startup time.
     end_on_signals()
-    # They are None if the caller closed them (`>&-`): then read and write nothing, without a traceback.
+    # A stream is None if the caller closed it (`>&-`). Substitute the null device to avoid a traceback.
     sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # LC_ALL=C: letters that the output cannot hold are escaped
-    if arguments is None:  # The process is this command's own.
+            stream.reconfigure(errors="backslashreplace")  # Escape characters that the encoding cannot represent, as with LC_ALL=C.
+    if arguments is None:  # The process runs only this command.
         pause_garbage_collection()
     try:
         return _run(list(sys.argv[1:] if arguments is None else arguments), invocation)

@@ -1,14 +1,14 @@
-"""Reads the values of all options and arguments with the readers of quorate.inputs, before Typer checks their ranges.
+"""Parses the values of all options and arguments with the parsers in quorate.inputs, before Typer checks their ranges.
 
-The declaration of a parameter selects its reader, so a new command needs no code for this:
+The declaration of a parameter selects its parser, so a new command needs no extra code:
 
     float with the metavar SECONDS     a duration: 30, 30s, 1m30s
     int with the metavar BYTES or MIB  a size: 512, 1GiB
     int with the metavar DAYS          a duration: 90, 90d, 4w
     any other int or float             a finite number of at most 64 bits
     Path, or the metavar FILE or OUT   a path, in which `~` is expanded
-    Enum, Literal, or a metavar a|b|c  a choice in any letter case
-    str with case_sensitive=False      a keyword, which is put into lower case
+    Enum, Literal, or a metavar a|b|c  a case-insensitive choice
+    str with case_sensitive=False      a keyword, which is converted to lowercase
 """
 
 import re
@@ -34,7 +34,7 @@ SIZE_UNITS = {"BYTES": "B", "MIB": "MiB"}
 
 
 class RootGroup(TyperGroup):
-    """The group of `quorate` itself, which installs the readers in all commands below it."""
+    """The root command group of `quorate`. It installs the value parsers in all of its subcommands."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -42,7 +42,7 @@ class RootGroup(TyperGroup):
 
 
 def with_readers(command: Command) -> Command:
-    """Installs the readers in a command that Typer has built, and in its sub-commands. Returns the command."""
+    """Installs the value parsers in a command that Typer has built, and in its subcommands. Returns the command."""
     built: Any = command
     for parameter in built.params:
         parameter.process_value = partial(_process, parameter, parameter.process_value, built.callback)
@@ -53,7 +53,10 @@ def with_readers(command: Command) -> Command:
 
 
 def _without_types_of_flags(get_params: Callable[[typer.Context], list[Any]], context: typer.Context) -> list[Any]:
-    """Typer's help shows `<bool>` beside a flag without a metavar, as if it took a value. `--help` exists only in this list."""
+    """Returns the parameters with an empty metavar on each flag.
+
+    Otherwise, Typer's help shows `<bool>` next to a flag as if it took a value. `--help` exists only in the list that `get_params` returns.
+    """
     parameters = get_params(context)
     for parameter in parameters:
         if getattr(parameter, "is_flag", False):
@@ -100,7 +103,9 @@ def _reader_of(function: object, parameter: Any) -> Reader | None:
 
 
 def _choice(choices: list[str], text: str) -> str:
-    """An unknown word is left to Typer or to the command, whose errors explain the choices."""
+    """Returns the matching choice. An unknown word is returned unchanged, so that Typer or the command can list the choices in
+    its error.
+    """
     try:
         return values.choice(text, dict.fromkeys(choices))
     except ValueError:

@@ -20,8 +20,8 @@ EndpointsOption = Annotated[
         "--endpoints",
         "-e",
         metavar="HOST:PORT,...",
-        help="Client addresses of some nodes. Default: $QUORATE_ENDPOINTS, else the local cluster.",
-        rich_help_panel="Which cluster",
+        help="The client addresses of one or more nodes. Default: $QUORATE_ENDPOINTS, or the local cluster.",
+        rich_help_panel="Cluster selection",
     ),
 ]
 DataOption = Annotated[
@@ -30,22 +30,22 @@ DataOption = Annotated[
         "--data",
         "-d",
         metavar="DIR",
-        help="Directory of the local cluster. Default: $QUORATE_LOCAL, else $XDG_STATE_HOME/quorate/local.",
-        rich_help_panel="Which cluster",
+        help="The directory of the local cluster. Default: $QUORATE_LOCAL, or $XDG_STATE_HOME/quorate/local.",
+        rich_help_panel="Cluster selection",
     ),
 ]
 TimeoutOption = Annotated[
     float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Give up after this long.", show_default=True)
 ]
-JsonOption = Annotated[bool, typer.Option("--json", help="One JSON document (or one per line), for machines.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON (one document per line for a stream).")]
 ConsistencyOption = Annotated[
     str,
     typer.Option(
         "--consistency",
         "-c",
         metavar="LEVEL",
-        help="linearizable: sees every finished write. leader: the same from the leader's lease, relying on clocks. "
-        "local: whatever the asked node has, perhaps old; of the nodes in --endpoints, if given, and no other.",
+        help="linearizable: sees every completed write. leader: the same, but served from the leader's lease, so it relies on "
+        "clocks. local: the possibly stale state of the node that is queried, which is one of --endpoints if that is given.",
     ),
 ]
 
@@ -55,8 +55,9 @@ def common_options(
 ) -> Callable[[Callable[Concatenate[Invocation, P], None]], Callable[..., None]]:
     """Adds --endpoints, --data, --timeout and --json to a command, which receives their values in its first argument, an Invocation.
 
-    `timeout` is the default of --timeout. An option is left out if its argument is False or None. The callback of a group runs only
-    when no sub-command follows."""
+    `timeout` is the default of --timeout. An option is omitted if its argument is False or None. The callback of a group runs only when no
+    subcommand follows.
+    """
     declared = {
         "endpoints": (endpoints, EndpointsOption, None),
         "data": (data, DataOption, None),
@@ -72,7 +73,7 @@ def common_options(
             common: dict[str, Any] = {
                 name: arguments.pop(name, default) if has else default for name, (has, _, default) in declared.items()
             }
-            context.obj = context.obj.narrowed(**common)  # Further sub-commands inherit it.
+            context.obj = context.obj.narrowed(**common)  # Nested subcommands inherit these options.
             if context.invoked_subcommand is None:
                 function(context.obj, **arguments)
 
@@ -89,5 +90,5 @@ def common_options(
 def consistency(word: str) -> Consistency:
     found = [level for name, level in CONSISTENCIES.items() if name.startswith(word.strip().lower())]
     if len(found) != 1:
-        raise UsageError(f"--consistency is one of {', '.join(CONSISTENCIES)}, not {word!r}")
+        raise UsageError(f"--consistency must be one of {', '.join(CONSISTENCIES)}, got {word!r}")
     return found[0]

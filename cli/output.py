@@ -1,7 +1,7 @@
-"""What commands print: text for people, JSON for machines, bytes as they are.
+"""Prints the output of commands as human-readable text, JSON or raw bytes.
 
-Keys and values are bytes. As text, what is not UTF-8 is shown with backslashes; in JSON it stands under another name, as
-base64, so that a reader never mistakes the one for the other.
+Keys and values are bytes. In text output, invalid UTF-8 is shown with backslash escapes. In JSON, such a value is encoded as base64 under a
+different field name, so that a consumer cannot mistake it for text.
 """
 
 import base64
@@ -21,15 +21,17 @@ Json = str | int | float | bool | None | Sequence["Json"] | Mapping[str, "Json"]
 
 
 class Column(NamedTuple):
-    """One column of a table; numbers stand to the right."""
+    """A table column. Numeric columns are right-aligned."""
 
     title: str
     number: bool = False
 
 
 def write(text: str) -> None:
-    """Text without a line end. BrokenPipeError if the reader has closed the pipe; an OSError that names standard output when its disk is
-    full."""
+    """Writes text without a newline.
+
+    Raises BrokenPipeError if the reader has closed the pipe, or an OSError that names standard output if the disk is full.
+    """
     with _naming_output():
         sys.stdout.write(text)
         sys.stdout.flush()
@@ -40,14 +42,14 @@ def line(text: str = "") -> None:
 
 
 def error_line(text: str) -> None:
-    """Write to standard error; failures are ignored."""
+    """Writes a line to standard error, ignoring failures."""
     with suppress(OSError):
         sys.stderr.write(text + "\n")
         sys.stderr.flush()
 
 
 def raw(data: bytes, *, newline: bool = True) -> None:
-    """Bytes exactly as they are."""
+    """Writes bytes to standard output without decoding them."""
     with _naming_output():
         sys.stdout.flush()
         sys.stdout.buffer.write(data + b"\n" if newline else data)
@@ -63,31 +65,31 @@ def _naming_output() -> Iterator[None]:
 
 
 def discard_output() -> None:
-    """Write nothing more to standard output, so that Python reports no error at exit about buffered output."""
+    """Redirects standard output to the null device, so that Python does not report an error about buffered output at exit."""
     with suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def json_text(value: Json) -> str:
-    """JSON on one line, in letters that standard output can hold; the others are escaped as JSON escapes them."""
+    """Returns single-line JSON. Non-ASCII characters are escaped unless standard output can encode them as UTF-8."""
     text = json.dumps(value, ensure_ascii=False)
     if text.isascii():
         return text
     encoding = (getattr(sys.stdout, "encoding", None) or "utf-8").lower().replace("_", "-")
     try:
-        text.encode()  # an unpaired surrogate: JSON can escape it, UTF-8 cannot encode it
+        text.encode()  # JSON can escape an unpaired surrogate, but UTF-8 cannot encode it.
     except UnicodeEncodeError:
         return json.dumps(value)
     return text if encoding in ("utf-8", "utf8") else json.dumps(value)
 
 
 def document(value: Json) -> None:
-    """One JSON document on one line."""
+    """Prints a JSON document on one line."""
     line(json_text(value))
 
 
 def json_bytes(name: str, data: bytes) -> dict[str, Json]:
-    """{"value": "text"}, or {"value_base64": "..."} for bytes that are not UTF-8."""
+    """Returns {name: text}, or {name + "_base64": ...} if the bytes are not valid UTF-8."""
     try:
         return {name: data.decode("utf-8")}
     except UnicodeDecodeError:
@@ -106,12 +108,12 @@ def item_json(item: "KeyValue") -> dict[str, Json]:
 
 
 def bytes_of(argument: str) -> bytes:
-    """The bytes that a person typed, also where they are no valid text."""
+    """Returns the original bytes of a command-line argument, even if they are not valid text."""
     return os.fsencode(argument)
 
 
 def plain_table(columns: Sequence[Column], rows: Iterable[Sequence[str]], *, heading: bool = True) -> str:
-    """Aligned columns without any decoration: for pipes and for small answers."""
+    """Formats a table as aligned columns without decoration, for pipes and short results."""
     titles = [column.title if heading else "" for column in columns]
     cells = [titles, *map(list, rows)]
     widths = [max(len(row[index]) for row in cells) for index in range(len(columns))]
@@ -123,13 +125,13 @@ def plain_table(columns: Sequence[Column], rows: Iterable[Sequence[str]], *, hea
 
 
 def rich_table(columns: Sequence[Column], rows: Iterable[Sequence[str]], styles: Iterable[str]) -> "Table":
-    """The same for a terminal, a colour per row."""
+    """Builds a table for a terminal, with one style per row."""
     from rich import box
     from rich.table import Table
 
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, header_style="bold")
     for column in columns:
-        # In a narrow terminal text goes on in the next line; numbers stay whole.
+        # In a narrow terminal, text wraps to the next line, but numbers are never split.
         table.add_column(column.title, justify="right" if column.number else "left", no_wrap=column.number, overflow="fold")
     for row, style in zip(rows, styles):
         table.add_row(*row, style=style)
@@ -137,7 +139,7 @@ def rich_table(columns: Sequence[Column], rows: Iterable[Sequence[str]], styles:
 
 
 def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], styles: Sequence[str] = ()) -> None:
-    """A table: coloured on a terminal, aligned text elsewhere."""
+    """Prints a table, in colour on a terminal and as aligned text otherwise."""
     if sys.stdout.isatty():
         from rich.console import Console
 
@@ -147,7 +149,7 @@ def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], styles: Sequ
 
 
 Show = Callable[[float, str], None]
-"""(how much is done, a few words)"""
+"""A function that updates a progress bar, given the amount completed and a short description."""
 
 
 @contextmanager

@@ -1,7 +1,7 @@
-"""Parses well-formed arguments of a command without Typer's value conversion, which imports pydantic.
+"""Parses the well-formed arguments of a command without Typer's value conversion, which imports pydantic.
 
-That import is about a third of the CPU time of `quorate get`, which scripts call in loops. The parser reads the same declarations as Typer
-and never reports an error: whatever it does not fully understand is left to Typer.
+That import takes about a third of the CPU time of `quorate get`, which scripts call in loops. This parser reads the same declarations as
+Typer and never reports an error. It leaves anything that it does not fully understand to Typer.
 """
 
 import re
@@ -15,7 +15,7 @@ NUMBER_FORMS = {int: r"[0-9]{1,18}", float: r"[0-9]{1,9}(\.[0-9]{1,9})?"}
 
 
 def parse_plain(command: "Command", function: Callable[..., None], words: Sequence[str]) -> dict[str, object] | None:
-    """Returns the keyword arguments that `words` give to `function`, from which Typer built `command`. None leaves them to Typer."""
+    """Parses `words` into keyword arguments for `function`, from which Typer built `command`. Returns None if Typer must parse them."""
     hints = get_type_hints(function, include_extras=True)
     parameters: list[Any] = command.params
     options = {spelling: each for each in parameters if each.param_type_name == "option" for spelling in each.opts}
@@ -39,7 +39,7 @@ def parse_plain(command: "Command", function: Callable[..., None], words: Sequen
 
 
 def _convert(text: str, hint: object) -> object:
-    """Returns the value for a parameter of type `Annotated[kind, declaration]`, or None unless it is text or a number within its bounds."""
+    """Converts `text` for a parameter of type `Annotated[kind, declaration]`. Returns None unless it is a string or a number in range."""
     kind, declaration = get_args(hint)
     if kind in (str, str | None):
         return text

@@ -1,4 +1,4 @@
-"""`quorate backup` and `quorate restore`: the whole cluster as one file, and a new cluster from it."""
+"""`quorate backup` and `quorate restore`: back up a whole cluster to one file, and create a new cluster from that file."""
 
 import os
 import stat
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
 
 STDIO = "-"
 PIECE_S = 10.0
-"""For the next piece of a state: a busy node takes milliseconds."""
+"""The default timeout for each chunk of a group's state. Even a busy node sends a chunk within milliseconds."""
 NICENESS = 10
-"""Verifying takes a core for seconds, often on the machine of a node."""
-SECRET = "with the hashes of their tokens and passwords. Keep it as a secret."
+"""The nice increment for verification, which occupies a core for seconds and often runs on the same machine as a node."""
+SECRET = "including the hashes of their tokens and passwords. Keep the backup secret."
 NOT_ON_DISK = "this node had not received them"
 COLUMNS = (Column("GROUP"), Column("MACHINE"), Column("INDEX", number=True), Column("TERM", number=True), Column("BYTES", number=True))
 
 
 class _CreateUnlessNamed(TyperGroup):
-    """`quorate backup FILE` is `quorate backup create FILE`."""
+    """A command group that treats `quorate backup FILE` as `quorate backup create FILE`."""
 
     def parse_args(self, ctx: "Context", args: list[str]) -> list[str]:
         if args and args[0] not in (*self.commands, *ctx.help_option_names):
@@ -47,7 +47,7 @@ class _CreateUnlessNamed(TyperGroup):
         return super().parse_args(ctx, args)
 
 
-BACKUP_HELP = """Make, merge and verify backups.
+BACKUP_HELP = """Create, merge and verify backups.
 
 `quorate backup FILE` is short for `quorate backup create FILE`.
 
@@ -57,7 +57,9 @@ Examples:
 - `quorate backup verify cluster.backup`
 """
 backup_app = typer.Typer(cls=_CreateUnlessNamed, no_args_is_help=True, help=BACKUP_HELP, rich_markup_mode="markdown")
-FileArgument = Annotated[str, typer.Argument(metavar="FILE", show_default=False, help="`-` for standard output or input.")]
+FileArgument = Annotated[
+    str, typer.Argument(metavar="FILE", show_default=False, help="The backup file, or `-` for standard output or input.")
+]
 
 
 @backup_app.command("create")
@@ -66,33 +68,39 @@ def create(
     invocation: Invocation,
     file: FileArgument,
     node: Annotated[
-        str | None, typer.Option("--node", metavar="NODE", help="Who gives it. Default: a follower that has caught up.", show_default=False)
+        str | None,
+        typer.Option(
+            "--node", metavar="NODE", help="The node to back up from. Default: a follower that has caught up.", show_default=False
+        ),
     ] = None,
     data: Annotated[
-        Path | None, typer.Option("--data", metavar="DIR", help="From the data directory of a stopped node.", show_default=False)
+        Path | None, typer.Option("--data", metavar="DIR", help="Back up from the data directory of a stopped node.", show_default=False)
     ] = None,
     config: Annotated[
         Path | None,
-        typer.Option("--config", metavar="FILE", help="With --data: that node's settings, if they name a `machine`.", show_default=False),
+        typer.Option(
+            "--config", metavar="FILE", help="With --data: the node's configuration file, needed if it sets `machine`.", show_default=False
+        ),
     ] = None,
-    with_users: Annotated[bool, typer.Option("--with-users", help="Fail if the caller may not read users and roles.")] = False,
-    without_users: Annotated[bool, typer.Option("--without-users", help="Leave out users and roles.")] = False,
+    with_users: Annotated[bool, typer.Option("--with-users", help="Fail if the caller is not permitted to read users and roles.")] = False,
+    without_users: Annotated[bool, typer.Option("--without-users", help="Exclude users and roles.")] = False,
     endpoints: EndpointsOption = None,
     timeout: Annotated[
-        float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Give up when nothing has come for so long.")
+        float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Fail if no data arrives for this long.")
     ] = PIECE_S,
 ) -> None:
-    """Back up all groups of a cluster into one file.
+    """Back up all groups of a cluster to one file.
 
-    Each group is as it was at one moment after the command began. The file gets its name once it is whole, on the disk and
-    verified; it replaces no other. What is written to standard output is checked on its way: verify what becomes of it.
+    Each group is captured at a single point in time after the command starts. The file is created only after it has been written, synced
+    and verified, and it never replaces an existing file. A backup to standard output is checked as it is streamed, so verify the stored
+    copy separately.
 
-    Users and roles are included, with the hashes of their tokens and passwords, so keep the backup as a secret. Only an administrator
-    may read them: for any other caller they are left out with a warning.
+    The backup includes users and roles with the hashes of their tokens and passwords, so keep it secret. Only an administrator may read
+    users and roles. For any other caller, they are omitted with a warning.
 
     If a majority of the nodes is permanently lost, `--data` reads the disk of a stopped survivor without changing it. Some of the last
-    writes may be missing, and unacknowledged writes may be included. If there are several survivors, back up each of them and continue
-    with `quorate backup merge`.
+    writes may be missing, and unacknowledged writes may be included. If there are several survivors, back up each of them and then run
+    `quorate backup merge`.
 
     Examples:
 
@@ -101,13 +109,13 @@ def create(
     - `quorate backup n2.backup --data /var/lib/quorate`
     """
     if data is None and config is not None:
-        raise UsageError("--config goes with --data; a running cluster knows its settings")
+        raise UsageError("--config requires --data; a running cluster already knows its settings")
     if data is not None and (node or endpoints):
-        raise UsageError("--data is of a stopped node; --node and --endpoints are of a running one")
+        raise UsageError("--data reads a stopped node and cannot be combined with --node or --endpoints")
     invocation = invocation.narrowed(endpoints=endpoints, data=None, timeout=timeout, json=invocation.json)
 
     if with_users and without_users:
-        raise UsageError("--with-users and --without-users contradict each other; give one of them")
+        raise UsageError("--with-users and --without-users are mutually exclusive")
 
     def write_to(opened: BinaryIO, before_secrets: Callable[[], None] = lambda: None) -> "Contents":
         if data is not None:
@@ -120,12 +128,14 @@ def create(
             contents = write_to(sys.stdout.buffer, _protect_standard_output)
             sys.stdout.buffer.flush()
         except BrokenPipeError:
-            # Elsewhere a reader may stop when it has seen enough. Half a backup is none.
+            # Other commands ignore a closed pipe, but an incomplete backup is useless.
             output.discard_output()
-            output.error_line("error: standard output was closed before the backup was whole\n  next: see why its reader ended")
+            output.error_line(
+                "error: standard output was closed before the backup was complete\n  next: check why the reading program exited"
+            )
             raise ExitWith(Exit.SYSTEM) from None
         if ACCESS_GROUP in contents.groups:
-            output.error_line(f"The backup holds users and roles, {SECRET}")
+            output.error_line(f"The backup contains users and roles, {SECRET}")
     else:
         from quorate.cluster.backup.files import new_file
         from quorate.cluster.backup.verification import verify
@@ -144,12 +154,12 @@ def create(
 
 
 def _protect_standard_output() -> None:
-    """Keep secrets off the screen, and make a file that the shell has redirected to as private as one that this command creates."""
+    """Refuses to write secrets to a terminal. If standard output is redirected to a file, makes that file accessible only to its owner."""
     if sys.stdout.isatty():
-        raise UsageError("standard output is a terminal, and the backup holds secrets; name a file, or pipe it to a program")
+        raise UsageError("standard output is a terminal, and the backup contains secrets; specify a file, or pipe the output to a program")
     try:
         descriptor = sys.stdout.fileno()
-    except OSError:  # not a file of the operating system
+    except OSError:  # Standard output has no file descriptor.
         return
     mode = os.fstat(descriptor).st_mode
     if stat.S_ISREG(mode) and mode & 0o077:
@@ -157,22 +167,23 @@ def _protect_standard_output() -> None:
             os.fchmod(descriptor, stat.S_IMODE(mode) & 0o700)
         except OSError as error:
             output.error_line(
-                f"warning: other users can access the file at standard output, and it cannot be made private: {error.strerror}"
+                "warning: other users can access the file that standard output is redirected to, and it cannot be made "
+                f"private: {error.strerror}"
             )
 
 
 def _warn_of_missing(
-    contents: "Contents", why_no_users: str = "it was made with --without-users, without the right to read them, or by an older release"
+    contents: "Contents", why_no_users: str = "it was created with --without-users, without permission to read them, or by an older release"
 ) -> None:
-    """Warn on standard error, so that it is seen with --json and beside a pipe too."""
+    """Warns about groups that the backup lacks. It writes to standard error, so the warning is also visible with --json or a pipe."""
     for group in contents.missing_groups:
         if group == ACCESS_GROUP:
             output.error_line(
                 f"warning: the backup lacks the cluster's users and roles: {why_no_users}. After a restore, only the "
-                "administrators of the configuration can log in until users and roles are added again"
+                "administrators listed in the configuration can log in until users and roles are added again"
             )
         else:
-            output.error_line(f"warning: the backup lacks the group {group}, which the cluster had. After a restore, that group is empty")
+            output.error_line(f"warning: the backup lacks the cluster's group {group}. After a restore, that group will be empty")
 
 
 def _contents_json(contents: "Contents") -> dict[str, Json]:
@@ -190,7 +201,9 @@ def _report_done(invocation: Invocation, node: str | None) -> None:
     try:
         invocation.with_client(lambda client: report_done(client, node))
     except HintedError:
-        output.error_line("warning: the backup is whole, but the cluster could not be told; it shows the age of the one before")
+        output.error_line(
+            "warning: the backup is complete, but the cluster could not be notified, so it still reports the age of the previous backup"
+        )
 
 
 def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_users: bool, before_secrets: Callable[[], None]) -> "Contents":
@@ -201,16 +214,16 @@ def _take_from_disk(data: Path, config: Path | None, file: BinaryIO, *, with_use
 
     settings = None if config is None else load(config, {}, settings_of_services())
     taken = take_from_disk(data, file.write, settings, taken_unix_ms=unix_ms(), with_users=with_users, before_secrets=before_secrets)
-    # Not to standard output, where the backup may be.
+    # Write to standard error, because the backup itself may be going to standard output.
     for reached in taken.groups:
-        output.error_line(f"{taken.node} was last in term {reached.term}, at index {reached.index} of the group {reached.group}.")
+        output.error_line(f"{taken.node} had reached term {reached.term}, index {reached.index} in group {reached.group}.")
     output.error_line(
         "Another survivor may be further ahead in any of these groups. Back up the disk of every survivor, run "
         "`quorate backup merge OUT FILE...`, and restore OUT.\n"
         "Acknowledged writes that only the lost nodes had are missing, and writes that were never acknowledged may be included."
     )
     for group, left in taken.left_out.items():
-        output.error_line(f"Group {group}: {counted(left, 'vote')} after the first gap in its log left out.")
+        output.error_line(f"Group {group}: omitted {counted(left, 'vote')} after the first gap in its log.")
     return taken.contents
 
 
@@ -223,7 +236,7 @@ def _take(
     from quorate.cluster.backup.taking import take
 
     async def write(data: bytes) -> None:
-        # In a thread: the connection is looked after while the reader of a pipe takes its time.
+        # Write in a thread, so that the connection is still serviced while a slow reader blocks the pipe.
         await asyncio.to_thread(file.write, data)
 
     async def work(client: "Client") -> "Contents":
@@ -242,8 +255,10 @@ def _take(
 
 @backup_app.command("merge")
 def merge(
-    out: Annotated[str, typer.Argument(metavar="OUT", show_default=False, help="The new backup.")],
-    files: Annotated[list[str], typer.Argument(metavar="FILE...", show_default=False, help="Backups of one cluster.")],
+    out: Annotated[str, typer.Argument(metavar="OUT", show_default=False, help="The merged backup file to create.")],
+    files: Annotated[
+        list[str], typer.Argument(metavar="FILE...", show_default=False, help="The backups to merge, all from the same cluster.")
+    ],
     json: JsonOption = False,
 ) -> None:
     """Merge the backups of several survivors, taking each group from the file that is furthest ahead in it.
@@ -259,7 +274,7 @@ def merge(
     from quorate.cluster.backup.files import new_file
 
     if STDIO in (out, *files):
-        raise UsageError("merging takes files, not `-`: it reads each twice, and verifies what it wrote")
+        raise UsageError("merge requires files and does not accept `-`, because it reads each input twice and verifies its output")
     with ExitStack() as stack, new_file(Path(out).absolute()) as new:
         choices = merging.merge({file: stack.enter_context(open(file, "rb")) for file in files}, new.write)
         new.seek(0)
@@ -270,16 +285,16 @@ def merge(
         for other in choice.diverging:
             output.error_line(
                 f"warning: group {group}: {other.file} (term {other.header.term}, index {other.header.index}) has entries that "
-                f"{choice.taken.file} lacks. They are left out; they may have been acknowledged, so keep that file"
+                f"{choice.taken.file} lacks. They were omitted but may have been acknowledged, so keep that file"
             )
 
 
 @backup_app.command("verify")
 def verify(file: FileArgument, json: JsonOption = False) -> None:
-    """Rebuild all that a backup holds, without a cluster, and compare it with what was backed up.
+    """Verify a backup by rebuilding its contents and comparing them with the state that was backed up.
 
-    Exit code 1 if the file is cut short or changed anywhere. It takes as much memory as a node. A warning names what the cluster had
-    and the backup lacks, such as users and roles.
+    No cluster is needed, but verification uses as much memory as a node. Exits with code 1 if the file is truncated or modified. Prints a
+    warning if the backup lacks part of the cluster's state, such as users and roles.
 
     Examples:
 
@@ -303,7 +318,7 @@ def verify(file: FileArgument, json: JsonOption = False) -> None:
 
 
 def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[str, Choice] | None" = None) -> None:
-    """Print a summary of a backup. For a merged backup, `choices` says which file each group came from."""
+    """Prints a summary of a backup. For a merged backup, `choices` records which file each group came from."""
     from datetime import UTC, datetime
 
     header, groups = backup.header, backup.groups
@@ -325,14 +340,14 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[
         about |= {"cluster_id": header.cluster_id, **_contents_json(backup.contents)}
         output.document({**about, "release": header.release, "taken": taken.isoformat(), "of_disk": header.is_of_disk, "groups": rows})
         return
-    output.line(f"{name} is whole: cluster {header.cluster} as {header.node} had it at {taken:%Y-%m-%d %H:%M:%S} UTC")
+    output.line(f"{name} is intact: cluster {header.cluster}, backed up from {header.node} at {taken:%Y-%m-%d %H:%M:%S} UTC")
     shown = [(group.header.group, group.header.machine, group.header.index, group.header.term, group.size) for group in groups]
     if choices:
         output.table((*COLUMNS, Column("FROM")), [[*map(str, row), choices[row[0]].taken.file] for row in shown])
     else:
         output.table(COLUMNS, [[*map(str, row)] for row in shown])
     if ACCESS_GROUP in backup.contents.groups:
-        output.line(f"It holds {_accounts(backup.contents)}, {SECRET}")
+        output.line(f"It contains {_accounts(backup.contents)}, {SECRET}")
 
 
 def _source(choice: "Choice") -> dict[str, Json]:
@@ -341,22 +356,24 @@ def _source(choice: "Choice") -> dict[str, Json]:
 
 def restore(
     file: FileArgument,
-    config: Annotated[Path, typer.Option("--config", metavar="FILE", help="The settings of this node in the new cluster.")],
+    config: Annotated[Path, typer.Option("--config", metavar="FILE", help="The configuration file of this node in the new cluster.")],
     without_users: Annotated[
         bool,
-        typer.Option("--without-users", help="Leave out the backup's users and roles, so that their secrets do not open this cluster."),
+        typer.Option(
+            "--without-users", help="Exclude the backup's users and roles, so that their credentials are not valid in this cluster."
+        ),
     ] = False,
     json: JsonOption = False,
 ) -> None:
     """Restore a backup into this node's empty data directory, as a member of a new cluster.
 
-    Run it on every node with the same file, then start all nodes. The new cluster may reuse the names of the old one: its cluster id
-    keeps the old nodes out. Nothing is changed if the directory is in use or the file is damaged.
+    Run this command on every node with the same file, and then start all nodes. The new cluster may reuse the names of the old one, because
+    its new cluster id keeps the old nodes from joining. Nothing is changed if the directory is in use or the file is damaged.
 
-    Check the clocks of the nodes first. Revisions, lease ids and fencing tokens continue from the time at which the new cluster is
-    first started, so they exceed those of every earlier cluster, even one that was restored from the same file.
+    Check the clocks of the nodes first. Revisions, lease ids and fencing tokens start from a value based on the time at which the new
+    cluster first starts. They therefore exceed those of every earlier cluster, even one that was restored from the same file.
 
-    A single lost node never comes back from a backup: see `quorate member replace`.
+    Do not use a backup to recover a single lost node. Use `quorate member replace` instead.
 
     Example:
 
@@ -387,24 +404,24 @@ def restore(
     others = [name for name in settings.members if name != settings.node]
     if settings.discover.is_on:
         others = ["the other members"]
-    output.line(f"{settings.node} holds the backup of cluster {header.cluster}, as a node of the new cluster {settings.cluster}.")
+    output.line(f"Restored the backup of cluster {header.cluster} on {settings.node}, a node of the new cluster {settings.cluster}.")
     if has_users:
         output.line(f"Restored {_accounts(contents)}. Their tokens and passwords, as of the backup, are valid in the new cluster.")
     elif ACCESS_GROUP in contents.groups:
-        output.line(f"Left out {_accounts(contents)}. Give --without-users on every node.")
-    output.line(f"Restore it on {', '.join(others)} too, then start all." if others else "Start it.")
+        output.line(f"Skipped {_accounts(contents)}. Pass --without-users on every node.")
+    output.line(f"Restore it on {', '.join(others)} too, then start all nodes." if others else "Start the node.")
 
 
 def _warn_of_access_mode(settings: "NodeConfig", contents: "Contents", *, has_users: bool) -> None:
     mode = settings.access.mode
     if has_users and mode == "open":
         output.error_line(
-            'warning: access.mode is "open", so the restored users and roles protect nothing, and backups of the running cluster omit '
+            'warning: access.mode is "open", so the restored users and roles are not enforced, and backups of the running cluster omit '
             "them until access control is turned on"
         )
     elif mode == "required" and ACCESS_GROUP not in contents.groups | contents.founded:
         output.error_line(
-            'warning: the backup holds no users and roles, and access.mode is "required": only access.administrators can log in'
+            'warning: the backup contains no users or roles, and access.mode is "required", so only access.administrators can log in'
         )
 
 

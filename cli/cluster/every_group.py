@@ -1,7 +1,8 @@
-"""A change of the members made in every group of the cluster, one group after the other.
+"""Applies a membership change to every group of the cluster, one group at a time.
 
-The default group comes last. It decides which nodes belong to the cluster, so a node joins when all groups know its disk, and leaves when
-no group needs it any more. After an interrupted change the same command continues: groups that are done are skipped."""
+The default group is changed last, because it determines which nodes belong to the cluster. A node therefore joins only after all groups
+know its disk, and leaves only after no group needs it. Rerunning an interrupted command skips the groups that are already done.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from quorate.protocols.core import Member
 
 LOOK_S = 3.0
-"""To find out how far a failed change came; an election takes a fraction of it."""
+"""The timeout for checking how far a failed change progressed. It is much longer than an election."""
 
 T = TypeVar("T")
 
@@ -24,8 +25,10 @@ T = TypeVar("T")
 async def in_every_group(
     client: "Client", only: str, change: "Callable[[Client], Awaitable[T]]", is_done: "Callable[[Client], Awaitable[bool]]"
 ) -> T:
-    """Make `change` wherever it is not done, or only in the group of `client`, if one was named. Unfinished names the groups that are
-    done."""
+    """Applies `change` to each group that still needs it, or only to the group of `client` if `only` is set.
+
+    If the change fails in a later group, the Unfinished error lists the groups that were changed.
+    """
     further = [] if only else sorted(set((await client.status()).groups) - {DEFAULT_GROUP})
     if not further:
         return await change(client)
@@ -33,29 +36,30 @@ async def in_every_group(
     left = [(name, group) for name, group in zip((*further, DEFAULT_GROUP), groups) if not await is_done(group)]
     made: list[str] = []
     result: T
-    for name, group in left or [(DEFAULT_GROUP, groups[-1])]:  # where nothing is left, the last one says what it thinks of that
+    for name, group in left or [(DEFAULT_GROUP, groups[-1])]:  # If all groups are done, the default group provides the result or the error.
         try:
             result = await change(group)
         except (QuorateError, HintedError) as error:
             if not made:
                 raise
             why = error.error if isinstance(error, HintedError) else error
-            again = "the same command again: it goes on where this one stopped"
-            raise HintedError(Unfinished(f"done in {', '.join(made)}, but not in {name}: {why}"), again) from None
+            again = "run the same command again to continue where it stopped"
+            raise HintedError(Unfinished(f"the change was applied in {', '.join(made)}, but not in {name}: {why}"), again) from None
         made.append(name)
     return result
 
 
 async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: float) -> "Member":
-    """Replaces a member whose disk was lost, and returns it as it was added again. `only` is the group that the user named, if any.
+    """Replaces a member whose disk was lost, and returns the re-added member. `only` is the group that the user specified, if any.
 
-    This takes two changes in each group. If an attempt ends between them, the next attempt continues there."""
+    A replacement consists of two changes in each group. If an attempt is interrupted between them, the next attempt resumes there.
+    """
     found: dict[str, MemberStatus] = {}
 
     async def change(group: "Client") -> "Member":
         members = {member.name: member for member in await group.members()}
         if name in found and name not in members:
-            # An earlier attempt removed it and was then interrupted.
+            # An earlier attempt removed the member and was then interrupted.
             known = found[name]
             return await group.add_member(name, peer_address=known.peer_address, client_address=known.client_address)
         try:
@@ -76,13 +80,13 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
 
 
 async def _unfinished(client: "Client", name: str, address: str, error: QuorateError, look_s: float) -> Exception:
-    """The error for a failed replacement: of its two changes the first may have been made."""
+    """Returns the error for a failed replacement. The first of its two changes, the removal, may have been applied."""
     add = f"`quorate member add {name} --client {address}`"
     why = error.message.rstrip(".")
     try:
         is_member = any(member.name == name for member in await client.members(timeout=look_s))
     except QuorateError:
-        return HintedError(Unfinished(f"{name} may be taken out: {why}"), f"if `quorate member list` is without {name}: {add}")
+        return HintedError(Unfinished(f"{name} may have been removed: {why}"), f"if `quorate member list` does not show {name}, run {add}")
     if not is_member:
-        return HintedError(Unfinished(f"{name} was taken out, but not added again: {why}"), add)
+        return HintedError(Unfinished(f"{name} was removed, but not added again: {why}"), add)
     return error

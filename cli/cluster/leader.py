@@ -1,4 +1,4 @@
-"""`quorate leader`: shows which node leads, and transfers the leadership."""
+"""`quorate leader`: shows the leader and transfers leadership."""
 
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from quorate.cluster.client.status import NodeStatus
 
 TRANSFER_S = 30.0
-"""A leadership transfer waits for the successor to catch up."""
+"""The default timeout of a leadership transfer, which has to wait for the target to catch up."""
 
 leader_app = typer.Typer(rich_markup_mode="markdown", invoke_without_command=True)
 
@@ -23,9 +23,9 @@ leader_app = typer.Typer(rich_markup_mode="markdown", invoke_without_command=Tru
 @leader_app.callback()
 @common_options()
 def leader(invocation: Invocation) -> None:
-    """Show who leads, or hand leadership over.
+    """Show the leader, or transfer leadership.
 
-    Exit code 3 if nobody leads.
+    Exits with code 3 if there is no leader.
 
     Examples:
 
@@ -35,7 +35,7 @@ def leader(invocation: Invocation) -> None:
     status = invocation.with_client(lambda client: client.status())
     group = status.groups.get(invocation.group or DEFAULT_GROUP)
     if group is None or not group.leader:
-        output.error_line("error: no leader\n  next: `quorate status` shows which nodes answer")
+        output.error_line("error: no leader\n  next: `quorate status` shows which nodes respond")
         raise ExitWith(Exit.UNAVAILABLE)
     if invocation.json:
         output.document({"leader": group.leader, "address": group.leader_address, "term": group.term})
@@ -48,11 +48,13 @@ def leader(invocation: Invocation) -> None:
 @common_options(timeout=TRANSFER_S)
 def transfer(
     invocation: Invocation,
-    to: Annotated[str, typer.Argument(metavar="NODE", show_default=False, help="Default: whoever has caught up.")] = "",
+    to: Annotated[
+        str, typer.Argument(metavar="NODE", show_default=False, help="The new leader. Default: any node that has caught up.")
+    ] = "",
 ) -> None:
-    """Hand leadership over.
+    """Transfer leadership to another node.
 
-    No election timeout passes; the command returns when the other leads.
+    The transfer does not wait for an election timeout. The command returns once the other node is the leader.
 
     Examples:
 
@@ -67,7 +69,8 @@ def transfer(
     group = invocation.with_client(work).groups.get(invocation.group or DEFAULT_GROUP)
     assert group is not None
     invocation.report(
-        {"leader": group.leader, "address": group.leader_address, "term": group.term}, f"{group.leader} leads now, term {group.term}"
+        {"leader": group.leader, "address": group.leader_address, "term": group.term},
+        f"{group.leader} is now the leader, term {group.term}",
     )
 
 

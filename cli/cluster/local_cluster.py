@@ -1,6 +1,7 @@
-"""`quorate up` and `quorate down`: a cluster of real nodes on this machine.
+"""`quorate up` and `quorate down`: start and stop a cluster of real nodes on this machine.
 
-When `up` in the foreground ends, for whatever reason, its nodes end. With --detach they run until `down`."""
+When `up` runs in the foreground, its nodes stop when it exits for any reason. With --detach, they run until `down`.
+"""
 
 import contextlib
 import os
@@ -34,25 +35,26 @@ if TYPE_CHECKING:
 NODES_DEFAULT = 3
 ENGINE_DEFAULT = "raft"
 DOWN_S = 30.0
-"""For a `quorate up` elsewhere to stop its nodes and end."""
+"""How long to wait for a `quorate up` in another process to stop its nodes and exit."""
 POLL_S = 0.05
 FAULT_SETTINGS = ("faults.files=true", "faults.admin=true")
 ENGINE_HELP = (
-    "Consensus engine, raft, zab, kraft, multipaxos or fastpaxos, on the first start; or logship, which is none and loses acknowledged "
-    "writes.  [default: raft]"
+    "The consensus engine of a new cluster: raft, zab, kraft, multipaxos or fastpaxos. logship is also accepted, but it is not "
+    "a consensus engine and can lose acknowledged writes.  [default: raft]"
 )
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class _Ended(BaseException):
-    """A signal asks the process to end. Not an Exception, so that no `except Exception` catches it."""
+    """Raised when a signal asks the process to exit. It is not an Exception, so `except Exception` does not catch it."""
 
 
 @common_options(endpoints=False, timeout=None)
 def up(
     invocation: Invocation,
     nodes: Annotated[
-        int | None, typer.Option("--nodes", "-n", min=1, max=15, help="How many, on the first start.  [default: 3]", show_default=False)
+        int | None,
+        typer.Option("--nodes", "-n", min=1, max=15, help="The number of nodes in a new cluster.  [default: 3]", show_default=False),
     ] = None,
     engine: Annotated[
         str | None,
@@ -60,26 +62,29 @@ def up(
     ] = None,
     detach: Annotated[bool, typer.Option("--detach", help="Leave the nodes running and return once they are ready.")] = False,
     settings: Annotated[
-        list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="A setting of every node, as `timing.lease_ms=200`.")
+        list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="A setting for every node, such as `timing.lease_ms=200`.")
     ] = None,
     groups: Annotated[
         str | None,
         typer.Option(
             "--groups",
             metavar="NAMES|N",
-            help="Groups beside the default one: `orders,users`, or how many (g1, g2, ...).",
+            help="Groups in addition to the default group, as names (`orders,users`) or as a count (named g1, g2, ...).",
             show_default=False,
         ),
     ] = None,
-    proxy: Annotated[bool, typer.Option("--proxy", help="On the first start: put a fault proxy between all nodes.")] = False,
-    tls: Annotated[
-        bool, typer.Option("--tls", help="Make certificates, and require TLS and users. Commands are the user `admin`.")
+    proxy: Annotated[
+        bool, typer.Option("--proxy", help="Route the traffic between the nodes of a new cluster through a fault proxy.")
     ] = False,
-    faults: Annotated[bool, typer.Option("--faults", help="Let `quorate chaos` break disks and clocks.")] = False,
+    tls: Annotated[
+        bool, typer.Option("--tls", help="Create certificates, and require TLS and authentication. Commands run as the user `admin`.")
+    ] = False,
+    faults: Annotated[bool, typer.Option("--faults", help="Allow `quorate chaos` to inject disk and clock faults.")] = False,
 ) -> None:
-    """Start a cluster on this machine and show it live.
+    """Start a cluster on this machine and show its live status.
 
-    Ctrl-C stops it. The data stays: `up` again resumes the same cluster. Nodes that work are left alone, all others are started.
+    Ctrl-C stops the cluster. Its data is kept, so running `up` again resumes the same cluster. Healthy nodes are left running, and all
+    others are started.
 
     Examples:
 
@@ -91,14 +96,14 @@ def up(
     - `quorate up --proxy --faults`, and then `quorate chaos --help`
     """
     if invocation.json and not detach:
-        raise UsageError("--json goes with --detach; `quorate status --watch --json` tells of a cluster that runs")
+        raise UsageError("--json requires --detach; use `quorate status --watch --json` to monitor a running cluster")
     path = invocation.directory()
     chosen = _converted(parse_settings([*(FAULT_SETTINGS if faults else ()), *(settings or [])]))
     if groups is not None:
         chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}
     cluster = _open_or_create(path, nodes, engine, chosen, attached=not detach, proxied=proxy, tls=tls)
     if detach and cluster.directory.up_is_held():
-        cluster.directory.hold_up()  # the error names the holder
+        cluster.directory.hold_up()  # This raises an error that names the process holding the lock.
     if not detach:
         cluster.directory.hold_up()
     _warn(cluster.record.engine, output.error_line if invocation.json else output.line)
@@ -113,7 +118,7 @@ def up(
 
 
 def _converted(settings: Mapping[str, object]) -> dict[str, object]:
-    """Returns the settings in the form in which the cluster's record keeps them. `_check` reports those that cannot be read."""
+    """Converts the settings to the form that the cluster record stores. `_check` reports those that are invalid."""
     from quorate.cluster.config.setting_values import Converter
     from quorate.cluster.config.settings import NodeConfig
 
@@ -121,7 +126,7 @@ def _converted(settings: Mapping[str, object]) -> dict[str, object]:
 
 
 def _groups(words: str) -> dict[str, object]:
-    """The groups that `--groups` names, without settings of their own."""
+    """Returns the groups that `--groups` specifies, each with empty settings."""
     from quorate.cluster.config.settings import GROUPS_MAX
 
     if not words.strip().isdecimal():
@@ -153,16 +158,16 @@ def _open_or_create(
     record = cluster.record
     if nodes is not None and nodes != len(record.remaining):
         raise UsageError(
-            f"the cluster in {path} has {counted(len(record.remaining), 'node')}, not {nodes}: grow it with `quorate start --new`, "
-            "begin anew with `quorate down --wipe`, or give another directory with --data"
+            f"the cluster in {path} has {counted(len(record.remaining), 'node')}, not {nodes}: add a node with `quorate start "
+            "--new`, start over with `quorate down --wipe`, or specify another directory with --data"
         )
     if engine is not None and engine != record.engine:
-        raise UsageError(f"the cluster in {path} runs {record.engine}, not {engine}: give another directory with --data")
+        raise UsageError(f"the cluster in {path} runs {record.engine}, not {engine}: specify another directory with --data")
     if proxied and record.proxy is None:
-        raise UsageError(f"the cluster in {path} began without a proxy: give another directory with --data")
+        raise UsageError(f"the cluster in {path} was created without a proxy: specify another directory with --data")
     if tls and record.certificates is None:
         if any(node.running for node in record.nodes.values()):
-            raise UsageError(f"the cluster in {path} runs without TLS: stop it first with `quorate down`")
+            raise UsageError(f"the cluster in {path} is running without TLS: stop it first with `quorate down`")
         cluster.secure()
     if wanted:
         _check(merged(cluster.record.settings, wanted), record.engine)
@@ -171,7 +176,7 @@ def _open_or_create(
 
 
 def _check(settings: "Settings", engine: str) -> None:
-    """Report a mistyped setting here, before any node starts and fails."""
+    """Validates the settings, so that a mistake is reported before any node starts."""
     from quorate.cluster.config.address_checks import address_problem
     from quorate.cluster.config.loading import load
     from quorate.cluster.local.directory import ClusterRecord, NodeRecord, node_settings
@@ -196,7 +201,7 @@ def _start(cluster: "LocalCluster") -> None:
     began = monotonic()
     started = cluster.bring_back()
     if not started:
-        output.line(f"All {counted(len(cluster.record.remaining), 'node')} run already.")
+        output.line(f"The cluster is already running ({counted(len(cluster.record.remaining), 'node')}).")
         return
     output.line(f"Starting {', '.join(started)} in {cluster.directory.path} ...")
     _wait_ready(cluster, started)
@@ -218,7 +223,7 @@ def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
 
 
 def _wait_ready(cluster: "LocalCluster", started: Sequence[str]) -> None:
-    """Those that must be added first are not waited for."""
+    """Waits until the started nodes are ready, except for those that must first be added to the cluster."""
     if founding := [name for name in started if not cluster.record.nodes[name].join]:
         cluster.wait_ready(*founding)
 
@@ -227,11 +232,13 @@ def _next_steps(path: Path, cluster: "LocalCluster", invocation: Invocation) -> 
     default = Invocation(environment=invocation.environment).directory()
     where = "" if path == default else f" --data {_short(path)}"
     variables = {"QUORATE_ENDPOINTS": cluster.endpoints, **cluster.credentials.as_environment()}
-    elsewhere = "From elsewhere on this machine: export " + " ".join(f"{name}={shlex.quote(value)}" for name, value in variables.items())
-    page = f"See it in a browser: {'https' if cluster.credentials.authority else 'http'}://{cluster.http_address(cluster.names[0])}/"
+    elsewhere = "To connect from other programs on this machine: export " + " ".join(
+        f"{name}={shlex.quote(value)}" for name, value in variables.items()
+    )
+    page = f"Status page: {'https' if cluster.credentials.authority else 'http'}://{cluster.http_address(cluster.names[0])}/"
     if cluster.credentials.authority:
-        page += " (it asks for a password: docs/operations/security.md#http)"
-    steps = f"Try, in another terminal: quorate put greeting hello{where}\n{elsewhere}\n{page}"
+        page += " (requires a password; see docs/operations/security.md#http)"
+    steps = f"Try this in another terminal: quorate put greeting hello{where}\n{elsewhere}\n{page}"
     proxy = cluster.record.proxy
     return f"{steps}\nFault proxy between the nodes: http://{proxy.control} (docs/testing/fault-proxy.md)" if proxy is not None else steps
 
@@ -244,7 +251,7 @@ def _short(path: Path) -> str:
 
 
 def _run(cluster: "LocalCluster", hint: str) -> None:
-    """Show the cluster until a signal; then stop it."""
+    """Starts the cluster, shows its status until a signal arrives, and then stops it."""
     with _signals_end():
         try:
             _start(cluster)
@@ -275,12 +282,12 @@ def _signals_end() -> Iterator[None]:
 def _stop(cluster: "LocalCluster") -> None:
     for number in ENDING:
         signal.signal(number, signal.SIG_IGN)
-    with contextlib.suppress(OSError):  # the terminal may be gone
+    with contextlib.suppress(OSError):  # The terminal may have been closed.
         output.line("Stopping ...")
     cluster.stop()
     cluster.directory.release_up()
     with contextlib.suppress(OSError):
-        output.line(f"Stopped. The data stays in {cluster.directory.path}; `quorate up` resumes it.")
+        output.line(f"Stopped. The data is kept in {cluster.directory.path}; run `quorate up` to resume.")
 
 
 def _show_live(cluster: "LocalCluster", hint: str) -> None:
@@ -311,11 +318,11 @@ def _reap(cluster: "LocalCluster") -> None:
 def down(
     invocation: Invocation,
     wipe: Annotated[bool, typer.Option("--wipe", help="Remove the cluster and all its data.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before --wipe.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation of --wipe.")] = False,
 ) -> None:
-    """Stop the local cluster; its data stays.
+    """Stop the local cluster and keep its data.
 
-    Each node hands over leadership, flushes and ends.
+    Each node transfers leadership, flushes its data and exits.
 
     Examples:
 
@@ -335,7 +342,7 @@ def down(
         place.remove()
         invocation.report(
             {"directory": str(path), "stopped": [], "removed": "record"},
-            f"Removed the damaged record of {path}; node directories in it stay, delete them by hand.",
+            f"Removed the damaged cluster record in {path}. The node directories remain; delete them manually.",
         )
         return
     cluster = LocalCluster.open(path, attached=False)
@@ -366,7 +373,7 @@ def _readable(place: "Directory") -> bool:
 
 
 def _end_up(place: "Directory") -> None:
-    """End the `quorate up` that runs in another terminal, and wait for it: it stops its nodes."""
+    """Terminates the `quorate up` that is running in another terminal, and waits until it has stopped its nodes."""
     from quorate.cluster.local.directory import LocalError
 
     holder = place.up_holder()
@@ -376,7 +383,7 @@ def _end_up(place: "Directory") -> None:
     deadline = monotonic() + DOWN_S
     while place.up_is_held():
         if monotonic() >= deadline:
-            raise LocalError(f"`quorate up` (pid {holder}) does not end; look at its terminal")
+            raise LocalError(f"`quorate up` (pid {holder}) did not exit; check its terminal")
         sleep_blocking(POLL_S)
 
 

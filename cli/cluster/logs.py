@@ -1,4 +1,4 @@
-"""`quorate logs`: the logs of the local cluster's nodes, merged by time."""
+"""`quorate logs`: shows the logs of the local cluster's nodes, merged by timestamp."""
 
 from typing import Annotated
 
@@ -11,16 +11,20 @@ from quorate.cli.options import common_options
 from quorate.clock import sleep_blocking
 
 FOLLOW_S = 0.1
-"""Between two reads of the files: too short to notice."""
+"""The polling interval of --follow. It is short enough that users do not notice it."""
 LINES_MAX = 100_000
 
 
 @common_options(endpoints=False, timeout=None)
 def logs(
     invocation: Invocation,
-    nodes: Annotated[list[str] | None, typer.Argument(metavar="NODE", help="Default: all.", show_default=False)] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until Ctrl-C.")] = False,
-    lines: Annotated[int, typer.Option("--lines", "-n", min=0, max=LINES_MAX, help="The last lines of each node.")] = 20,
+    nodes: Annotated[
+        list[str] | None, typer.Argument(metavar="NODE", help="The nodes to show. Default: all nodes.", show_default=False)
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")] = False,
+    lines: Annotated[
+        int, typer.Option("--lines", "-n", min=0, max=LINES_MAX, help="The number of recent lines to show for each node.")
+    ] = 20,
 ) -> None:
     """Show the logs of the local cluster's nodes, oldest first.
 
@@ -37,11 +41,11 @@ def logs(
     known = list(place.read().nodes)
     for node in nodes or ():
         if node not in known:
-            raise UsageError(f"no node {node!r} in {place.path}; there are {', '.join(known)}")
+            raise UsageError(f"no node {node!r} in {place.path}; the nodes are {', '.join(known)}")
     paths = {node: place.log_path(node) for node in nodes or known}
     following = files.follow(paths)
     if follow:
-        next(following)  # notes its positions before the last lines are read: a line may appear twice, none is lost
+        next(following)  # Record the file positions before reading the last lines. A line may then appear twice, but none is lost.
     for entry in files.merged({node: files.tail(path, lines) for node, path in paths.items()}):
         output.line(as_json(entry.node, entry.text) if invocation.json else files.readable(entry.node, entry.text))
     if not follow:
@@ -57,7 +61,7 @@ def logs(
 
 
 def as_json(node: str, text: str) -> str:
-    """The line as the node wrote it if it is an object; else (a traceback, say) one with the node and the line as its event."""
+    """Returns a log line as JSON. A line that is not a JSON object, such as a traceback, is wrapped in one with the node name."""
     from json import dumps, loads
 
     try:

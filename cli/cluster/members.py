@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from quorate.protocols.core import Member
 
 CHANGE_S = 30.0
-"""A membership change waits for a majority."""
+"""The default timeout of a membership change, which has to wait for a majority."""
 COLUMNS = (
     Column("MEMBER"),
     Column("NUMBER", number=True),
@@ -30,9 +30,9 @@ COLUMNS = (
     Column("STORAGE"),
 )
 STORAGE_SHOWN = 8
-"""Characters of a storage id that distinguish disks; --json has all."""
+"""The number of characters of a storage id that the table shows. They suffice to distinguish disks, and --json prints the full id."""
 
-MEMBER_HELP = """Show and change who belongs to the cluster.
+MEMBER_HELP = """Show and change the members of the cluster.
 
 Examples:
 
@@ -40,7 +40,8 @@ Examples:
 - `quorate member add n4 --client 10.0.0.4:7001`
 - `quorate member replace n2`
 
-Where there are several groups a change is made in each of them, the default one last; `quorate --group NAME member ...` means one.
+If the cluster has several groups, a change is applied to each of them, with the default group last. To change only one group, use
+`quorate --group NAME member ...`.
 """
 member_app = typer.Typer(no_args_is_help=True, help=MEMBER_HELP, rich_markup_mode="markdown")
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The node's name in its configuration.")]
@@ -49,9 +50,10 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False,
 @member_app.command("list")
 @common_options()
 def list_members(invocation: Invocation) -> None:
-    """Show the members and how far each is, as the leader knows them.
+    """Show the members and their replication progress, as seen by the leader.
 
-    MATCH is the last entry of the log that is known to be on the member's disk; a silent member has not answered for an election timeout.
+    MATCH is the index of the last log entry that is known to be on the member's disk. A `silent` member has not responded for an election
+    timeout.
 
     Example:
 
@@ -67,7 +69,7 @@ def list_members(invocation: Invocation) -> None:
     if invocation.json:
         output.document([_member_json(member, leads=member.name == leader) for member in members])
         return
-    # A leader tracks the others; its own position is what is durable on its disk.
+    # The leader tracks the match index only for the other members. Its own position is its last durable index.
     match = {member.name: member.match for member in members} | ({leader: group.durable} if group and status.node == leader else {})
     rows = [
         [
@@ -88,7 +90,7 @@ def list_members(invocation: Invocation) -> None:
 def _role(member: "MemberStatus") -> str:
     if member.voter:
         return "voter"
-    return "learner, to vote" if member.promote else "learner"
+    return "learner, promotion pending" if member.promote else "learner"
 
 
 def _state(member: "MemberStatus") -> str:
@@ -121,17 +123,19 @@ def add(
         typer.Option(
             "--client",
             metavar="HOST:PORT",
-            help="Client address of the new node. Not needed for a node of the local cluster.",
+            help="The client address of the new node. Not needed for a node of the local cluster.",
             show_default=False,
         ),
     ] = None,
-    learner: Annotated[bool, typer.Option("--learner", help="It stays one: it receives everything and does not vote.")] = False,
+    learner: Annotated[
+        bool, typer.Option("--learner", help="Keep the node as a learner, which replicates all data but does not vote.")
+    ] = False,
 ) -> None:
-    """Add a node that runs already.
+    """Add a running node to the cluster.
 
-    Start it first: with `join = true` in its configuration, under a name that no member has. It is asked for its peer address
-    and its disk, receives everything, and votes once it has caught up; `quorate member list` shows how far it is. On this
-    machine `quorate start --new` does all of it.
+    First start the node with `join = true` in its configuration and a name that no member uses. This command queries the node for its peer
+    address and storage id. The node then replicates all data and becomes a voter once it has caught up. `quorate member list` shows its
+    progress. For a local cluster, `quorate start --new` performs all of these steps.
 
     Examples:
 
@@ -140,7 +144,7 @@ def add(
     """
     address = client or invocation.local_address(name)
     if not address:
-        raise UsageError(f"where does {name} run? give its client address: `quorate member add {name} --client HOST:PORT`")
+        raise UsageError(f"the client address of {name} is required: run `quorate member add {name} --client HOST:PORT`")
     added = join(invocation, name=name, client=address, promote=not learner)
     invocation.record_removed(name, removed=False)
     _show_added(added, json=invocation.json)
@@ -153,12 +157,12 @@ def join(
     client: str,
     promote: bool,
 ) -> "Member":
-    """Ask the new node for its identity, and add it under the next free number."""
+    """Queries the new node for its identity, and adds it with the next free member number."""
 
     async def work(cluster: "Client") -> "Member":
         identity = await cluster.identity(client)
         if identity.node != name:
-            raise UsageError(f"the node at {client} calls itself {identity.node!r}, not {name!r}")
+            raise UsageError(f"the node at {client} is named {identity.node!r}, not {name!r}")
 
         async def change(group: "Client") -> "Member":
             return await group.add_member(
@@ -185,17 +189,17 @@ def _show_added(member: "Member", *, json: bool) -> None:
     if json:
         output.document(added_json(member))
     elif member.promote:
-        output.line(f"{member.name} is a member; it votes as soon as it has caught up (`quorate member list`).")
+        output.line(f"{member.name} is a member and will vote as soon as it has caught up (see `quorate member list`).")
     else:
-        output.line(f"{member.name} is a learner; `quorate member promote {member.name}` lets it vote.")
+        output.line(f"{member.name} is a learner. Run `quorate member promote {member.name}` to make it a voter.")
 
 
 @member_app.command("promote")
 @common_options(timeout=CHANGE_S)
 def promote(invocation: Invocation, name: NameArgument) -> None:
-    """Let a learner vote.
+    """Promote a learner to a voter.
 
-    Refused while it has not caught up.
+    The promotion is refused until the learner has caught up.
 
     Example:
 
@@ -209,7 +213,7 @@ def promote(invocation: Invocation, name: NameArgument) -> None:
         return any(member.name == name and member.voter for member in await group.members())
 
     invocation.with_client(work)
-    invocation.report({"name": name, "voter": True}, f"{name} votes now.")
+    invocation.report({"name": name, "voter": True}, f"{name} is now a voter.")
 
 
 @member_app.command("promote-by-hand")
@@ -217,15 +221,16 @@ def promote(invocation: Invocation, name: NameArgument) -> None:
 def promote_by_hand(
     invocation: Invocation,
     name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The replica's name.")],
-    lose_writes: Annotated[bool, typer.Option("--lose-writes", help="Needed: you know that acknowledged writes may be lost.")] = False,
+    lose_writes: Annotated[bool, typer.Option("--lose-writes", help="Confirm that acknowledged writes may be lost. Required.")] = False,
 ) -> None:
-    """DANGER: make a replica the primary, whatever that loses. Only for `--engine logship`.
+    """DANGER: force a replica to become the primary, even if writes are lost. Only for `--engine logship`.
 
-    Acknowledged writes that were not shipped to this node are LOST, for good: the former primary drops them too when it comes back. Make
-    sure that it is dead: one that lives and is only cut off goes on, acknowledges writes that will be lost, and answers stale reads
-    (split brain) until it hears of the new primary. Of several replicas take the one with the highest COMMIT in `quorate status`.
+    Acknowledged writes that were not shipped to this node are PERMANENTLY LOST, because the former primary also discards them when it
+    returns. Make sure that the primary is really down. A primary that is only partitioned keeps acknowledging writes that will be lost, and
+    serves stale reads (split brain), until it learns of the new primary. If there are several replicas, choose the one with the highest
+    COMMIT in `quorate status`.
 
-    If the primary is well, hand over in good order, which loses nothing: `quorate leader transfer`.
+    If the primary is healthy, use `quorate leader transfer` instead, which loses no writes.
 
     Example:
 
@@ -233,24 +238,25 @@ def promote_by_hand(
     """
     if not lose_writes:
         raise UsageError(
-            "promote-by-hand loses every acknowledged write that this node has not; if the primary is well, use `quorate leader transfer`; "
-            "else confirm with --lose-writes"
+            "promote-by-hand loses every acknowledged write that this node has not received; if the primary is healthy, use "
+            "`quorate leader transfer`; otherwise confirm with --lose-writes"
         )
     from quorate.protocols.core import ForcePrimary
 
     invocation.with_client(lambda client: client.reconfigure(ForcePrimary(name), timeout=invocation.timeout))
     invocation.report(
         {"name": name, "primary": True},
-        f"{name} is the primary now. What it had not is lost; a former primary that comes back drops it and follows.",
+        f"{name} is now the primary. Writes that it had not received are lost. If the former primary returns, it discards them "
+        "and becomes a replica.",
     )
 
 
 @member_app.command("remove")
 @common_options(timeout=CHANGE_S)
 def remove(invocation: Invocation, name: NameArgument) -> None:
-    """Take a node out of the cluster.
+    """Remove a node from the cluster.
 
-    Its process goes on until it is stopped.
+    The node's process keeps running until you stop it.
 
     Example:
 
@@ -266,7 +272,7 @@ def remove(invocation: Invocation, name: NameArgument) -> None:
     invocation.with_client(work)
     invocation.record_removed(name, removed=True)
     invocation.report(
-        {"name": name, "removed": True}, f"{name} is no member any more; stop its process. A new node joins with `quorate member add`."
+        {"name": name, "removed": True}, f"{name} is no longer a member; stop its process. To add a new node, run `quorate member add`."
     )
 
 
@@ -275,24 +281,29 @@ def remove(invocation: Invocation, name: NameArgument) -> None:
 def move(
     invocation: Invocation,
     name: NameArgument,
-    peer: Annotated[str, typer.Option("--peer", metavar="HOST:PORT", help="Where the other nodes reach it.", show_default=False)] = "",
-    client: Annotated[str, typer.Option("--client", metavar="HOST:PORT", help="Where clients reach it.", show_default=False)] = "",
+    peer: Annotated[
+        str, typer.Option("--peer", metavar="HOST:PORT", help="The new address for connections from other nodes.", show_default=False)
+    ] = "",
+    client: Annotated[
+        str, typer.Option("--client", metavar="HOST:PORT", help="The new address for connections from clients.", show_default=False)
+    ] = "",
 ) -> None:
-    """Record other addresses for a member, in all groups.
+    """Update the addresses of a member in all groups.
 
-    Not needed for a node that starts elsewhere with its disk and reaches the others: the leader records what it advertises.
-    It is for one that does not know where they are, and for one that moved and lost its disk, before `quorate member replace`.
+    This is not needed for a node that restarts at a new address with its disk and can reach the other nodes, because the leader records the
+    addresses that it advertises. Use it for a node that does not know where the others are, or before `quorate member replace` for a node
+    that has moved and lost its disk.
 
     Example:
 
     - `quorate member move n3 --peer 10.0.0.9:7101 --client 10.0.0.9:7001`
     """
     if not peer and not client:
-        raise UsageError(f"where is {name} now? give --peer HOST:PORT, --client HOST:PORT, or both")
+        raise UsageError(f"a new address for {name} is required: specify --peer HOST:PORT, --client HOST:PORT, or both")
 
     async def work(cluster: "Client") -> None:
         await cluster.group(DEFAULT_GROUP).move_member(name, peer_address=peer, client_address=client)
-        # The others would follow by themselves, but the next command may rely on them.
+        # The other groups would be updated automatically, but the next command may depend on them.
         for group in map(cluster.group, sorted(set((await cluster.status()).groups) - {DEFAULT_GROUP})):
             if any(member.name == name for member in await group.members()):
                 await group.move_member(name, peer_address=peer, client_address=client)
@@ -302,16 +313,19 @@ def move(
         output.document({"name": name, "peer_address": peer or None, "client_address": client or None})
     else:
         places = " and ".join(f"{address} for {whom}" for address, whom in ((peer, "peers"), (client, "clients")) if address)
-        output.line(f"{name} is recorded at {places}. Its own settings must say the same: a running node's addresses are recorded again.")
+        output.line(
+            f"{name} is recorded at {places}. Update its configuration to match, or the addresses that it advertises will be "
+            "recorded again."
+        )
 
 
 @member_app.command("replace")
 @common_options(timeout=CHANGE_S)
 def replace(invocation: Invocation, name: NameArgument) -> None:
-    """Bring back a node whose disk was lost.
+    """Replace a member whose disk was lost.
 
-    With its empty disk it must not vote under its old name. Start the node with the empty disk first. It is taken out, added
-    as a learner, and votes once it has caught up.
+    A node with an empty disk must not vote under its old identity. First start the node with the empty disk. This command then removes it
+    and adds it again as a learner, which becomes a voter once it has caught up.
 
     Example:
 

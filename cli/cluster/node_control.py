@@ -1,4 +1,4 @@
-"""`quorate start` and `quorate kill`: single nodes of the local cluster, for people who want to see one crash and come back."""
+"""`quorate start` and `quorate kill`: control individual nodes of the local cluster, to observe crashes and recovery."""
 
 import signal
 from dataclasses import replace
@@ -19,19 +19,24 @@ if TYPE_CHECKING:
 SIGNALS = {name.name.removeprefix("SIG"): name for name in signal.Signals}
 START_S = 30.0
 SLICE_S = 1.0
-"""How long to wait for a node between two checks of its status."""
+"""How long to wait for a node between checks of its status."""
 COMMAND_FOR_A_PERSON = "`quorate member"
-"""A node's status contains it if the node waits for a command."""
+"""The text that appears in a node's status when the node is waiting for an operator to run a command."""
 
 
 @common_options(endpoints=False, timeout=START_S)
 def start(
     invocation: Invocation,
-    nodes: Annotated[list[str] | None, typer.Argument(metavar="NODE", help="Default: all that do not work.", show_default=False)] = None,
-    new: Annotated[bool, typer.Option("--new", help="Start one more node and make it a member of the cluster.")] = False,
-    learner: Annotated[bool, typer.Option("--learner", help="With --new: it receives everything and does not vote.")] = False,
+    nodes: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="NODE", help="The nodes to start. Default: all nodes that are down or unhealthy.", show_default=False),
+    ] = None,
+    new: Annotated[bool, typer.Option("--new", help="Start an additional node and add it to the cluster.")] = False,
+    learner: Annotated[
+        bool, typer.Option("--learner", help="With --new: add the node as a learner, which replicates all data but does not vote.")
+    ] = False,
 ) -> None:
-    """Start nodes of the local cluster that do not run, or whose process lives but no longer works.
+    """Start nodes of the local cluster that are down, or whose process is alive but no longer working.
 
     Examples:
 
@@ -39,9 +44,9 @@ def start(
     - `quorate start --new`
     """
     if new and nodes:
-        raise UsageError("--new chooses the name of the node itself; leave the names out")
+        raise UsageError("--new chooses the node's name automatically; omit the node names")
     if learner and not new:
-        raise UsageError("--learner goes with --new; a member becomes a voter with `quorate member promote NODE`")
+        raise UsageError("--learner requires --new; to make an existing member a voter, run `quorate member promote NODE`")
     cluster = invocation.local_cluster()
     if new:
         _start_new(replace(invocation, endpoints=None, data=str(cluster.directory.path)), cluster, promote=not learner)
@@ -54,11 +59,15 @@ def start(
     elif started:
         output.line(f"Started {', '.join(started)}.")
     else:
-        output.line("They run already." if nodes else f"All {counted(len(cluster.record.remaining), 'node')} run already.")
+        output.line(
+            "These nodes are already running."
+            if nodes
+            else f"The cluster is already running ({counted(len(cluster.record.remaining), 'node')})."
+        )
 
 
 def _wait(cluster: "LocalCluster", node: str, timeout_s: float) -> None:
-    """Until the node is ready, or reports that it waits for a command."""
+    """Waits until the node is ready. Raises NotReady early if the node reports that it is waiting for an operator's command."""
     from quorate.cluster.local import NotReady
 
     deadline = monotonic() + timeout_s
@@ -69,7 +78,7 @@ def _wait(cluster: "LocalCluster", node: str, timeout_s: float) -> None:
         except NotReady:
             detail = _detail(cluster, node)
             if COMMAND_FOR_A_PERSON in detail:
-                raise NotReady(f"{node} runs, but it cannot take part: {detail}") from None
+                raise NotReady(f"{node} is running, but cannot participate in the cluster: {detail}") from None
             if monotonic() >= deadline or not cluster.is_running(node):
                 raise
 
@@ -87,10 +96,10 @@ def _start_new(invocation: Invocation, cluster: "LocalCluster", *, promote: bool
     from quorate.cli.cluster.members import added_json, join
     from quorate.errors import Unavailable
 
-    # Before the new node exists, so that a cluster that cannot add it stays unchanged.
+    # Check the cluster before creating the node, so that nothing changes if the node cannot be added.
     invocation.reach()
     if cluster.leader() is None:
-        raise Unavailable("no leader, so nobody can add a node now; look at `quorate status`")
+        raise Unavailable("cannot add a node while there is no leader; check `quorate status`")
     name = cluster.add_node()
     cluster.start(name)
     if not invocation.json:
@@ -99,22 +108,22 @@ def _start_new(invocation: Invocation, cluster: "LocalCluster", *, promote: bool
     try:
         added = join(invocation, name=name, client=node.client, promote=promote)
     except HintedError as hinted:
-        later = f"{name} runs and waits: `quorate member add {name} --client {node.client}`"
+        later = f"{name} is running and waiting to be added: run `quorate member add {name} --client {node.client}`"
         raise HintedError(hinted.error, later) from None
     invocation.report(
         {"started": [name], "added": added_json(added)},
-        f"{name} is a member; it votes as soon as it has caught up." if promote else f"{name} is a learner now.",
+        f"{name} is a member and will vote as soon as it has caught up." if promote else f"{name} is now a learner.",
     )
 
 
 @common_options(endpoints=False, timeout=None)
 def kill(
     invocation: Invocation,
-    nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="`leader` is whoever leads now.")],
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="The nodes to signal. `leader` selects the current leader.")],
     by: Annotated[
         str,
         typer.Option(
-            "--signal", "-s", metavar="SIGNAL", help="KILL: a crash. TERM: a graceful stop. STOP and CONT: stand still and go on."
+            "--signal", "-s", metavar="SIGNAL", help="KILL crashes the node, TERM stops it gracefully, STOP pauses it, and CONT resumes it."
         ),
     ] = "KILL",
 ) -> None:
@@ -128,7 +137,7 @@ def kill(
     """
     name = by.upper().removeprefix("SIG")
     if name not in SIGNALS:
-        raise UsageError(f"--signal is a name such as KILL, TERM, STOP or CONT, not {by!r}")
+        raise UsageError(f"--signal must be a signal name such as KILL, TERM, STOP or CONT, got {by!r}")
     cluster = invocation.local_cluster()
     chosen = list(dict.fromkeys(_named(cluster, node) for node in nodes))
     for node in chosen:
@@ -143,14 +152,14 @@ def kill(
 
 
 def _signal(cluster: "LocalCluster", node: str, name: str) -> str:
-    """Send it, wait for its effect, and describe that."""
+    """Sends the signal, waits for it to take effect, and returns a message for the user."""
     match name:
         case "KILL":
             cluster.kill(node)
-            return f"Killed {node}. `quorate start {node}` brings it back."
+            return f"Killed {node}. Run `quorate start {node}` to restart it."
         case "TERM":
             cluster.stop(node)
-            return f"Stopped {node}. `quorate start {node}` brings it back."
+            return f"Stopped {node}. Run `quorate start {node}` to restart it."
         case _:
             cluster.signal(node, SIGNALS[name])
             return f"Sent SIG{name} to {node}."
@@ -158,12 +167,12 @@ def _signal(cluster: "LocalCluster", node: str, name: str) -> str:
 
 def _named(cluster: "LocalCluster", node: str) -> str:
     if node not in cluster.names and node != "leader":
-        raise UsageError(f"no node {node!r}; there are {', '.join(cluster.names)}, and `leader`")
+        raise UsageError(f"no node {node!r}; specify one of {', '.join(cluster.names)}, or `leader`")
     if node != "leader":
         return node
     found = cluster.leader()
     if found is None:
-        raise UsageError("nobody leads now; name a node, or look at `quorate status`")
+        raise UsageError("there is currently no leader; specify a node name, or check `quorate status`")
     return found
 
 

@@ -1,7 +1,7 @@
-"""Starts the node of `quorate node` without importing Typer or any other sub-command.
+"""Starts the node for `quorate node` without importing Typer or any other subcommand.
 
-`main` uses this module directly for the plain command lines of systemd, Docker and LocalCluster. Every other command line, including every
-mistaken one, is left to Typer and nodes.py, which then start the node in the same way.
+`main` uses this module directly for the simple command lines that systemd, Docker and LocalCluster use. Every other command line, including
+every invalid one, is handled by Typer and nodes.py, which then start the node in the same way.
 """
 
 from collections.abc import Mapping, Sequence
@@ -52,7 +52,7 @@ def parse_plain(words: Sequence[str]) -> NodeOptions | None:
 
 
 def load_config(options: NodeOptions) -> "Loaded":
-    """Reads the file, the environment and the flags. Raises ConfigError or UsageError if a setting is wrong."""
+    """Loads the configuration from the file, the environment and the flags. Raises ConfigError or UsageError if a setting is invalid."""
     flags = dict(parse_settings(options.settings))
     if options.data:
         flags["data"] = options.data
@@ -66,7 +66,7 @@ def run_node(options: NodeOptions) -> int:
     """Runs a node until it is stopped, and returns the exit code."""
     if options.until_stdin_closes:
         end_with_stdin()
-    # If it can, structlog imports Rich and Pygments to draw tracebacks. A node logs tracebacks as plain text.
+    # structlog imports Rich and Pygments to render tracebacks if they are available. A node logs tracebacks as plain text.
     with hiding_module("rich"):
         import structlog  # noqa: F401
     from quorate.cluster.config.address_checks import reachability_problems
@@ -81,18 +81,20 @@ def run_node(options: NodeOptions) -> int:
 
 
 def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:
-    """["timing.lease_ms=200"] as {"timing": {"lease_ms": 200}}. Values are read as in a configuration file; anything else is text."""
+    """Converts ["timing.lease_ms=200"] to {"timing": {"lease_ms": 200}}. A value is parsed as TOML if possible, and is a string
+    otherwise.
+    """
     result: dict[str, object] = {}
     for setting in settings:
         name, separator, text = setting.partition("=")
         parts = name.strip().split(".")
         if not separator or not all(parts) or len(parts) > SETTING_PARTS_MAX:
-            raise UsageError(f"--set takes NAME=VALUE, for instance timing.lease_ms=200, not {setting!r}")
+            raise UsageError(f"--set must have the form NAME=VALUE, such as timing.lease_ms=200, got {setting!r}")
         section = result
         for part in parts[:-1]:
             below = section.setdefault(part, {})
             if not isinstance(below, dict):
-                raise UsageError(f"--set {name}: {part} has a value already")
+                raise UsageError(f"--set {name}: {part} already has a value")
             section = below
         section[parts[-1]] = _value(text.strip())
     return result

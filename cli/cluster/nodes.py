@@ -1,4 +1,4 @@
-"""`quorate node`: one node in this process, configured by a file, the environment and flags."""
+"""`quorate node`: runs one node in this process, configured by a file, the environment and flags."""
 
 import sys
 from pathlib import Path
@@ -19,20 +19,28 @@ def add_to(app: typer.Typer) -> None:
 
 
 def node(
-    config: Annotated[Path | None, typer.Option("--config", metavar="FILE", help="TOML. Without it: environment and flags alone.")] = None,
-    data: Annotated[str | None, typer.Option("--data", metavar="DIR", help="Where the node keeps its data.")] = None,
-    settings: Annotated[
-        list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="Any setting, as `timing.lease_ms=200`. Repeatable.")
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", metavar="FILE", help="The TOML configuration file. Without it, only the environment and flags are used."),
     ] = None,
-    check: Annotated[bool, typer.Option("--check", help="Only read the settings: exit code 2 if anything about them is doubtful.")] = False,
-    print_unit: Annotated[bool, typer.Option("--print-unit", help="Only print a unit for systemd that runs this node.")] = False,
+    data: Annotated[str | None, typer.Option("--data", metavar="DIR", help="The node's data directory.")] = None,
+    settings: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="NAME=VALUE", help="Override a setting, such as `timing.lease_ms=200`. May be repeated."),
+    ] = None,
+    check: Annotated[
+        bool, typer.Option("--check", help="Validate the settings and exit. Exits with code 2 on any error or warning.")
+    ] = False,
+    print_unit: Annotated[bool, typer.Option("--print-unit", help="Print a systemd unit that runs this node, and exit.")] = False,
     until_stdin_closes: Annotated[bool, typer.Option("--until-stdin-closes", hidden=True)] = False,
 ) -> None:
     """Run one node in this process.
 
-    It runs until SIGTERM or Ctrl-C; then it hands over leadership, flushes and exits with 0. Exit code 1 if it could not start or
-    go on, and 2 if its settings are wrong; the last line says why. Settings come from the file, then QUORATE_* of the environment
-    (QUORATE_TIMING__LEASE_MS=200), then flags; the later wins.
+    The node runs until SIGTERM or Ctrl-C. It then transfers leadership, flushes its data and exits with code 0. It exits with code 1 if it
+    cannot start or continue, and with code 2 if its settings are invalid. The last line of output gives the reason.
+
+    Settings are read from the file, then from QUORATE_* environment variables (such as QUORATE_TIMING__LEASE_MS=200), and then from flags.
+    Later sources take precedence.
 
     SIGHUP reloads the certificates and reopens the log file.
 
@@ -47,7 +55,7 @@ def node(
     if print_unit:
         loaded = load_config(options)
         if data or settings:
-            raise UsageError("the unit names the file alone: put what --data and --set say into it")
+            raise UsageError("the unit refers only to the configuration file: move the values of --data and --set into that file")
         output.line(_unit(config, loaded).rstrip())
     elif check:
         _check(load_config(options))
@@ -60,17 +68,19 @@ def _unit(file: Path | None, loaded: "Loaded") -> str:
 
     config = loaded.config
     if file is None:
-        raise UsageError("--print-unit needs --config FILE: the unit names it")
+        raise UsageError("--print-unit requires --config FILE, because the unit refers to that file")
     loaded.location.check()
     if config.data.is_absolute() and not loaded.location.is_absolute:
-        raise UsageError(f"data: the unit runs as another user, for whom `~` is another directory, so give the absolute path {config.data}")
+        raise UsageError(
+            f"data: the unit runs as another user, for whom `~` is a different directory; specify the absolute path {config.data}"
+        )
     if warning := loaded.location.warning():
         output.error_line(f"warning: {warning}")
     return unit(Path(sys.argv[0]).absolute(), file, data=config.data, node=config.node, cluster=config.cluster, user="quorate")
 
 
 def _check(loaded: "Loaded") -> None:
-    """Print that the settings are valid, or raise an error that names every problem."""
+    """Prints that the settings are valid, or raises an error that lists every problem."""
     from quorate.cluster.config.address_checks import reachability_problems
     from quorate.cluster.config.loading import unknown_variables
     from quorate.cluster.config.settings import ConfigError
@@ -89,4 +99,4 @@ def _check(loaded: "Loaded") -> None:
         make_machine(group.machine)
     if why := exposure(config):
         raise ConfigError(why)
-    output.line(f"The configuration of {config.node} in cluster {config.cluster} is right.")
+    output.line(f"The configuration of {config.node} in cluster {config.cluster} is valid.")

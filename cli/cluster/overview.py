@@ -1,4 +1,4 @@
-"""`quorate status`, and the table of nodes that `quorate up` shows too."""
+"""`quorate status`, and the node table that it shares with `quorate up`."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -41,7 +41,7 @@ TROUBLE_STYLE = "red"
 
 
 def rows(view: View) -> tuple[list[list[str]], list[str]]:
-    """Cells and a style per row."""
+    """Returns the cells and the style of each table row."""
     cells, styles = [], []
     for node in view.nodes:
         group = node.group
@@ -66,7 +66,7 @@ def as_json(view: View) -> dict[str, Json]:
 
 
 def renderable(view: View, heading: str, footer: str) -> "RenderableType":
-    """For a live display."""
+    """Returns the status as a Rich renderable, for a live display."""
     from rich.console import Group
     from rich.text import Text
 
@@ -82,7 +82,7 @@ def show(view: View) -> None:
 
 
 def _lines(view: View) -> Iterator[str]:
-    """Below the table."""
+    """Yields the summary lines that are printed below the table."""
     yield sentence(view)
     if groups := other_groups(view):
         yield groups
@@ -95,11 +95,11 @@ def _lines(view: View) -> Iterator[str]:
 @common_options(timeout=None)
 def status(
     invocation: Invocation,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Keep looking, twice a second, until Ctrl-C.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh twice a second until Ctrl-C.")] = False,
 ) -> None:
-    """Show every node, who leads, and whether the cluster can serve.
+    """Show every node, the leader, and whether the cluster can serve requests.
 
-    Exit code 3 if nobody leads.
+    Exits with code 3 if there is no leader.
 
     Examples:
 
@@ -128,7 +128,7 @@ def status(
         return view
 
     if watch:
-        with suppress(KeyboardInterrupt):  # Ctrl-C is the normal end
+        with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
             _watch_json(now) if invocation.json else _watch(now)
         return
     view = now()
@@ -143,10 +143,10 @@ def status(
 def _watch(now: Callable[[], View]) -> None:
     from rich.live import Live
 
-    with Live(renderable(now(), "", "Ctrl-C ends this view"), auto_refresh=False) as live:
+    with Live(renderable(now(), "", "Press Ctrl-C to exit"), auto_refresh=False) as live:
         while True:
             sleep_blocking(REFRESH_S)
-            live.update(renderable(now(), "", "Ctrl-C ends this view"), refresh=True)
+            live.update(renderable(now(), "", "Press Ctrl-C to exit"), refresh=True)
 
 
 def _watch_json(now: Callable[[], View]) -> None:

@@ -11,11 +11,13 @@ from quorate.cli.options import common_options
 @common_options(timeout=60.0)
 def snapshot(
     invocation: Invocation,
-    node: Annotated[str | None, typer.Argument(metavar="NODE", show_default=False, help="Default: the leader.")] = None,
+    node: Annotated[
+        str | None, typer.Argument(metavar="NODE", show_default=False, help="The node that takes the snapshot. Default: the leader.")
+    ] = None,
 ) -> None:
-    """Let a node take a snapshot now.
+    """Make a node take a snapshot now.
 
-    Its log before that is dropped, apart from a margin.
+    The node then discards the log entries before the snapshot, except for a margin of recent entries.
 
     Examples:
 

@@ -1,4 +1,4 @@
-"""`quorate upgrade`: how far a rolling upgrade is, and its end."""
+"""`quorate upgrade`: shows the progress of a rolling upgrade and finishes it."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
@@ -17,16 +17,16 @@ if TYPE_CHECKING:
     from quorate.cluster.client.status import NodeIdentity
 
 ASK_S = 2.0
-"""For each member to say what it runs."""
+"""The timeout for each member to report its release."""
 COLUMNS = (Column("MEMBER"), Column("RELEASE"), Column("PROTOCOL", number=True), Column("STATE"))
-FINISHED = "The upgrade is finished: no node can go back to the older release."
+FINISHED = "The upgrade is finished: no node can be downgraded to the older release."
 SILENT, OLDER, NEWER, DONE = "no answer", "older release", "may go back", "finished"
 TOO_OLD, AHEAD = "too old to roll", "newer than this command"
 
-HELP = """Upgrade a cluster while it serves.
+HELP = """Upgrade a cluster while it keeps serving requests.
 
-Restart one node after the other with the new release, then finish. Until then each node may go back. Releases that are
-further apart need all nodes stopped; `quorate upgrade status` says which applies.
+Restart the nodes one at a time with the new release, and then finish the upgrade. Until then, any node can be downgraded. If the
+releases are too far apart, all nodes must be stopped instead. `quorate upgrade status` shows which procedure applies.
 
 Examples:
 
@@ -37,7 +37,7 @@ upgrade_app = typer.Typer(no_args_is_help=True, help=HELP, rich_markup_mode="mar
 
 
 class Advice(NamedTuple):
-    """What the operator does next: a word for programs, the members that it concerns, and a sentence for people."""
+    """The operator's next step, as a machine-readable keyword, the affected members, and a human-readable sentence."""
 
     step: str
     members: list[str]
@@ -47,7 +47,7 @@ class Advice(NamedTuple):
 @upgrade_app.command("status")
 @common_options()
 def status(invocation: Invocation) -> None:
-    """Show which release each member runs, and what comes next.
+    """Show which release each member runs, and the next step of the upgrade.
 
     Example:
 
@@ -70,7 +70,7 @@ def status(invocation: Invocation) -> None:
 
 
 def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
-    """The next step towards this command's release. A member that does not answer is None."""
+    """Returns the next step in upgrading to this command's release. A member that does not respond has the identity None."""
     from importlib.metadata import version
 
     def named(*states: str) -> list[str]:
@@ -80,36 +80,42 @@ def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
         return Advice(step, names, text.replace("NAMES", ", ".join(names)))
 
     if names := named(AHEAD):
-        return advice("use_newer_command", names, "A newer release runs on NAMES. Run `quorate upgrade status` of that release.")
+        return advice("use_newer_command", names, "A newer release is running on NAMES. Run `quorate upgrade status` from that release.")
     if named(DONE) and (names := named(OLDER, TOO_OLD)):
-        return advice("install", names, "The upgrade is finished, so the cluster refuses NAMES. Install this release there, and restart.")
+        return advice("install", names, "The upgrade is finished, so the cluster rejects NAMES. Install this release there and restart.")
     if too_old := named(TOO_OLD):
         text = (
-            f"Not finished. The release on {', '.join(too_old)} does not allow a rolling upgrade. Stop all nodes, copy their "
-            "data directories to be able to go back, install this release on all, start all, and run `quorate upgrade finish`."
+            f"Not finished. The release on {', '.join(too_old)} does not allow a rolling upgrade. Stop all nodes and copy their "
+            "data directories in case you need to roll back. Then install this release on all nodes, start them, and run "
+            "`quorate upgrade finish`."
         )
         return Advice("stop_all", list(members), text)
     if names := named(SILENT):
         start = f"{FINISHED} Start NAMES with this release" if named(DONE) else "Not finished. Start NAMES with this release"
         return advice("start", names, f"{start}, or use `quorate member remove`, before you restart any other node.")
     if names := named(OLDER):
-        return advice("roll", names, "Not finished. Start NAMES with this release, one node at a time; then `quorate upgrade finish`.")
+        return advice("roll", names, "Not finished. Start NAMES with this release, one node at a time. Then run `quorate upgrade finish`.")
     release = version("quorate")
     if names := [name for name, identity in members.items() if identity and identity.version != release]:
         then = "No `quorate upgrade finish` is needed" if named(DONE) else "Then run `quorate upgrade finish`"
-        text = f"The release on NAMES is compatible with this one, {release}. To change to it, restart one node at a time. {then}."
+        text = (
+            f"The release on NAMES is compatible with this release, {release}. To switch to {release}, restart one node at a time. {then}."
+        )
         return advice("roll", names, text)
     if named(DONE):
         return Advice("none", [], FINISHED)
-    return Advice("finish", [], "Not finished. All members run this release; after `quorate upgrade finish` none can go back.")
+    return Advice(
+        "finish", [], "Not finished. All members run this release. After `quorate upgrade finish`, they can no longer be downgraded."
+    )
 
 
 @upgrade_app.command("finish")
 @common_options(timeout=30.0)
 def finish(invocation: Invocation) -> None:
-    """Let the cluster use what only this release can read. There is no way back.
+    """Finish the upgrade, so that the cluster can use formats that only this release can read. This cannot be undone.
 
-    Refused (exit code 5) unless every member is up and runs this release. Where it is finished already, nothing changes.
+    The command is refused (exit code 5) unless every member is up and runs this release. If the upgrade is already finished, nothing
+    changes.
 
     Example:
 
@@ -117,12 +123,12 @@ def finish(invocation: Invocation) -> None:
     """
 
     async def work(client: "Client") -> None:
-        # The leader checks this too, unless it is of the older release itself.
+        # The leader also checks this, unless it runs the older release itself.
         members = await _identities(client)
         if any(_state(identity) in (TOO_OLD, AHEAD) for identity in members.values()):
             raise ChangeRefused(advise(members).text)
         if older := [name for name, identity in members.items() if _state(identity) == OLDER]:
-            raise ChangeRefused(f"the older release runs on {', '.join(older)}: start every member with this release first")
+            raise ChangeRefused(f"the older release is running on {', '.join(older)}: start every member with this release first")
         await client.group(DEFAULT_GROUP).call("finish_upgrade")
 
     invocation.with_client(work)
@@ -130,7 +136,7 @@ def finish(invocation: Invocation) -> None:
 
 
 async def _identities(client: "Client") -> "dict[str, NodeIdentity | None]":
-    """Of all members, also where nobody leads; None for one that does not answer."""
+    """Returns the identity of each member, or None for a member that does not respond. It does not require a leader."""
     import asyncio
 
     async def ask(name: str) -> "NodeIdentity | None":

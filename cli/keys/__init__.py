@@ -1,1 +1,1 @@
-"""The commands for keys, ranges, transactions on keys, watches and leases."""
+"""The commands for keys, ranges, key-value transactions, watches and leases."""

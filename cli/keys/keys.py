@@ -1,4 +1,4 @@
-"""`quorate put`, `get`, `del`, `cas`, `compact`: single keys."""
+"""`quorate put`, `get`, `del`, `cas` and `compact`: the basic key-value commands."""
 
 import asyncio
 import sys
@@ -35,20 +35,26 @@ def put(
     invocation: Invocation,
     key: KeyArgument,
     value: Annotated[
-        str | None, typer.Argument(metavar="VALUE", show_default=False, help="`-` or nothing: read it from standard input.")
+        str | None,
+        typer.Argument(metavar="VALUE", show_default=False, help="The value. If it is `-` or omitted, it is read from standard input."),
     ] = None,
     file: Annotated[Path | None, typer.Option("--file", metavar="FILE", help="Read the value from a file.")] = None,
-    lease: Annotated[int, typer.Option("--lease", min=0, metavar="ID", help="The key vanishes when that lease ends.")] = 0,
+    lease: Annotated[
+        int,
+        typer.Option(
+            "--lease", min=0, metavar="ID", help="Attach the key to this lease. The key is deleted when the lease expires or is revoked."
+        ),
+    ] = 0,
     previous: Annotated[bool, typer.Option("--previous", help="Show the value that was replaced.")] = False,
 ) -> None:
-    """Set a key; print the revision of the write.
+    """Set a key and print the revision of the write.
 
     Examples:
 
     - `quorate put greeting hello`
     - `quorate put certificate --file server.pem`
     - `date | quorate put now`
-    - `quorate put balance -- -5` (behind `--` a dash begins no option)
+    - `quorate put balance -- -5` (arguments after `--` are not treated as options)
     """
     content = _content(value, file)
     result = invocation.with_client(lambda client: client.put(bytes_of(key), content, lease=lease, previous=previous))
@@ -66,7 +72,7 @@ def put(
 def _content(value: str | None, file: Path | None) -> bytes:
     if file is not None:
         if value is not None:
-            raise UsageError("give a value or --file, not both")
+            raise UsageError("specify either a value or --file, not both")
         try:
             with file.open("rb") as opened:
                 return _read_value(opened, str(file))
@@ -75,7 +81,7 @@ def _content(value: str | None, file: Path | None) -> bytes:
     if value is not None and value != STDIN:
         return bytes_of(value)
     if value is None and sys.stdin.isatty():
-        raise UsageError("no value; write it behind the key, or `-` to type it and end with Ctrl-D")
+        raise UsageError("no value was given; put it after the key, or use `-` to type it and finish with Ctrl-D")
     return _read_value(sys.stdin.buffer, "standard input")
 
 
@@ -92,13 +98,15 @@ def _read_value(stream: IO[bytes], name: str) -> bytes:
 def get(
     invocation: Invocation,
     key: KeyArgument,
-    revision: Annotated[int, typer.Option("--revision", min=0, metavar="N", help="As it was then.", show_default=False)] = 0,
+    revision: Annotated[
+        int, typer.Option("--revision", min=0, metavar="N", help="Read the value as of this revision.", show_default=False)
+    ] = 0,
     level: ConsistencyOption = "linearizable",
-    raw: Annotated[bool, typer.Option("--raw", help="Exactly the value's bytes, without a line end.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Print exactly the value's bytes, without a trailing newline.")] = False,
 ) -> None:
     """Print the value of a key.
 
-    Exit code 1 if there is none.
+    Exits with code 1 if the key does not exist.
 
     Examples:
 
@@ -124,11 +132,12 @@ def get(
 def delete(
     invocation: Invocation,
     key: KeyArgument,
-    prefix: Annotated[bool, typer.Option("--prefix", "-p", help="All keys that begin with KEY.")] = False,
+    prefix: Annotated[bool, typer.Option("--prefix", "-p", help="Delete all keys that begin with KEY.")] = False,
 ) -> None:
-    """Delete a key, or all with a prefix.
+    """Delete a key, or all keys with a prefix.
 
-    Up to 10,000 keys go in one write, more in several; if it is interrupted it says how many are gone. Exit code 1 if nothing was there.
+    Up to 10,000 keys are deleted in a single write, and more keys take several writes. If the command is interrupted, it reports how many
+    keys were deleted. Exits with code 1 if there was nothing to delete.
 
     Examples:
 
@@ -136,7 +145,7 @@ def delete(
     - `quorate del --prefix jobs/`
     """
     if prefix and not key:
-        raise UsageError("an empty prefix means every key; delete them by their prefixes")
+        raise UsageError("an empty prefix would delete every key; specify a nonempty prefix")
     named = bytes_of(key)
     delete_them = _delete_prefix if prefix else _delete_key
     result = invocation.with_client(lambda client: delete_them(client, named))
@@ -153,7 +162,7 @@ async def _delete_key(client: "Client", key: bytes) -> "DeleteResult":
 
 
 async def _delete_prefix(client: "Client", prefix: bytes) -> "DeleteResult":
-    """In one write if there are few enough keys, else in several."""
+    """Deletes all keys with the prefix, in one write if they are within the limit and in several writes otherwise."""
     from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX
 
     try:
@@ -166,13 +175,13 @@ async def _delete_prefix(client: "Client", prefix: bytes) -> "DeleteResult":
             result = await client.delete_prefix(prefix, limit=DELETED_KEYS_MAX)
             deleted, more = deleted + result.deleted, result.more
     except asyncio.CancelledError:
-        output.error_line(f"interrupted: {counted(deleted, 'key')} or more deleted; the same command deletes the rest")
+        output.error_line(f"interrupted after deleting at least {counted(deleted, 'key')}; run the same command again to delete the rest")
         raise
     except QuorateError as error:
         if not deleted:
             raise
-        message = f"{counted(deleted, 'key')} or more deleted, but not all: {error.message}"
-        raise HintedError(Unfinished(message), "the same command deletes the rest") from None
+        message = f"deleted at least {counted(deleted, 'key')}, but not all: {error.message}"
+        raise HintedError(Unfinished(message), "run the same command again to delete the rest") from None
     return result._replace(deleted=deleted)
 
 
@@ -182,17 +191,24 @@ def cas(
     key: KeyArgument,
     expected: Annotated[
         str | None,
-        typer.Argument(metavar="EXPECTED", show_default=False, help="The value it must have. Left out with --absent or --revision."),
+        typer.Argument(metavar="EXPECTED", show_default=False, help="The expected current value. Omit it with --absent or --revision."),
     ] = None,
     new: Annotated[str | None, typer.Argument(metavar="NEW", show_default=False, help="The value to set.")] = None,
-    absent: Annotated[bool, typer.Option("--absent", help="It must not exist.")] = False,
-    revision: Annotated[int | None, typer.Option("--revision", min=1, metavar="N", help="Its last write must be this revision.")] = None,
-    remove: Annotated[bool, typer.Option("--delete", help="Delete it instead of setting it.")] = False,
-    lease: Annotated[int, typer.Option("--lease", min=0, metavar="ID", help="The key vanishes when that lease ends.")] = 0,
+    absent: Annotated[bool, typer.Option("--absent", help="Require that the key does not exist.")] = False,
+    revision: Annotated[
+        int | None, typer.Option("--revision", min=1, metavar="N", help="Require that the key was last modified at this revision.")
+    ] = None,
+    remove: Annotated[bool, typer.Option("--delete", help="Delete the key instead of setting it.")] = False,
+    lease: Annotated[
+        int,
+        typer.Option(
+            "--lease", min=0, metavar="ID", help="Attach the key to this lease. The key is deleted when the lease expires or is revoked."
+        ),
+    ] = 0,
 ) -> None:
-    """Set a key only if it is as expected.
+    """Set a key only if it is in the expected state (compare-and-swap).
 
-    Exit code 1 if it is not, and shows what it is.
+    If the comparison fails, the command prints the current value and exits with code 1.
 
     Examples:
 
@@ -203,12 +219,12 @@ def cas(
     """
     words = [word for word in (expected, new) if word is not None]
     if absent and revision is not None:
-        raise UsageError("--absent and --revision exclude each other")
+        raise UsageError("--absent and --revision are mutually exclusive")
     if absent and remove:
-        raise UsageError("--absent and --delete exclude each other: there would be nothing to delete")
+        raise UsageError("--absent and --delete are mutually exclusive, because there would be nothing to delete")
     wanted_count = (0 if absent or revision is not None else 1) + (0 if remove else 1)
     if len(words) != wanted_count:
-        raise UsageError("give KEY EXPECTED NEW; EXPECTED is left out with --absent or --revision, NEW with --delete")
+        raise UsageError("the arguments must be KEY EXPECTED NEW; omit EXPECTED with --absent or --revision, and omit NEW with --delete")
     value = None if remove else bytes_of(words[-1])
     condition = None if absent else revision if revision is not None else bytes_of(words[0])
     result = invocation.with_client(lambda client: client.compare_and_swap(bytes_of(key), expected=condition, value=value, lease=lease))
@@ -219,7 +235,9 @@ def cas(
         output.line(f"{'deleted' if remove else 'swapped'}, revision {result.revision}")
     else:
         stands = (
-            f"it holds {visible(result.current.value)!r}, revision {result.current.mod_revision}" if result.current else "it does not exist"
+            f"the value is {visible(result.current.value)!r}, revision {result.current.mod_revision}"
+            if result.current
+            else "the key does not exist"
         )
         output.line(f"not swapped: {stands}")
     if not result.succeeded:
@@ -231,9 +249,9 @@ def compact(
     invocation: Invocation,
     revision: Annotated[int, typer.Argument(metavar="REVISION", min=1, show_default=False)],
 ) -> None:
-    """Forget the history before a revision.
+    """Discard the history before a revision.
 
-    Reads and watches from it on still work.
+    Reads and watches at that revision or later still work.
 
     Example:
 

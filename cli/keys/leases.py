@@ -1,4 +1,4 @@
-"""`quorate lease`: keys that vanish when nobody keeps their lease alive."""
+"""`quorate lease`: manages leases, whose keys are deleted unless the lease is kept alive."""
 
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from quorate.cluster.kv_api.results import LeaseInfo
 
 KEEP_ALIVES_PER_TTL = 3
-"""So two may be lost."""
+"""The number of keep-alives that are sent per TTL, so that two of them may be lost."""
 LISTED_MAX = 1_000
-"""Leases whose keys are looked up for the list; more are only counted."""
+"""The maximum number of leases that `quorate lease list` looks up and shows."""
 
-LEASE_HELP = """Keys that vanish when nobody keeps their lease alive.
+LEASE_HELP = """Manage leases. The keys attached to a lease are deleted unless the lease is kept alive.
 
 Examples:
 
@@ -36,9 +36,12 @@ IdArgument = Annotated[int, typer.Argument(metavar="ID", min=1, show_default=Fal
 @common_options()
 def grant(
     invocation: Invocation,
-    ttl: Annotated[float, typer.Argument(metavar="SECONDS", min=0.1, show_default=False, help="How long it lives without a keep-alive.")],
+    ttl: Annotated[
+        float,
+        typer.Argument(metavar="SECONDS", min=0.1, show_default=False, help="How long the lease lasts without a keep-alive (its TTL)."),
+    ],
 ) -> None:
-    """Make a lease; prints its id.
+    """Create a lease and print its id.
 
     Example:
 
@@ -58,11 +61,11 @@ def grant(
 def keep_alive(
     invocation: Invocation,
     id: IdArgument,
-    once: Annotated[bool, typer.Option("--once", help="Renew it once and return.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Renew the lease once and exit.")] = False,
 ) -> None:
     """Keep a lease alive until Ctrl-C, or renew it once.
 
-    Exit code 1 if it has ended.
+    Exits with code 1 if the lease has expired or was revoked.
 
     Examples:
 
@@ -77,12 +80,12 @@ def keep_alive(
         while True:
             began = monotonic()
             left_ms = await client.keep_alive(id)
-            invocation.report({"id": id, "left_ms": left_ms}, f"lease {id} lives for another {left_ms / 1000:g} s")
+            invocation.report({"id": id, "left_ms": left_ms}, f"lease {id} is valid for another {left_ms / 1000:g} s")
             if once:
                 return
             await asyncio.sleep(max(0.0, ttl_ms / 1000 / KEEP_ALIVES_PER_TTL - (monotonic() - began)))
 
-    # Ctrl-C is the normal end.
+    # Ctrl-C is the normal way to exit.
     with suppress(KeyboardInterrupt):
         invocation.with_client(work)
 
@@ -90,9 +93,9 @@ def keep_alive(
 @lease_app.command("revoke")
 @common_options()
 def revoke(invocation: Invocation, id: IdArgument) -> None:
-    """End a lease now and delete its keys.
+    """Revoke a lease and delete its keys.
 
-    Exit code 1 if there is none.
+    Exits with code 1 if the lease does not exist.
 
     Example:
 
@@ -100,7 +103,7 @@ def revoke(invocation: Invocation, id: IdArgument) -> None:
     """
     result = invocation.with_client(lambda client: client.revoke_lease(id))
     invocation.report(
-        {"id": id, "deleted": result.deleted, "revision": result.revision}, f"lease {id} ended, {counted(result.deleted, 'key')} deleted"
+        {"id": id, "deleted": result.deleted, "revision": result.revision}, f"lease {id} revoked, {counted(result.deleted, 'key')} deleted"
     )
 
 
@@ -108,9 +111,9 @@ def revoke(invocation: Invocation, id: IdArgument) -> None:
 @common_options()
 def list_leases(
     invocation: Invocation,
-    keys: Annotated[bool, typer.Option("--keys", "-k", help="Show which keys are on each.")] = False,
+    keys: Annotated[bool, typer.Option("--keys", "-k", help="Show the keys attached to each lease.")] = False,
 ) -> None:
-    """Show the leases that are alive, their TTL and their keys.
+    """Show the active leases with their TTLs and keys.
 
     Example:
 
@@ -126,7 +129,7 @@ def list_leases(
             try:
                 found.append(await client.lease_info(id, keys=keys))
             except LeaseNotFound:
-                continue  # it ended between the two requests
+                continue  # The lease expired or was revoked between the two requests.
         return found, listed.more or len(listed.ids) > LISTED_MAX
 
     found, more = invocation.with_client(work)

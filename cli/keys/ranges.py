@@ -1,7 +1,7 @@
-"""`quorate range`: keys in order, however many.
+"""`quorate range`: lists any number of keys in order.
 
-One reply of a node holds at most 5,000 items or 1 MiB. The command asks for one after the other, all as of the revision of the first, and
-prints each before it asks for the next: its memory does not grow with the range.
+A response from a node holds at most 5,000 items or 1 MiB. The command requests one page at a time, all at the revision of the first page.
+It prints each page before requesting the next, so its memory use does not grow with the range.
 """
 
 import sys
@@ -33,19 +33,25 @@ if TYPE_CHECKING:
 @common_options()
 def list_range(
     invocation: Invocation,
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", show_default=False, help="Default: every key.")] = "",
-    start: Annotated[str | None, typer.Option("--from", metavar="KEY", help="Instead of a prefix: from this key ...")] = None,
-    end: Annotated[str | None, typer.Option("--to", metavar="KEY", help="... up to, but without, this one.")] = None,
+    prefix: Annotated[
+        str, typer.Argument(metavar="PREFIX", show_default=False, help="The prefix of the keys to list. Default: all keys.")
+    ] = "",
+    start: Annotated[
+        str | None, typer.Option("--from", metavar="KEY", help="Start at this key (inclusive), instead of using a prefix.")
+    ] = None,
+    end: Annotated[str | None, typer.Option("--to", metavar="KEY", help="Stop before this key (exclusive).")] = None,
     limit: Annotated[int, typer.Option("--limit", "-n", min=0, metavar="N", help="0: all.")] = 0,
-    revision: Annotated[int, typer.Option("--revision", min=0, metavar="N", help="As they were then.", show_default=False)] = 0,
-    keys: Annotated[bool, typer.Option("--keys", "-k", help="Keys alone, one per line.")] = False,
-    count: Annotated[bool, typer.Option("--count", help="Only how many.")] = False,
-    reverse: Annotated[bool, typer.Option("--reverse", "-r", help="The last keys first.")] = False,
+    revision: Annotated[
+        int, typer.Option("--revision", min=0, metavar="N", help="List the keys as of this revision.", show_default=False)
+    ] = 0,
+    keys: Annotated[bool, typer.Option("--keys", "-k", help="Print only the keys, one per line.")] = False,
+    count: Annotated[bool, typer.Option("--count", help="Print only the number of keys.")] = False,
+    reverse: Annotated[bool, typer.Option("--reverse", "-r", help="List the keys in descending order.")] = False,
     level: ConsistencyOption = "linearizable",
 ) -> None:
-    """List keys and values in order, all as of one revision.
+    """List keys and values in order, all at the same revision.
 
-    They are a table on a terminal, and `key TAB value` in a pipe. Exit code 1 if there are none.
+    The output is a table on a terminal, and `key TAB value` lines in a pipe. Exits with code 1 if no key matches.
 
     Examples:
 
@@ -54,7 +60,7 @@ def list_range(
     - `quorate range --from a --to m --keys`
     """
     if prefix and (start is not None or end is not None):
-        raise UsageError("give a prefix, or --from and --to, not both")
+        raise UsageError("specify either a prefix or --from and --to, not both")
     from quorate.cluster.kv_api import commands
 
     low, high = commands.prefix(bytes_of(prefix)) if prefix else (bytes_of(start or ""), bytes_of(end or ""))
@@ -74,7 +80,7 @@ def list_range(
         except QuorateError as error:
             if not listing.item_count:
                 raise
-            raise HintedError(error, f"only {listing.item_count:,} of {listing.total:,} keys are listed; repeat the command") from None
+            raise HintedError(error, f"only {listing.item_count:,} of {listing.total:,} keys were listed; retry the command") from None
         listing.end()
         return listing.item_count
 
@@ -85,8 +91,7 @@ def list_range(
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """Which keys of [low, high), where an empty `high` is no bound; at which revision, in which order, and at most `limit` of them (0:
-    all)."""
+    """A query for the keys in [low, high). An empty `high` means no upper bound, and a `limit` of 0 means no limit."""
 
     low: bytes
     high: bytes
@@ -98,7 +103,7 @@ class Wanted:
 
 
 async def pages(client: "Client", wanted: Wanted) -> "AsyncGenerator[RangeResult, None]":
-    """The replies that hold those keys together, all as of the revision of the first."""
+    """Yields the result of the query page by page. All pages are read at the revision of the first page."""
     while True:
         page = await client.range(
             wanted.low,
@@ -123,13 +128,13 @@ async def pages(client: "Client", wanted: Wanted) -> "AsyncGenerator[RangeResult
 
 
 class Listing:
-    """Text: keys alone, a table on a terminal, `key TAB value` elsewhere."""
+    """Prints a range as text: only the keys, a table on a terminal, or `key TAB value` lines otherwise."""
 
     def __init__(self, wanted: Wanted) -> None:
         self.wanted = wanted
         self.item_count = 0
         self.total: int | None = None
-        """Of the whole range, as the first reply counts it."""
+        """The number of keys in the whole range, as reported by the first page."""
 
     def add(self, page: "RangeResult") -> None:
         if self.total is None:
@@ -140,7 +145,7 @@ class Listing:
         self.item_count += len(page.items)
 
     def _begin(self, page: "RangeResult") -> None:
-        """Before the first items."""
+        """Prints any output that precedes the first items."""
 
     def _print(self, items: "Sequence[KeyValue]", *, is_first: bool) -> None:
         if self.wanted.keys_only:
@@ -157,7 +162,7 @@ class Listing:
 
 
 class JsonListing(Listing):
-    """One JSON document, written piece by piece."""
+    """Prints a range as a single JSON document, page by page."""
 
     def _begin(self, page: "RangeResult") -> None:
         head = output.json_text({"revision": page.revision, "total": page.total, "more": 0 < self.wanted.limit < page.total})

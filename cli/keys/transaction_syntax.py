@@ -1,19 +1,19 @@
-"""The syntax of transactions on the command line.
+"""Parses the command-line syntax of key-value transactions.
 
-    if                              conditions, all of which must hold; none: always
-      value stock > 3               value, compared as text: = != < >
-      version order/7 = 0           how often it was put: = != < >; also created, modified (revisions) and lease (an id)
+    if                              conditions that must all hold; an empty list always holds
+      value stock > 3               the value, compared as text: = != < >
+      version order/7 = 0           the number of puts: = != < >; likewise created, modified (revisions) and lease (an id)
       exists stock
       absent order/7
-    then                            what is done if they hold
+    then                            operations to run if the conditions hold
       put order/7 "3 pieces"        put KEY VALUE [lease=ID]
       del reservation               del KEY, or del --prefix PREFIX
-    else                            what is done if not
+    else                            operations to run otherwise
       get stock                     get KEY
       range order/                  range PREFIX [limit=N]
 
-One phrase per line, quoted as in a shell; # begins a comment. The section words may also begin a line with its first phrase.
-Keywords may have any letter case.
+Each line holds one condition or operation, quoted as in a shell, and # starts a comment. A section keyword may be on the same line as the
+section's first item. Keywords are case-insensitive.
 """
 
 import re
@@ -47,12 +47,12 @@ _PIECE = re.compile(
 )
 
 Span = tuple[str, Operation]
-"""The text of an operation, and the operation."""
+"""The source text of an operation and the parsed operation."""
 
 
 @dataclass(slots=True)
 class ParsedTransaction:
-    """A transaction as read."""
+    """The conditions and the two branches of a parsed transaction."""
 
     conditions: list[Comparison] = field(default_factory=list)
     then: list[Span] = field(default_factory=list)
@@ -60,7 +60,7 @@ class ParsedTransaction:
 
     def add(self, section: str, phrase: str) -> None:
         if len(self.conditions) + len(self.then) + len(self.otherwise) >= TXN_OPERATIONS_MAX:
-            raise TooLarge(f"a transaction has at most {TXN_OPERATIONS_MAX} conditions and operations")
+            raise TooLarge(f"a transaction may have at most {TXN_OPERATIONS_MAX} conditions and operations")
         match section:
             case "if":
                 self.conditions.append(condition(phrase))
@@ -71,7 +71,7 @@ class ParsedTransaction:
 
 
 def parse(lines: Iterable[str]) -> ParsedTransaction:
-    """UsageError names the line that cannot be understood."""
+    """Parses a transaction. Raises UsageError with the line number if a line is invalid."""
     found = ParsedTransaction()
     section = ""
     for number, line in enumerate(lines, 1):
@@ -84,7 +84,7 @@ def parse(lines: Iterable[str]) -> ParsedTransaction:
                 if not rest or rest.startswith("#"):
                     continue
             if not section:
-                raise UsageError(f"{rest!r:.80} stands before `if`, `then` or `else`")
+                raise UsageError(f"{rest!r:.80} must come after `if`, `then` or `else`")
             found.add(section, rest)
         except UsageError as error:
             raise UsageError(f"line {number}: {error.message}") from None
@@ -145,7 +145,9 @@ def split_words(phrase: str) -> Iterator[str]:
 
 
 def _words(phrase: str) -> list[str]:
-    """Returns the words of a phrase, the first in lower case. One word more than the longest phrase has suffices to refuse it."""
+    """Returns the words of a phrase, with the first in lowercase. It stops after PHRASE_WORDS_MAX + 1 words, which is enough to reject a
+    phrase.
+    """
     words = list(islice(split_words(phrase), PHRASE_WORDS_MAX + 1))
     return [word.lower() for word in words[:1]] + words[1:]
 
@@ -156,4 +158,4 @@ def _number(text: str, phrase: str) -> int:
             return number
     except ValueError as error:
         raise UsageError(f"{text!r:.40} in {phrase!r:.80} is not a number: {error}") from None
-    raise UsageError(f"{text!r} in {phrase!r:.80} is not a number of 0 or more")
+    raise UsageError(f"{text!r} in {phrase!r:.80} must not be negative")

@@ -1,4 +1,4 @@
-"""`quorate txn`: conditions, and two lists of operations of which one is carried out, in one write."""
+"""`quorate txn`: evaluates conditions and runs one of two lists of operations, as one atomic write."""
 
 import sys
 from io import BytesIO
@@ -20,27 +20,33 @@ if TYPE_CHECKING:
     from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult, RangeResult, TxnResult
 
 INPUT_BYTES_MAX = 8 << 20
-"""Room for the largest transaction, 2 MiB, in UTF-16 or with escapes and comments."""
+"""The input size limit. It is enough for the largest transaction (2 MiB), even in UTF-16 or with escapes and comments."""
 
 
 @common_options()
 def txn(
     invocation: Invocation,
-    conditions: Annotated[list[str] | None, typer.Option("--if", metavar="CONDITION", help="Repeatable; all must hold.")] = None,
-    then: Annotated[list[str] | None, typer.Option("--then", metavar="OPERATION", help="Repeatable; done if they hold.")] = None,
-    otherwise: Annotated[list[str] | None, typer.Option("--else", metavar="OPERATION", help="Repeatable; done if not.")] = None,
+    conditions: Annotated[
+        list[str] | None, typer.Option("--if", metavar="CONDITION", help="A condition. May be repeated, and all conditions must hold.")
+    ] = None,
+    then: Annotated[
+        list[str] | None, typer.Option("--then", metavar="OPERATION", help="An operation to run if the conditions hold. May be repeated.")
+    ] = None,
+    otherwise: Annotated[
+        list[str] | None, typer.Option("--else", metavar="OPERATION", help="An operation to run otherwise. May be repeated.")
+    ] = None,
 ) -> None:
-    """Several keys in one write.
+    """Read and write several keys in one atomic transaction.
 
-    Exit code 1 if the conditions did not hold and the else branch ran.
+    Exits with code 1 if the conditions did not hold and the else branch ran.
 
-    Conditions: `value KEY = VALUE` (also != < >), `version KEY > N`, `created`, `modified` and `lease` likewise,
-    `exists KEY`, `absent KEY`.
+    Conditions: `value KEY = VALUE` (also != < >), `version KEY > N` (likewise `created`, `modified` and `lease`), `exists KEY`, `absent
+    KEY`.
 
     Operations: `put KEY VALUE [lease=ID]`, `del KEY`, `del --prefix PREFIX`, `get KEY`, `range PREFIX [limit=N]`.
 
-    Words are quoted as in a shell. Without options the transaction is read from standard input: the lines `if`, `then` and
-    `else`, each followed by its conditions or operations, one per line.
+    Words are quoted as in a shell. Without options, the transaction is read from standard input. The input consists of the lines `if`,
+    `then` and `else`, each followed by its conditions or operations, one per line.
 
     Examples:
 
@@ -50,7 +56,7 @@ def txn(
     """
     phrases = _read(conditions or [], then or [], otherwise or [])
     if not (phrases.then or phrases.otherwise):
-        raise UsageError("nothing to do: give at least one --then or --else")
+        raise UsageError("nothing to do: specify at least one --then or --else")
     result = invocation.with_client(
         lambda client: client.transaction(
             phrases.conditions, [operation for _, operation in phrases.then], [operation for _, operation in phrases.otherwise]
@@ -70,9 +76,9 @@ def _read(conditions: list[str], then: list[str], otherwise: list[str]) -> "Pars
 
     if not (conditions or then or otherwise):
         if sys.stdin.isatty():
-            output.error_line("Type the transaction: `if`, `then`, `else` and their lines; end with Ctrl-D.")
+            output.error_line("Type the transaction as `if`, `then` and `else` sections, and finish with Ctrl-D.")
         try:
-            if not hasattr(sys.stdin, "buffer"):  # A program that calls `main` may have replaced it with text.
+            if not hasattr(sys.stdin, "buffer"):  # A program that calls `main` may have replaced stdin with a text stream.
                 return parse(sys.stdin)
             text = BytesIO(read_bytes(sys.stdin.buffer, bytes_max=INPUT_BYTES_MAX))
             return parse(read_lines(text, line_length_max=INPUT_BYTES_MAX))

@@ -1,4 +1,4 @@
-"""`quorate watch`: changes as they happen, none lost and none twice, over any failover."""
+"""`quorate watch`: prints changes as they happen. No change is lost or duplicated, even across a failover."""
 
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
@@ -20,16 +20,20 @@ if TYPE_CHECKING:
 @common_options()
 def watch(
     invocation: Invocation,
-    key: Annotated[str, typer.Argument(metavar="KEY", show_default=False, help="Default: every key.")] = "",
-    prefix: Annotated[bool, typer.Option("--prefix", "-p", help="All keys that begin with KEY.")] = False,
+    key: Annotated[str, typer.Argument(metavar="KEY", show_default=False, help="The key to watch. Default: all keys.")] = "",
+    prefix: Annotated[bool, typer.Option("--prefix", "-p", help="Watch all keys that begin with KEY.")] = False,
     from_revision: Annotated[
-        int, typer.Option("--from-revision", min=0, metavar="N", help="Begin with what happened then; 0: from now on.", show_default=False)
+        int,
+        typer.Option(
+            "--from-revision", min=0, metavar="N", help="Start with the changes at this revision. 0 starts from now.", show_default=False
+        ),
     ] = 0,
-    count: Annotated[int, typer.Option("--count", "-n", min=0, metavar="N", help="End after so many changes; 0: at Ctrl-C.")] = 0,
+    count: Annotated[int, typer.Option("--count", "-n", min=0, metavar="N", help="Exit after this many changes. 0 runs until Ctrl-C.")] = 0,
 ) -> None:
-    """Print every change of a key, a prefix, or everything.
+    """Print every change to a key, a prefix, or all keys.
 
-    A line has the revision, put or del, the key and its value. No change is lost or shown twice, also over a failover.
+    Each line shows the revision, the operation (put or del), the key and its value. No change is lost or shown twice, even across a
+    failover.
 
     Examples:
 
@@ -38,15 +42,15 @@ def watch(
     - `quorate watch --json | jq .key`
     """
     if not key and prefix:
-        raise UsageError("--prefix needs a KEY; without both every key is watched")
+        raise UsageError("--prefix requires a KEY; omit both to watch every key")
     wanted = bytes_of(key)
 
     async def work(client: "Client") -> None:
         watched = client.watch(None if prefix or not key else wanted, prefix=wanted if prefix else None, from_revision=from_revision)
         async with watched as events:
-            what = f"{key!r} and what begins so" if prefix else repr(key) if key else "every key"
+            what = f"keys with the prefix {key!r}" if prefix else repr(key) if key else "every key"
             # Changes since `from_revision` may have arrived already, so the watch may have advanced.
-            output.error_line(f"watching {what} from revision {from_revision or events.revision + 1}; Ctrl-C ends it")
+            output.error_line(f"watching {what} from revision {from_revision or events.revision + 1}; press Ctrl-C to stop")
             seen = 0
             async for event in events:
                 _show(event, json=invocation.json)
@@ -54,7 +58,7 @@ def watch(
                 if seen == count:
                     return
 
-    # Ctrl-C is how a watch ends: no error.
+    # Ctrl-C is the normal way to stop a watch.
     with suppress(KeyboardInterrupt):
         invocation.with_client(work)
 

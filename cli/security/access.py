@@ -1,4 +1,4 @@
-"""`quorate user`, `quorate role` and `quorate access`: who may do what."""
+"""`quorate user`, `quorate role` and `quorate access`: the commands for access control."""
 
 import codecs
 import sys
@@ -31,23 +31,23 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-USER_HELP = """Add and remove users, and give them roles, tokens, passwords and limits.
+USER_HELP = """Add and remove users, and manage their roles, tokens, passwords and limits.
 
-A change holds at every node when its command ends; exit code 4 if a node has not confirmed that.
+A change is in effect on every node when the command exits. The exit code is 4 if a node has not confirmed the change.
 
 Examples:
 
 - `quorate user add shop --role app`
 - `quorate user token shop >shop.token`
 """
-ROLE_HELP = """Say what the users of a role may do.
+ROLE_HELP = """Manage roles and their permissions.
 
 Examples:
 
 - `quorate role allow app read,write --prefix app/`
 - `quorate role list`
 """
-ACCESS_HELP = """Find out what is allowed, and what was refused.
+ACCESS_HELP = """Check permissions and list refused requests.
 
 Examples:
 
@@ -61,12 +61,17 @@ user_app, role_app, access_app = (
 UserArgument = Annotated[str, typer.Argument(metavar="USER", show_default=False)]
 RoleArgument = Annotated[str, typer.Argument(metavar="ROLE", show_default=False)]
 VerbsArgument = Annotated[
-    str, typer.Argument(metavar="VERBS", show_default=False, help="Of read, write, operate, administer; with commas.")
+    str, typer.Argument(metavar="VERBS", show_default=False, help="A comma-separated list of read, write, operate and administer.")
 ]
-PrefixOption = Annotated[str | None, typer.Option("--prefix", metavar="PREFIX", help="The keys that begin so; '' for all.")]
-KeyOption = Annotated[str | None, typer.Option("--key", metavar="KEY", help="This key alone; with --end, the keys from it on.")]
-EndOption = Annotated[str | None, typer.Option("--end", metavar="KEY", help="With --key: the first key after the range.")]
-GroupOption = Annotated[str | None, typer.Option("--group", "-g", metavar="NAME", help="Whose keys. Default: as before the sub-command.")]
+PrefixOption = Annotated[
+    str | None, typer.Option("--prefix", metavar="PREFIX", help="Select the keys with this prefix. Use '' for all keys.")
+]
+KeyOption = Annotated[str | None, typer.Option("--key", metavar="KEY", help="Select this key. With --end, it is the first key of a range.")]
+EndOption = Annotated[str | None, typer.Option("--end", metavar="KEY", help="With --key: the exclusive end of the range.")]
+GroupOption = Annotated[
+    str | None,
+    typer.Option("--group", "-g", metavar="NAME", help="The group that holds the keys. Default: the group selected before the subcommand."),
+]
 
 
 def _administer(invocation: Invocation, work: "Callable[[AccessAdministration], Awaitable[T]]") -> T:
@@ -76,7 +81,7 @@ def _administer(invocation: Invocation, work: "Callable[[AccessAdministration], 
         try:
             access = await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=invocation.timeout)
         except Forbidden as refusal:
-            # The first request needs only `operate`, which would not be enough for those that follow.
+            # The first request needs only `operate`, but the later requests need `administer`, so report that permission.
             raise Forbidden(refusal.message.replace(f"may not {Verb.OPERATE}", f"may not {Verb.ADMINISTER}")) from None
         return await work(access)
 
@@ -88,8 +93,8 @@ def _change(invocation: Invocation, change: Change, name: str, *arguments: objec
     invocation.report({"name": name, **fields, "unconfirmed": unconfirmed}, said)
     if unconfirmed:
         output.error_line(
-            f"uncertain: the change is made, but not confirmed by {', '.join(unconfirmed)}\n"
-            "  next: a node that is down learns it when it starts; one that is cut off goes by the earlier rights until it is back"
+            f"uncertain: the change was applied, but was not confirmed by {', '.join(unconfirmed)}\n  next: a node that is down "
+            "applies the change when it starts; a partitioned node uses the old permissions until it reconnects"
         )
         raise ExitWith(Exit.UNCERTAIN)
 
@@ -101,7 +106,7 @@ def add_user(
     name: UserArgument,
     roles: Annotated[list[str] | None, typer.Option("--role", metavar="ROLE", help="Repeatable.", show_default=False)] = None,
 ) -> None:
-    """Add a user. It comes with a certificate of its name, a token or a password.
+    """Add a user, who can authenticate with a certificate issued to that name, a token or a password.
 
     Examples:
 
@@ -117,7 +122,7 @@ def set_roles(
     name: UserArgument,
     roles: Annotated[list[str], typer.Argument(metavar="ROLE...", show_default=False)],
 ) -> None:
-    """Give a user these roles, in place of those that it has.
+    """Replace the roles of a user.
 
     Examples:
 
@@ -127,7 +132,7 @@ def set_roles(
 
 
 def _has_roles(name: str, roles: list[str] | None) -> str:
-    return f"User {name} has the roles: {', '.join(roles or ['none'])}."
+    return f"User {name} has these roles: {', '.join(roles or ['none'])}."
 
 
 @user_app.command("remove")
@@ -139,7 +144,7 @@ def remove_user(invocation: Invocation, name: UserArgument) -> None:
 
     - `quorate user remove shop`
     """
-    _change(invocation, Change.REMOVE_USER, name, said=f"User {name} is removed.")
+    _change(invocation, Change.REMOVE_USER, name, said=f"User {name} was removed.")
 
 
 @user_app.command("token")
@@ -147,11 +152,11 @@ def remove_user(invocation: Invocation, name: UserArgument) -> None:
 def token(
     invocation: Invocation,
     name: UserArgument,
-    retire: Annotated[bool, typer.Option("--retire", help="Make none, and end the older of its two.")] = False,
+    retire: Annotated[bool, typer.Option("--retire", help="Revoke the older of the user's two tokens instead of creating one.")] = False,
 ) -> None:
-    """Make a token for a user and print it, this once.
+    """Create a token for a user and print it. The token is shown only once.
 
-    The token before it stays valid until --retire, or until another is made.
+    The previous token remains valid until you use --retire or create another token.
 
     Examples:
 
@@ -172,9 +177,9 @@ def token(
 def password(
     invocation: Invocation,
     name: UserArgument,
-    remove: Annotated[bool, typer.Option("--remove", help="Leave it without one.")] = False,
+    remove: Annotated[bool, typer.Option("--remove", help="Remove the user's password.")] = False,
 ) -> None:
-    """Set the password of a user: at least 12 characters, typed or from standard input.
+    """Set the password of a user, from a prompt or from standard input. It must have at least 12 characters.
 
     Examples:
 
@@ -190,7 +195,7 @@ def password(
 
 def _first_line() -> str:
     line = sys.stdin.buffer.readline(SECRET_BYTES_MAX + 1)
-    # In UTF-16 the line end has a second byte, which readline leaves unread.
+    # In UTF-16, the newline has a second byte, which readline leaves unread.
     line += sys.stdin.buffer.read(len(line) % 2) if line.startswith(codecs.BOM_UTF16_LE) else b""
     return next(read_lines(BytesIO(line), line_length_max=SECRET_BYTES_MAX), "").rstrip("\n")
 
@@ -203,7 +208,7 @@ def _read_password(name: str) -> str:
     except InputTooLarge as error:
         raise UsageError(f"standard input: {error} for a password") from None
     except (ValueError, EOFError):
-        raise UsageError("a password is one line of text in UTF-8") from None
+        raise UsageError("the password must be one line of UTF-8 text") from None
     if typed != again:
         raise UsageError("the two passwords differ; nothing was changed")
     return typed
@@ -215,25 +220,31 @@ def limit(
     invocation: Invocation,
     name: UserArgument,
     connections: Annotated[
-        int | None, typer.Option("--connections", min=0, max=10**9, metavar="N", help="At once; 0 for the default.")
+        int | None,
+        typer.Option(
+            "--connections", min=0, max=10**9, metavar="N", help="The maximum number of concurrent connections. 0 selects the default."
+        ),
     ] = None,
-    rate: Annotated[int | None, typer.Option("--rate", min=0, max=10**9, metavar="N", help="Requests a second; 0 for no limit.")] = None,
+    rate: Annotated[
+        int | None,
+        typer.Option("--rate", min=0, max=10**9, metavar="N", help="The maximum number of requests per second. 0 means no limit."),
+    ] = None,
 ) -> None:
-    """Limit what a user takes of each node.
+    """Limit the connections and the request rate of a user on each node.
 
     Examples:
 
     - `quorate user limit shop --connections 100 --rate 5000`
     """
     if connections is None and rate is None:
-        raise UsageError("give --connections, --rate or both; `quorate user list` shows the limits")
-    _change(invocation, Change.LIMIT, name, connections, rate, said=f"The limits of {name} are set.")
+        raise UsageError("specify --connections, --rate or both; `quorate user list` shows the current limits")
+    _change(invocation, Change.LIMIT, name, connections, rate, said=f"The limits of {name} were updated.")
 
 
 @user_app.command("list")
 @common_options()
 def list_users(invocation: Invocation) -> None:
-    """Show the users, and the administrators that the nodes' configuration names.
+    """Show the users, including the administrators listed in the nodes' configuration.
 
     Examples:
 
@@ -274,10 +285,10 @@ def allow(
     end: EndOption = None,
     group: GroupOption = None,
 ) -> None:
-    """Give a role rights; it is made if it is new.
+    """Grant permissions to a role, and create the role if it does not exist.
 
-    read: get, range, watch. write: put, delete, leases. operate: status, members, hand-over, snapshot, backup. administer: users and
-    roles, and so everything.
+    `read` allows get, range and watch. `write` allows put, delete and leases. `operate` allows status, membership changes, leadership
+    transfers, snapshots and backups. `administer` allows managing users and roles, and therefore everything.
 
     Examples:
 
@@ -287,7 +298,7 @@ def allow(
     """
     grants = _grants(invocation, verbs, prefix, key, end, group)
     if group and group not in (known := _administer(invocation, lambda access: access.groups())):
-        output.error_line(f"warning: there is no group {group!r} yet; there are: {', '.join(known)}")
+        output.error_line(f"warning: there is no group {group!r} yet; the groups are {', '.join(known)}")
     _change(invocation, Change.ALLOW, name, grants, said="\n".join(f"Role {name} may {grant}." for grant in grants))
 
 
@@ -302,24 +313,24 @@ def revoke(
     end: EndOption = None,
     group: GroupOption = None,
 ) -> None:
-    """Take back rights of a role, as they were given.
+    """Revoke permissions from a role. Specify them exactly as they were granted.
 
     Examples:
 
     - `quorate role revoke app write --prefix app/`
     """
     grants = _grants(invocation, verbs, prefix, key, end, group)
-    _change(invocation, Change.REVOKE, name, grants, said="\n".join(f"Taken from role {name}: {grant}." for grant in grants))
+    _change(invocation, Change.REVOKE, name, grants, said="\n".join(f"Revoked from role {name}: {grant}." for grant in grants))
 
 
 def _grants(invocation: Invocation, words: str, prefix: str | None, key: str | None, end: str | None, group: str | None) -> list[Grant]:
     try:
         verbs = [Verb(word) for word in split_list(words.lower()) or [words]]
     except ValueError:
-        raise UsageError(f"the verbs are {', '.join(Verb)}, not {words!r}") from None
+        raise UsageError(f"VERBS must be one or more of {', '.join(Verb)}, got {words!r}") from None
     if Verb.OPERATE in verbs or Verb.ADMINISTER in verbs:
         if Verb.READ in verbs or Verb.WRITE in verbs or (prefix, key, end, group) != (None, None, None, None):
-            raise UsageError("operate and administer are for the whole cluster: name them without keys, a group, read and write")
+            raise UsageError("operate and administer apply to the whole cluster and cannot be combined with keys, a group, read or write")
         return list(map(Grant, verbs))
     return [Grant(verb, group or invocation.group or DEFAULT_GROUP, *_bounds(prefix, key, end)) for verb in verbs]
 
@@ -334,25 +345,25 @@ def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes
             return commands.single(output.bytes_of(only))
         case None, str(first), str(after) if output.bytes_of(first) < output.bytes_of(after):
             return output.bytes_of(first), output.bytes_of(after)
-    raise UsageError("say which keys: --prefix PREFIX ('' for all), or one key, or a key and a later --end")
+    raise UsageError("specify the keys with --prefix PREFIX ('' for all), a single key, or a key and a greater --end")
 
 
 @role_app.command("remove")
 @common_options()
 def remove_role(invocation: Invocation, name: RoleArgument) -> None:
-    """Remove a role that no user has.
+    """Remove a role that is not assigned to any user.
 
     Examples:
 
     - `quorate role remove app`
     """
-    _change(invocation, Change.REMOVE_ROLE, name, said=f"Role {name} is removed.")
+    _change(invocation, Change.REMOVE_ROLE, name, said=f"Role {name} was removed.")
 
 
 @role_app.command("list")
 @common_options()
 def list_roles(invocation: Invocation) -> None:
-    """Show the roles and their rights.
+    """Show the roles and their permissions.
 
     Examples:
 
@@ -380,7 +391,7 @@ def check(
     prefix: PrefixOption = None,
     group: GroupOption = None,
 ) -> None:
-    """Say whether a user may do this: exit code 0 if so, else 1.
+    """Check whether a user has a permission. Exits with code 0 if so, and with code 1 otherwise.
 
     Examples:
 
@@ -407,9 +418,9 @@ def check(
 @access_app.command("refused")
 @common_options()
 def refused(invocation: Invocation) -> None:
-    """Show what each node has refused since it started; with access.mode = "observe", what it would have.
+    """Show the requests that each node has refused since it started.
 
-    Exit code 4 if a node does not answer.
+    With access.mode = "observe", it shows the requests that would have been refused. Exits with code 4 if a node does not respond.
 
     Examples:
 
@@ -448,7 +459,7 @@ def refused(invocation: Invocation) -> None:
 
 
 def ask_all(invocation: Invocation, method: str) -> "Answers":
-    """Every node; an error if none answers."""
+    """Calls a method on every node and returns the responses. Raises an error if no node responds."""
     from quorate.cluster.client.access import ask_every_node
 
     answers = invocation.with_client(lambda client: ask_every_node(client, method))
@@ -459,7 +470,7 @@ def ask_all(invocation: Invocation, method: str) -> "Answers":
 
 def end_if_incomplete(answers: "Answers") -> None:
     for node, error in answers.missing.items():
-        output.error_line(f"uncertain: {node} is left out: {error.message}")
+        output.error_line(f"uncertain: {node} is missing from the result: {error.message}")
     if answers.missing:
         raise ExitWith(Exit.UNCERTAIN)
 

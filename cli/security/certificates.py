@@ -1,4 +1,4 @@
-"""`quorate certificates`: make them, and see when they end."""
+"""`quorate certificates`: creates TLS certificates and shows when they expire."""
 
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -17,7 +17,7 @@ from quorate.clock import utc_now
 from quorate.cluster.security.access.changes import NAME
 
 SOON = timedelta(days=30)
-HELP = """Make certificates for TLS, and see when they end.
+HELP = """Create TLS certificates and show when they expire.
 
 Examples:
 
@@ -37,16 +37,21 @@ class _Ending(NamedTuple):
 def create(
     directory: Annotated[Path, typer.Argument(metavar="DIR", show_default=False)],
     nodes: Annotated[
-        list[str] | None, typer.Option("--node", metavar="NAME[=HOST,...]", help="With the hosts that browsers and curl check. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--node", metavar="NAME[=HOST,...]", help="A node, with the host names that browsers and curl verify. May be repeated."
+        ),
     ] = None,
     users: Annotated[list[str] | None, typer.Option("--user", metavar="NAME", help="Repeatable.")] = None,
-    days: Annotated[int, typer.Option("--days", min=1, max=36_500, metavar="DAYS", help="Until they end.")] = 365,
-    signed_by: Annotated[Path | None, typer.Option("--signed-by", metavar="DIR", help="Use the authority of that directory.")] = None,
+    days: Annotated[int, typer.Option("--days", min=1, max=36_500, metavar="DAYS", help="The validity period of the certificates.")] = 365,
+    signed_by: Annotated[
+        Path | None, typer.Option("--signed-by", metavar="DIR", help="Sign with the certificate authority in this directory.")
+    ] = None,
     json: JsonOption = False,
 ) -> None:
-    """Make a certificate and a key for each node and user, and an authority if the directory has none.
+    """Create a certificate and a key for each node and user, and a certificate authority if the directory has none.
 
-    Nothing is overwritten. Whoever has authority.key can make any certificate: no node needs it.
+    Existing files are never overwritten. Anyone who has authority.key can issue any certificate, and no node needs that file.
 
     Examples:
 
@@ -64,27 +69,31 @@ def create(
         except ValueError as error:
             raise UsageError(f"--node {given}: {error}") from None
     if not hosts and not users:
-        raise UsageError("say for whom: --node NAME=HOST, or --user NAME")
+        raise UsageError("specify at least one --node NAME=HOST or --user NAME")
     if wrong := [name for name in (*hosts, *(users or [])) if not NAME.fullmatch(name)]:
-        raise UsageError(f"a name is 1 to 64 ASCII letters, digits, '_', '.', '@' or '-', not {wrong[0]!r}")
+        raise UsageError(f"a name must consist of 1 to 64 ASCII letters, digits, '_', '.', '@' or '-', got {wrong[0]!r}")
     made = authority.create(directory, nodes=hosts, users=users or [], life=timedelta(days=days), signed_by=signed_by)
     ends = min(ends for path in made if path.suffix == ".pem" for _, ends in authority.read(path))
     if ends < utc_now() + timedelta(days=days) - authority.CLOCK_SKEW:
-        output.error_line(f"The new certificates expire on {ends:%F}, together with their authority, and not after {days} days.")
+        output.error_line(
+            f"The new certificates expire together with their authority on {ends:%F}, which is sooner than the requested {days} days."
+        )
     if json:
         output.document({"files": list(map(str, made))})
     else:
-        output.line(f"Made in {directory}: {' '.join(path.name for path in made)}")
+        output.line(f"Created in {directory}: {' '.join(path.name for path in made)}")
 
 
 def _checked_host(host: str) -> str:
-    """Also accepts a wildcard. Raises ValueError."""
+    """Validates a host name, an IP address or a wildcard name. Raises ValueError if it is invalid."""
     from quorate.cluster.wire.tcp import checked_host
 
     if "*" not in host:
         return checked_host(host)
     if not host.startswith("*.") or host.rstrip(".").count(".") < 2 or "*" in host[1:]:
-        raise ValueError(f'a wildcard is the whole first label of at least three, like "*.nodes.example.com", not {host!r:.80}')
+        raise ValueError(
+            f'a wildcard must be the entire first label of a name with at least three labels, as in "*.nodes.example.com", got {host!r:.80}'
+        )
     return "*." + checked_host(host[2:])
 
 
@@ -94,9 +103,10 @@ def show(
     invocation: Invocation,
     paths: Annotated[list[Path] | None, typer.Argument(metavar="[FILE|DIR]...", show_default=False)] = None,
 ) -> None:
-    """Show when certificates end: those that the nodes use, or those in files.
+    """Show when certificates expire, either those that the nodes are using or those in the given files.
 
-    Exit code 1 if one ends within 30 days, or a node cannot use its newest files; else 4 if a node does not answer.
+    Exits with code 1 if a certificate expires within 30 days or a node cannot use its newest certificate files. Otherwise, exits with code
+    4 if a node does not respond.
 
     Examples:
 
@@ -117,7 +127,7 @@ def show(
         raise UsageError('these nodes have no certificates: their tls.mode is "off"')
     _show(
         endings,
-        [f"{node} does not use its newest files: {its.problem}" for node, its in nodes.items() if its.problem],
+        [f"{node} is not using its newest certificate files: {its.problem}" for node, its in nodes.items() if its.problem],
         json=invocation.json,
     )
     end_if_incomplete(answers)
@@ -128,17 +138,17 @@ def _in_files(paths: list[Path]) -> list[_Ending]:
 
     files = [file for path in paths for file in (_certificate_files(path) if path.is_dir() else [path])]
     if not files:
-        raise UsageError(f"no file in {paths[0]} holds a certificate and ends in .pem, .crt or .cer")
+        raise UsageError(f"{paths[0]} has no .pem, .crt or .cer file that contains a certificate")
     return [_Ending(str(file), names, ends) for file in files for names, ends in authority.read(file)]
 
 
 def _certificate_files(directory: Path) -> list[Path]:
-    """Leaves out keys and signing requests, which many tools also save as .pem."""
+    """Returns the certificate files in a directory. It skips keys and signing requests, which many tools also save as .pem."""
     from quorate.cluster.security.tls.pem import CERTIFICATE, PemFile
 
     files = [file for file in sorted(directory.iterdir()) if file.suffix.lower() in (".pem", ".crt", ".cer") and file.is_file()]
     for file in files.copy():
-        with suppress(OSError):  # the cause is reported when the file is shown
+        with suppress(OSError):  # The error is reported later, when the file is shown.
             if not PemFile.read(file).of_kind(CERTIFICATE):
                 files.remove(file)
     return files
@@ -147,7 +157,9 @@ def _certificate_files(directory: Path) -> list[Path]:
 def _show(endings: list[_Ending], problems: list[str], *, json: bool) -> None:
     now = utc_now()
     problems += [
-        f"{where}: {what} {'ends' if ends > now else 'ended'} on {ends:%F}; renew it" for where, what, ends in endings if ends < now + SOON
+        f"{where}: {what} {'expires' if ends > now else 'expired'} on {ends:%F}; renew it"
+        for where, what, ends in endings
+        if ends < now + SOON
     ]
     if json:
         output.document({"certificates": [each._asdict() | {"ends": each.ends.isoformat()} for each in endings], "problems": problems})

@@ -1,7 +1,8 @@
-"""`quorate sim --ablations`: removes each safeguard of an engine in turn, and shows the seed and the invariant that detect it.
+"""`quorate sim --ablations`: removes each safeguard of an engine in turn, and shows the seed and the invariant that detect the removal.
 
-A row counts only if this command ran it. Where the table's seed no longer detects the change (each change of the simulator gives a seed
-another world) others are tried in order, and the row shows it."""
+A row is reported only if this command ran it. Any change to the simulator changes the run that a seed produces, so the seed in the table
+may no longer detect the removal. Other seeds are then tried in order, and the output reports this.
+"""
 
 from dataclasses import dataclass
 
@@ -12,29 +13,29 @@ from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, Row, rows_of
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.text import counted
 
-COLUMNS = (Column("safeguard"), Column("taken out"), Column("source"), Column("seed", True), Column("events", True), Column("invariant"))
+COLUMNS = (Column("safeguard"), Column("removed"), Column("source"), Column("seed", True), Column("events", True), Column("invariant"))
 
 
 @dataclass(frozen=True, slots=True)
 class RowResult:
-    """The result of one row."""
+    """The result of running one row of the ablation table."""
 
     row: Row
     tried: int
-    """How many seeds were run."""
+    """The number of seeds that were run."""
     result: Result | None
-    """The one that broke; None if all held."""
+    """The run that violated an invariant, or None if every run passed."""
 
 
 def rows(engine: str) -> tuple[Row, ...]:
     found = rows_of(engine)
     if not found:
-        raise UsageError(f"there is no table of ablations for {engine} yet")
+        raise UsageError(f"there is no ablation table for {engine} yet")
     return found
 
 
 def miss(row: Row, seeds_max: int) -> RowResult:
-    """The row's own seed first, if it has one, then the others."""
+    """Searches for a seed that detects the ablation, starting with the row's own seed if it has one."""
     own = [] if row.seed is None else [row.seed]
     seeds = [*own, *(seed for seed in range(seeds_max) if seed != row.seed)][:seeds_max]
     for tried, seed in enumerate(seeds, 1):
@@ -45,7 +46,7 @@ def miss(row: Row, seeds_max: int) -> RowResult:
 
 
 def run_table(engine: str, seeds_max: int | None, *, json: bool) -> None:
-    """Run all rows, print the table; the answer is whether every safeguard was missed. Ctrl-C ends it with the rows so far."""
+    """Runs all rows and prints the table. The command fails unless every ablation is detected. Ctrl-C prints the rows completed so far."""
     table, missed, interrupted = rows(engine), list[RowResult](), False
     with progress(len(table), silent=json) as show:
         try:
@@ -68,15 +69,15 @@ def run_table(engine: str, seeds_max: int | None, *, json: bool) -> None:
 def cells(one: RowResult) -> list[str]:
     row, result = one.row, one.result
     if result is None or result.violation is None:
-        return [row.name, row.safeguard, row.source, "-", "-", f"held for {counted(one.tried, 'seed')}"]
+        return [row.name, row.safeguard, row.source, "-", "-", f"not detected in {counted(one.tried, 'seed')}"]
     return [row.name, row.safeguard, row.source, str(result.seed), f"{result.events:,}", result.violation.invariant]
 
 
 def summary(engine: str, missed: list[RowResult]) -> str:
     found = sum(one.result is not None for one in missed)
     moved = sum(one.result is not None and one.tried > 1 for one in missed)
-    summary = f"{engine}: {found} of {counted(len(missed), 'safeguard')} missed"
-    return summary + (f"; {moved} not by the seed of the table" if moved else "")
+    summary = f"{engine}: {found} of {counted(len(missed), 'ablation')} detected"
+    return summary + (f"; {moved} with a different seed than the table lists" if moved else "")
 
 
 def facts(one: RowResult) -> dict[str, Json]:
