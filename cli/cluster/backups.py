@@ -426,5 +426,5 @@ def _warn_of_access_mode(settings: "NodeConfig", contents: "Contents", *, has_us
 
 
 def add_to(app: typer.Typer) -> None:
-    app.add_typer(backup_app, name="backup", rich_help_panel="The cluster")
-    app.command("restore", rich_help_panel="The cluster")(restore)
+    app.add_typer(backup_app, name="backup", rich_help_panel="Cluster")
+    app.command("restore", rich_help_panel="Cluster")(restore)

@@ -75,4 +75,4 @@ def transfer(
 
 
 def add_to(app: typer.Typer) -> None:
-    app.add_typer(leader_app, name="leader", rich_help_panel="The cluster")
+    app.add_typer(leader_app, name="leader", rich_help_panel="Cluster")

@@ -339,4 +339,4 @@ def replace(invocation: Invocation, name: NameArgument) -> None:
 
 
 def add_to(app: typer.Typer) -> None:
-    app.add_typer(member_app, name="member", rich_help_panel="The cluster")
+    app.add_typer(member_app, name="member", rich_help_panel="Cluster")

@@ -32,4 +32,4 @@ def snapshot(
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command("snapshot", rich_help_panel="The cluster")(snapshot)
+    app.command("snapshot", rich_help_panel="Cluster")(snapshot)

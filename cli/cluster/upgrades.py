@@ -168,4 +168,4 @@ def _state(identity: "NodeIdentity | None") -> str:
 
 
 def add_to(app: typer.Typer) -> None:
-    app.add_typer(upgrade_app, name="upgrade", rich_help_panel="The cluster")
+    app.add_typer(upgrade_app, name="upgrade", rich_help_panel="Cluster")

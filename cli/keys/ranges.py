@@ -40,7 +40,9 @@ def list_range(
         str | None, typer.Option("--from", metavar="KEY", help="Start at this key (inclusive), instead of using a prefix.")
     ] = None,
     end: Annotated[str | None, typer.Option("--to", metavar="KEY", help="Stop before this key (exclusive).")] = None,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=0, metavar="N", help="0: all.")] = 0,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=0, metavar="N", help="The maximum number of keys to list. 0 means no limit.")
+    ] = 0,
     revision: Annotated[
         int, typer.Option("--revision", min=0, metavar="N", help="List the keys as of this revision.", show_default=False)
     ] = 0,

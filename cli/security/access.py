@@ -104,7 +104,9 @@ def _change(invocation: Invocation, change: Change, name: str, *arguments: objec
 def add_user(
     invocation: Invocation,
     name: UserArgument,
-    roles: Annotated[list[str] | None, typer.Option("--role", metavar="ROLE", help="Repeatable.", show_default=False)] = None,
+    roles: Annotated[
+        list[str] | None, typer.Option("--role", metavar="ROLE", help="A role to assign. May be repeated.", show_default=False)
+    ] = None,
 ) -> None:
     """Add a user, who can authenticate with a certificate issued to that name, a token or a password.
 

@@ -42,7 +42,9 @@ def create(
             "--node", metavar="NAME[=HOST,...]", help="A node, with the host names that browsers and curl verify. May be repeated."
         ),
     ] = None,
-    users: Annotated[list[str] | None, typer.Option("--user", metavar="NAME", help="Repeatable.")] = None,
+    users: Annotated[
+        list[str] | None, typer.Option("--user", metavar="NAME", help="A user to create a certificate for. May be repeated.")
+    ] = None,
     days: Annotated[int, typer.Option("--days", min=1, max=36_500, metavar="DAYS", help="The validity period of the certificates.")] = 365,
     signed_by: Annotated[
         Path | None, typer.Option("--signed-by", metavar="DIR", help="Sign with the certificate authority in this directory.")

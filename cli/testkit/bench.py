@@ -113,4 +113,4 @@ def bench(
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command("bench", rich_help_panel="The cluster")(bench)
+    app.command("bench", rich_help_panel="Cluster")(bench)

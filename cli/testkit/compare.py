@@ -260,4 +260,4 @@ def _write(file: Path, text: str) -> None:
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command("compare", rich_help_panel="Proof")(compare)
+    app.command("compare", rich_help_panel="Testing")(compare)

@@ -166,4 +166,4 @@ def numbers(text: str) -> frozenset[int]:
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command("sim", rich_help_panel="Proof")(sim)
+    app.command("sim", rich_help_panel="Testing")(sim)

@@ -219,4 +219,4 @@ def _write(path: Path, judged: "list[Checked]") -> None:
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command("verify", rich_help_panel="Proof", cls=VerifyCommand)(verify)
+    app.command("verify", rich_help_panel="Testing", cls=VerifyCommand)(verify)
