@@ -1,4 +1,4 @@
-"""Histories of concurrent clients, and the checkers that say whether a consistent service could have given them."""
+"""Records histories of concurrent operations and checks them against consistency models."""
 
 import lazy_loader
 

@@ -1,17 +1,18 @@
-"""Transfers between the accounts of a bank, whose total never changes.
+"""Checks the bank workload: transfers between accounts whose total balance must never change.
 
 | function | argument | result |
 |---|---|---|
-| transfer | (from, to, amount) | anything; a transfer refused for lack of money has failed |
-| read | None | ((account, balance), ...), all accounts |
+| transfer | (from, to, amount) | anything; a transfer rejected for insufficient funds counts as failed |
+| read | None | ((account, balance), ...) for all accounts |
 
-Facts: `initial` is ((account, balance), ...) before the first transfer; without it, the first read that returned gives
-the accounts and their total. `negative_balances`: true where accounts may be overdrawn.
+The fact `initial` is ((account, balance), ...) before the first transfer. Without it, the first read that returned defines the accounts and
+their total. The fact `negative_balances` is true if accounts may be overdrawn.
 
-First every read by itself must show the same accounts, the same total and no negative balance; a wrong total is explained by the
-transfers of which the read shows only one half. If all reads do, one order of transfers and reads, in real time, must give every
-balance that was read. `bank_order` searches for it; where the opening balances are not given, `linearizability` does, which takes longer.
-The workload is Jepsen's (Kingsbury 2013), the order is that of Herlihy and Wing.
+First, each read must show the same accounts, the same total and no negative balance. A wrong total is explained by the transfers that are
+only half visible in the read. If all reads pass, one order of transfers and reads, consistent with real time, must produce every balance
+that was read. `bank_order` searches for that order. If the opening balances are not given, the slower `linearizability` checker is used.
+
+The workload is from Jepsen (Kingsbury 2013). The order is a linearization as defined by Herlihy and Wing.
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
@@ -26,16 +27,16 @@ from quorate.testkit.checkers.verdict import FINDINGS_MAX, Answer, Budget, Findi
 
 MODEL = "bank"
 LISTED_MAX = 12
-"""Transfers listed with a read that none of them explains."""
+"""The maximum number of transfers listed with a read that they cannot explain."""
 CANDIDATES_MAX = 24
-"""Transfers nearest to a bad read that are tried as half visible: some 300 pairs, a few thousand sums."""
+"""The number of transfers nearest to a bad read that are tried as half visible. This gives about 300 pairs and a few thousand sums."""
 
 Account = Hashable
 Vector = tuple[int, ...]
 
 
 def check_bank(history: History, budget: Budget) -> Verdict:
-    """BadHistory for operations of another form."""
+    """Checks a bank history. Raises BadHistory if an operation is malformed."""
     meter = Meter(budget)
     bank = Bank(history)
     findings = first_of_each(_Reads(history, bank).findings())
@@ -47,7 +48,7 @@ def check_bank(history: History, budget: Budget) -> Verdict:
     if findings:
         names = ", ".join(dict.fromkeys(finding.name for finding in findings))
         return Verdict(MODEL, Answer.INVALID, f"The accounts do not add up: {names}.", findings, facts | {"seconds": meter.seconds})
-    held = "In every read the accounts, their total and their signs are right"
+    held = "Every read shows the correct accounts and total, with no forbidden overdraft"
     if not bank.is_known:
         ordered = check_linearizable(history, bank, replace(budget, seconds=budget.seconds - meter.seconds))
         return replace(ordered, reason=f"{held}. {ordered.reason}", facts=facts | ordered.facts | {"seconds": meter.seconds})
@@ -56,21 +57,21 @@ def check_bank(history: History, budget: Budget) -> Verdict:
 
 
 def _order(history: History, bank: "Bank", meter: Meter) -> tuple[Answer, str, tuple[Finding, ...]]:
-    """(the answer, how the sentence goes on, why not)."""
+    """Searches for an order. Returns the result, a clause that completes the verdict's reason, and the findings."""
     moving = [operation for operation in history.operations if operation.function == "transfer" and operation.outcome is not Outcome.FAILED]
     transfers = [Transfer(operation, bank.change(operation)) for operation in moving]
     reads = [Read(operation, bank.vector(balances(operation))) for operation in bank.reads]
     search = OrderSearch(bank.vector(bank.initial_balances), transfers, reads, meter)
     try:
         if search.run():
-            return Answer.VALID, ", and there is an order that explains every balance", ()
+            return Answer.VALID, ", and one order of operations explains every balance", ()
     except OutOfBudget as error:
-        return Answer.UNKNOWN, f", but whether there is an order was not decided: {error}", ()
+        return Answer.UNKNOWN, f", but the search for an order of operations was inconclusive: {error}", ()
     return Answer.INVALID, ", but no order explains every balance", (_no_order(bank, search),)
 
 
 def _no_order(bank: "Bank", search: OrderSearch) -> Finding:
-    """The next read after the longest partial order, which no choice of transfers explains."""
+    """Returns a finding for the read that follows the longest partial order, which no set of transfers explains."""
     read = search.next_reads(search.stuck)[0]
     last = search.stuck.last
     differs = ", ".join(
@@ -79,19 +80,27 @@ def _no_order(bank: "Bank", search: OrderSearch) -> Finding:
         if after != before
     )
     choice = search.transfers_at(search.under_way(search.stuck, read.returned))
-    since = f"process {last.operation.process}'s read before it" if last else "the opening balances"
-    why = f"process {read.operation.process} read what no choice of the {len(choice)} transfers possible by then explains"
-    why += f": from {since} it differs in {differs}." if differs else f": it reads as {since}, but there were transfers in between."
+    since = f"the previous read by process {last.operation.process}" if last else "the opening balances"
+    why = f"process {read.operation.process} read balances that no subset of the {len(choice)} candidate transfers explains"
+    why += (
+        f": compared with {since}, the read differs in {differs}."
+        if differs
+        else f": the read matches {since}, but there were transfers in between."
+    )
     before = (last.operation,) if last else ()
     taking_part = (*before, *choice[-LISTED_MAX:], read.operation)
     return Finding("not linearizable", why, operations=taking_part, omitted=max(0, len(choice) - LISTED_MAX))
 
 
 class Bank(Model):
-    """The bank as a model: a state is (whether the balances are known, then each balance or what was added to it so far)."""
+    """The sequential model of a bank.
+
+    A state is a pair. The first item is true if the balances are known. The second holds each balance or, while the balances are unknown,
+    the net change of each.
+    """
 
     name = MODEL
-    summary = "a bank: transfers between accounts, reads of all accounts"
+    summary = "a bank: transfers between accounts and reads of all accounts"
     functions: Mapping[str, str] = {"transfer": "(from, to, amount) -> anything", "read": "no argument -> ((account, balance), ...)"}
 
     def __init__(self, history: History) -> None:
@@ -117,7 +126,7 @@ class Bank(Model):
         self.may_be_negative = history.flag("negative_balances")
 
     def check(self, operation: Operation) -> None:
-        """Bank() has checked all operations."""
+        """Does nothing, because the constructor has already validated all operations."""
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read" and self.is_known
@@ -158,18 +167,20 @@ class Bank(Model):
         change[self._index[target]] += amount if credit else 0
         return tuple(change)
 
-    # The form
+    # Validation
 
     def _check(self, operation: Operation) -> None:
         argument = operation.argument
         if operation.function == "transfer":
             if not (isinstance(argument, tuple) and len(argument) == 3 and type(argument[2]) is int):
-                raise self._bad(operation.line, f"a transfer has the argument (from, to, amount), not {argument!r}")
+                raise self._bad(operation.line, f"the argument of transfer must be (from, to, amount), got {argument!r}")
             if argument[2] < 0:
-                raise self._bad(operation.line, f"a transfer moves 0 or more, not {argument[2]}: turn it round")
+                raise self._bad(
+                    operation.line, f"the amount of a transfer must be at least 0, got {argument[2]}; swap the two accounts instead"
+                )
         elif operation.function != "read":
             known = "; ".join(f"{name} ({words})" for name, words in self.functions.items())
-            raise self._bad(operation.line, f"the model bank does not know {operation.function!r}; it knows {known}")
+            raise self._bad(operation.line, f"the bank model has no function {operation.function!r}; its functions are {known}")
         elif operation.outcome is Outcome.OK:
             self._balances(operation.result, operation.returned_line or operation.line)
 
@@ -177,10 +188,10 @@ class Bank(Model):
         pairs = value if isinstance(value, tuple) else (None,)
         for pair in pairs:
             if not (isinstance(pair, tuple) and len(pair) == 2 and type(pair[1]) is int):
-                raise self._bad(line, f"balances are ((account, balance), ...), not {value!r}")
+                raise self._bad(line, f"balances must be ((account, balance), ...), got {value!r}")
         found = dict(pairs)
         if len(found) < len(pairs):
-            raise self._bad(line, f"an account stands twice in {value!r}")
+            raise self._bad(line, f"an account appears twice in {value!r}")
         return found
 
     def _bad(self, line: int, problem: str) -> BadHistory:
@@ -188,7 +199,7 @@ class Bank(Model):
 
 
 class _Reads:
-    """The anomalies that single reads show."""
+    """Finds the anomalies that are visible in a single read."""
 
     def __init__(self, history: History, bank: Bank) -> None:
         self._bank = bank
@@ -197,7 +208,7 @@ class _Reads:
         ]
         self._total = sum(bank.initial_balances.values())
         self._searches = 0
-        self._initially = "at first" if bank.is_known else "in the first read"
+        self._initially = "initially" if bank.is_known else "in the first read"
 
     def findings(self) -> Iterator[Finding]:
         bank = self._bank
@@ -207,19 +218,21 @@ class _Reads:
             gone = [account for account in bank.initial_balances if account not in seen]
             new = [account for account in seen if account not in bank.initial_balances]
             if gone:
-                yield Finding("account disappeared", f"{where} no {_listed(gone)} there {self._initially}.", operations=(read,))
+                yield Finding(
+                    "account disappeared", f"{where} balances without {_listed(gone)} present {self._initially}.", operations=(read,)
+                )
             if new:
-                yield Finding("account appeared", f"{where} {_listed(new)} not there {self._initially}.", operations=(read,))
+                yield Finding("account appeared", f"{where} {_listed(new)} not present {self._initially}.", operations=(read,))
             total = sum(seen.values())
             if not gone and not new and total != self._total:
                 yield self._wrong_total(read, total)
             negative = [account for account, balance in seen.items() if balance < 0]
             if negative and not bank.may_be_negative:
                 owed = ", ".join(f"{account!r} at {seen[account]}" for account in negative[:5])
-                yield Finding("negative balance", f"{where} {owed}: no account may be overdrawn.", operations=(read,))
+                yield Finding("negative balance", f"{where} {owed}, but no account may be overdrawn.", operations=(read,))
 
     def _wrong_total(self, read: Operation, total: int) -> Finding:
-        what = f"process {read.process} read a total of {total}, but it was {self._total} {self._initially}: {total - self._total:+d}"
+        what = f"process {read.process} read a total of {total}, but it was {self._total} {self._initially} ({total - self._total:+d})"
         self._searches += 1
         if self._searches > FINDINGS_MAX:
             return Finding("wrong total", f"{what}.", operations=(read,))
@@ -230,20 +243,24 @@ class _Reads:
             if halves:
                 parts = "; ".join(self._half(transfer, side) for transfer, side in halves)
                 operations = (read, *(transfer for transfer, _ in halves))
-                return Finding("wrong total", f"{what}. As if it had seen one half only of {parts}.", operations=operations)
+                return Finding("wrong total", f"{what}. The read appears to have seen only half of {parts}.", operations=operations)
         fitting = [transfer for transfer in optional if transfer_argument(transfer)[2] == abs(total - self._total)][-3:]
-        also = ", the amount of a transfer at that time" if fitting else ""
+        also = ", and the difference equals the amount of a concurrent transfer" if fitting else ""
         return Finding("wrong total", f"{what}{also}.", operations=(read, *fitting))
 
     def _half(self, transfer: Operation, side: str) -> str:
         source, target, amount = transfer_argument(transfer)
-        seen, missed = (f"out of {source!r}", f"into {target!r}") if side == "debit" else (f"into {target!r}", f"out of {source!r}")
-        return f"process {transfer.process}'s transfer of {amount} from {source!r} to {target!r}: {seen}, not {missed}"
+        seen, missed = (
+            (f"the debit from {source!r}", f"the credit to {target!r}")
+            if side == "debit"
+            else (f"the credit to {target!r}", f"the debit from {source!r}")
+        )
+        return f"process {transfer.process}'s transfer of {amount} from {source!r} to {target!r}: {seen}, but not {missed}"
 
     def _halves(
         self, read: Operation, base: Operation | None, certain: list[Operation], optional: list[Operation]
     ) -> list[tuple[Operation, str]]:
-        """The fewest half transfers, up to two, that explain a read together with whole ones, up to two, that it may have seen."""
+        """Returns the fewest half-visible transfers (at most two) that explain a read, together with at most two fully visible ones."""
         bank = self._bank
         left = _minus(bank.vector(balances(read)), bank.vector(bank.initial_balances if base is None else balances(base)))
         for transfer in certain:
@@ -257,7 +274,7 @@ class _Reads:
         none = (0,) * len(left)
         sides = [(transfer, "debit", bank.change(transfer, credit=False)) for transfer in near]
         sides += [(transfer, "credit", bank.change(transfer, debit=False)) for transfer in near]
-        # A transfer that the read must show is in the expected balances: its missing half is subtracted.
+        # A transfer that the read must show is already part of the expected balances, so its missing half is subtracted.
         sides += [(transfer, "debit", _minus(none, bank.change(transfer, debit=False))) for transfer in late]
         sides += [(transfer, "credit", _minus(none, bank.change(transfer, credit=False))) for transfer in late]
         for count in (1, 2):
@@ -274,7 +291,7 @@ class _Reads:
         return []
 
     def _sums(self, transfers: list[Operation]) -> dict[Vector, frozenset[int]]:
-        """What up to two of these change together, and which two (by the position of their calls)."""
+        """Maps the net change of each set of at most two transfers to the invocation positions of those transfers."""
         sums: dict[Vector, frozenset[int]] = {}
         for count in (0, 1, 2):
             for chosen in combinations(transfers, count):
@@ -285,7 +302,7 @@ class _Reads:
         return sums
 
     def _base(self, read: Operation) -> Operation | None:
-        """The last read with the right total that had returned when this one was called."""
+        """Returns the last read with the correct total that returned before `read` was invoked."""
         bank = self._bank
         earlier = [
             other
@@ -297,7 +314,7 @@ class _Reads:
         return max(earlier, key=lambda other: other.called, default=None)
 
     def _certain(self, read: Operation, base: Operation | None) -> list[Operation]:
-        """Transfers that the read must show and its base cannot."""
+        """Returns the transfers that must be visible in `read` and cannot be visible in `base`."""
         begin = -1 if base is None else base.returned or 0
         return [
             transfer
@@ -306,7 +323,7 @@ class _Reads:
         ]
 
     def _optional(self, read: Operation, base: Operation | None) -> list[Operation]:
-        """Transfers that the read may show, and that its base may not."""
+        """Returns the transfers that may be visible in `read` and may be missing from `base`."""
         begin = -1 if base is None else base.called
         certain = set(map(id, self._certain(read, base)))
         return [
@@ -324,7 +341,7 @@ def _parts(state: Hashable) -> tuple[bool, Vector]:
 
 
 def transfer_argument(transfer: Operation) -> tuple[Account, Account, int]:
-    """(from, to, amount); Bank has checked that there are three."""
+    """Returns (from, to, amount). `Bank` has already validated the argument."""
     argument: tuple[Account, Account, int] = transfer.argument  # type: ignore[assignment]
     return argument
 

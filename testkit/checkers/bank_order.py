@@ -1,9 +1,10 @@
-"""The search for an order of transfers and reads, in real time, in which every read shows the result of the transfers before it.
+"""Searches for an order of transfers and reads that respects real time and in which every read reflects the transfers before it.
 
-Transfers commute, so only the set of transfers between two reads matters, and a set whose sum is zero can come later. The search therefore
-goes from read to read. Before the next read come the transfers that must (those that had returned when it was called, and those that had
-returned before another one of the set was called) and the smallest sets of concurrent or unknown transfers that make up the rest of the
-difference. The search is iterative and enters no state twice; a state is the set of reads and transfers so far.
+Transfers commute, so only the set of transfers between two reads matters, and a set whose sum is zero can be postponed. The search
+therefore advances from read to read. Some transfers must precede the next read: those that returned before the read was invoked, and those
+that returned before another transfer of the set was invoked. To these the search adds the smallest sets of concurrent or indeterminate
+transfers that account for the remaining difference. The search is iterative and never visits a state twice. A state is the set of reads and
+transfers ordered so far.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,7 +14,9 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.verdict import Meter, OutOfBudget
 
 SETS_MAX = 4_000
-"""Sets of transfers tried between two reads, some ten milliseconds. With more, the search goes on elsewhere and cannot exclude an order."""
+"""The maximum number of transfer sets tried between two reads, which takes tens of milliseconds. Beyond this limit the search continues
+elsewhere and can no longer prove that no order exists.
+"""
 
 Vector = tuple[int, ...]
 NEVER = 1 << 62
@@ -26,7 +29,7 @@ class Transfer:
 
     @property
     def returned(self) -> int:
-        """NEVER for a transfer of unknown outcome, which need not happen."""
+        """The position of the return, or NEVER for an indeterminate transfer, which need not take effect."""
         operation = self.operation
         return operation.returned if operation.outcome is Outcome.OK and operation.returned is not None else NEVER
 
@@ -43,7 +46,7 @@ class Read:
 
 @dataclass(slots=True)
 class State:
-    """The reads and transfers so far, as bits, and the balances after them."""
+    """The reads and transfers ordered so far, as bit sets, and the resulting balances."""
 
     reads: int
     transfers: int
@@ -52,7 +55,7 @@ class State:
 
 
 class OrderSearch:
-    """`run` tells whether there is an order; if not, `stuck` is the state after the longest partial order."""
+    """A search for a valid order. If `run` finds none, `stuck` is the state after the longest partial order."""
 
     def __init__(self, initial_balances: Vector, transfers: Sequence[Transfer], reads: Sequence[Read], meter: Meter) -> None:
         self._reads = sorted(reads, key=lambda read: read.operation.called)
@@ -62,7 +65,7 @@ class OrderSearch:
         self._meter = meter
         self._seen: set[tuple[int, int]] = set()
         self._left_out = ""
-        """Why not all sets between two reads were tried."""
+        """The reason why some sets between two reads were not tried, or an empty string."""
         self.stuck = State(0, 0, initial_balances, None)
 
     @property
@@ -70,13 +73,13 @@ class OrderSearch:
         return len(self._seen)
 
     def run(self) -> bool:
-        """OutOfBudget if it is not decided."""
+        """Returns True if a valid order exists. Raises OutOfBudget if the search is inconclusive."""
         everything = (1 << len(self._reads)) - 1
         state = self.stuck
         best = 0
         path = [self._after(state)]
         while state.reads != everything:
-            self._meter.check("looking for an order of transfers and reads", len(self._seen))
+            self._meter.check("searching for an order of transfers and reads", len(self._seen))
             following = next(path[-1], None)
             if following is None:
                 path.pop()
@@ -95,7 +98,7 @@ class OrderSearch:
         return True
 
     def next_reads(self, state: State) -> list[Read]:
-        """The reads that can come next, by their returns: no remaining read had returned when they were called."""
+        """Returns the reads that can come next, sorted by return. Each was invoked before any remaining read returned."""
         reads, end = [], NEVER
         for index in range(_first_clear(state.reads), len(self._reads)):
             read = self._reads[index]
@@ -107,7 +110,7 @@ class OrderSearch:
         return sorted(reads, key=lambda read: read.returned)
 
     def under_way(self, state: State, before: int) -> list[int]:
-        """The remaining transfers that were called before that position."""
+        """Returns the indices of the remaining transfers that were invoked before the position `before`."""
         found = []
         for start, stop in ((_first_clear(state.transfers), self._known_count), (self._known_count, len(self._transfers))):
             for index in range(start, stop):
@@ -129,7 +132,7 @@ class OrderSearch:
             wanted = tuple(after - before for after, before in zip(read.balances, state.balances))
             gaps.append((read, needed, wanted))
             if not needed and not any(wanted):
-                gaps = gaps[-1:]  # it fits the state: if there is an order, there is one in which it comes here
+                gaps = gaps[-1:]  # The read matches the state, so if any valid order exists, one has the read here.
                 break
         for read, needed, wanted in gaps:
             place = self._place(read, state)
@@ -146,10 +149,10 @@ class OrderSearch:
         return index
 
     def _sets(self, wanted: Vector, candidates: list[int], needed: frozenset[int]) -> Iterator[frozenset[int]]:
-        """The sets of candidates that contain `needed` and change the accounts as wanted, the smaller ones first."""
+        """Yields the sets of candidates that contain `needed` and change the balances by `wanted`, smallest first."""
         sets = [self._closed(needed, candidates)]
         seen = set(sets)
-        for chosen in sets:  # grows while it is walked
+        for chosen in sets:  # The list grows during iteration.
             rest = list(wanted)
             for index in chosen:
                 for account, change in enumerate(self._transfers[index].change):
@@ -164,11 +167,14 @@ class OrderSearch:
                     seen.add(larger)
                     sets.append(larger)
             if len(sets) > SETS_MAX:
-                self._left_out = f"{len(candidates)} transfers under way at once, or unknown, leave too many choices"
+                self._left_out = f"{len(candidates)} concurrent or indeterminate transfers allow too many combinations"
                 return
 
     def _touching(self, rest: list[int], left: list[int]) -> list[int]:
-        """The candidates for the account that has the fewest: every set that makes up the rest contains one. Empty if there is no set."""
+        """Returns the candidates for the unbalanced account that has the fewest, or an empty list if there is no solution.
+
+        Every set that accounts for `rest` contains one of these candidates.
+        """
         choices: list[list[int]] = [[] for _ in rest]
         gains, losses = [0] * len(rest), [0] * len(rest)
         for index in left:
@@ -184,7 +190,7 @@ class OrderSearch:
         return min((choices[account] for account, wanted in enumerate(rest) if wanted), key=len)
 
     def _closed(self, chosen: frozenset[int], candidates: list[int]) -> frozenset[int]:
-        """The set with all candidates that had returned before one of it was called."""
+        """Extends `chosen` with all candidates that returned before one of its members was invoked."""
         latest = max((self._transfers[index].operation.called for index in chosen), default=-1)
         return chosen.union(index for index in candidates if self._transfers[index].returned < latest)
 

@@ -1,10 +1,10 @@
-"""What the key-value operations of a history changed and saw, by revision.
+"""Extracts the changes and observations of each key-value operation in a history, with their revisions.
 
-The operations are those of the model `kv` (see `models.keyvalue`) and `write`, with the argument (session, sequence, value): a put that a
-client may repeat with the same session and sequence. Results without revisions are not used.
+The operations are those of the `kv` model (see `models.keyvalue`) plus `write`. A `write` has the argument (session, sequence, value) and
+is a put that a client may retry with the same session and sequence. Results without revisions are ignored.
 
-A write without an answer may have made any of the changes that it requested, in either branch; the deletion of a range may have deleted
-any of its keys.
+A write without a response may have made any of the changes that it requested, in either branch. A range deletion may have deleted any key
+in its range.
 """
 
 from collections.abc import Iterator
@@ -16,7 +16,7 @@ from quorate.testkit.checkers.histories.history import BadHistory, History, Oper
 
 Key = str | bytes
 Bounds = tuple[bytes, bytes]
-"""[start, end); no bound where the end is empty."""
+"""The half-open interval [start, end). An empty end means that there is no upper bound."""
 
 FORMS = {
     "put": "key, value -> revision",
@@ -34,35 +34,35 @@ FORMS = {
 
 class Change(NamedTuple):
     kind: str
-    """put or delete."""
+    """Either "put" or "delete"."""
     key: Key
     value: object
-    """None for delete."""
+    """The new value, or None for a deletion."""
 
 
 class Observation(NamedTuple):
-    """What a read returned for one key."""
+    """The result of a read for one key."""
 
     key: Key
     revision: int
-    """The one that made it; 0 if it was absent."""
+    """The revision that wrote the value, or 0 if the key was absent."""
     value: object
 
 
 @dataclass(slots=True)
 class Access:
-    """One operation, as far as its answer goes."""
+    """The reads and writes of one operation, as far as its response reveals them."""
 
     operation: Operation
     changes: list[Change] = field(default_factory=list)
-    """What it did; or may have done, where the outcome is unknown; or tried to do, where it failed."""
+    """The changes that the operation made. For an indeterminate or failed operation, the changes that it requested."""
     deleted_ranges: list[Bounds] = field(default_factory=list)
-    """Ranges of which it deleted, or may have deleted, some keys."""
+    """The ranges in which the operation deleted, or may have deleted, some keys."""
     observations: list[Observation] = field(default_factory=list)
     read_ranges: list[Bounds] = field(default_factory=list)
-    """Ranges that it read as a whole: a key without an observation was absent."""
+    """The ranges that the operation read completely. A key in these ranges that has no observation was absent."""
     revision: int = 0
-    """Of an answered operation: the revision that it made, or the store's if it changed nothing. 0 if unknown."""
+    """The revision that the operation created, the store's revision if it changed nothing, or 0 if the revision is unknown."""
 
     @property
     def wrote(self) -> bool:
@@ -70,7 +70,7 @@ class Access:
 
     @property
     def command(self) -> object:
-        """Repetitions under one (session, sequence) are one command; anything else is one by itself."""
+        """The identity of the command. Retries with the same (session, sequence) share it, and any other operation has its own."""
         operation = self.operation
         return parts(operation.argument)[:2] if operation.function == "write" else operation.called
 
@@ -79,19 +79,21 @@ class Access:
 
 
 def accesses(history: History, others: tuple[str, ...] = ()) -> Iterator[Access]:
-    """Every operation but those of the functions `others`. BadHistory for what is not of this form."""
+    """Yields an Access for each operation whose function is not in `others`. Raises BadHistory for a malformed operation."""
     for operation in history.operations:
         if operation.function in others:
             continue
         if operation.function not in FORMS:
             known = "; ".join((*(f"{name} ({form})" for name, form in FORMS.items()), *others))
-            raise BadHistory(history.source, operation.line, f"there is no function {operation.function!r} here, only {known}")
+            raise BadHistory(
+                history.source, operation.line, f"unknown function {operation.function!r}; the supported functions are {known}"
+            )
         access = Access(operation)
         try:
             _fill(access)
         except (TypeError, ValueError, IndexError):
-            form = f"{operation.function} is {FORMS[operation.function]}"
-            raise BadHistory(history.source, operation.line, f"{operation!r} cannot be read: {form}") from None
+            form = f"{operation.function} must have the form {FORMS[operation.function]}"
+            raise BadHistory(history.source, operation.line, f"cannot parse {operation!r}: {form}") from None
         yield access
 
 
@@ -105,26 +107,26 @@ def within(key: Key, ranges: list[Bounds]) -> bool:
 
 
 def parts(value: object, count: int | None = None) -> tuple[object, ...]:
-    """The parts of a tuple. TypeError if it is none, or has another number of them."""
+    """Returns `value` as a tuple. Raises TypeError if it is not a tuple or, when `count` is given, has a different length."""
     if not isinstance(value, tuple) or count not in (None, len(value)):
-        raise TypeError("a tuple")
+        raise TypeError("expected a tuple")
     return value
 
 
 def key_of(value: object) -> Key:
     if not isinstance(value, str | bytes):
-        raise TypeError("a key")
+        raise TypeError("expected a key")
     return value
 
 
 def number(value: object) -> int:
     if type(value) is not int:
-        raise TypeError("a number")
+        raise TypeError("expected an integer")
     return value
 
 
 def revision_of(value: object) -> int:
-    """0 where the answer has none."""
+    """Returns the revision, or 0 if the response has none."""
     return 0 if value is None else number(value)
 
 
@@ -152,7 +154,7 @@ def _fill(access: Access) -> None:
         case "delete" | "cas" | "cas_revision":
             expected, value = (argument, None) if operation.function == "delete" else parts(argument, 2)
             did, access.revision = _modification(result)
-            # A swap of nothing for nothing succeeds, and changes nothing.
+            # Swapping an absent value for an absent value succeeds but changes nothing.
             is_idle = value is None and ((operation.function == "cas" and expected is None) or expected == 0)
             if did and not is_idle:
                 access.changes.append(Change("delete" if value is None else "put", key_of(operation.key), value))
@@ -166,7 +168,7 @@ def _fill(access: Access) -> None:
 
 
 def _modification(result: object) -> tuple[bool, int]:
-    """(whether it changed anything, or may have; its revision) from the answer to a deletion or a swap."""
+    """Parses the response to a deletion or swap. Returns whether it changed, or may have changed, anything, and its revision."""
     if result is None or isinstance(result, bool):
         return result is not False, 0
     did, revision = parts(result, 2)
@@ -182,14 +184,14 @@ def _transaction(access: Access) -> None:
     succeeded, results, revision = parts(access.operation.result, 3)
     chosen, answer = parts(then if succeeded else otherwise), parts(results)
     if len(chosen) != len(answer):
-        raise ValueError("as many results as steps")
+        raise ValueError("expected one result for each step")
     for step, result in zip(chosen, answer):
         _step(access, parts(step), result)
     access.revision = revision_of(revision)
 
 
 def _step(access: Access, step: tuple[object, ...], result: object) -> None:
-    """One of a transaction; reads count only where the transaction was answered."""
+    """Records one step of a transaction. Reads count only if the transaction received a response."""
     is_ok = access.operation.outcome is Outcome.OK
     match step:
         case ("put", key, value):
@@ -208,7 +210,7 @@ def _step(access: Access, step: tuple[object, ...], result: object) -> None:
         case ("prefix", beginning, _):
             _range(access, prefix(encoded(key_of(beginning))), result)
         case _:
-            raise ValueError("a step of a transaction")
+            raise ValueError("expected a transaction step")
 
 
 def _range(access: Access, bounds: Bounds, result: object) -> None:
@@ -224,7 +226,7 @@ def _range(access: Access, bounds: Bounds, result: object) -> None:
 
 
 def _observe(access: Access, key: object, answer: object) -> None:
-    """Values without a revision are not used."""
+    """Records the result of a read. Values without a revision are ignored."""
     if answer is None:
         access.observations.append(Observation(key_of(key), 0, None))
     elif isinstance(answer, tuple) and len(answer) == 3:

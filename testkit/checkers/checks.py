@@ -1,4 +1,4 @@
-"""The checkers by the name of their model, as `quorate verify --model` takes them. A new one needs a line in CHECKS."""
+"""The registry of checkers, keyed by the model name that `quorate verify --model` accepts. Add new checkers to CHECKS."""
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -17,22 +17,22 @@ from quorate.testkit.checkers.verdict import Answer, Budget, Verdict
 from quorate.testkit.checkers.watches import check_watches
 
 COMPARES_VALUES = frozenset(("register", "cas", "lock", "semaphore", "queue", "bank", "list-append"))
-"""Those whose values and names may be of any type; the others check the type of each."""
+"""The models whose keys and values may be of any type. The other models validate each type."""
 
 _RETURNS_VALUES = frozenset(("read", "dequeue", "txn"))
-"""Functions that return values; the results of others are flags."""
+"""The functions that return values. The results of other functions are flags."""
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """`run` raises BadHistory for operations that the model does not have."""
+    """A named checker. `run` raises BadHistory for operations that the model does not support."""
 
     name: str
     summary: str
-    """One line, for a list."""
+    """A one-line description for the list of models."""
     run: Callable[[History, Budget], Verdict]
     levels: Mapping[str, Callable[[History, Budget], Verdict]] = field(default_factory=dict)
-    """Consistency levels; `run` checks the strongest."""
+    """The checker for each consistency level. `run` checks the strongest level."""
 
 
 def _linearizable(model: Model) -> Check:
@@ -50,28 +50,51 @@ CHECKS: dict[str, Check] = {
             check_list_append,
             {level: partial(check_list_append, level=level) for level in LEVELS},
         ),
-        Check("watch", "watches: every change of their range, in order, once, and no silent gap", check_watches),
-        Check("session", "sessions: writes take effect once, and no client goes back in time", check_sessions),
+        Check("watch", "watches: every change in the range is delivered in order, exactly once, with no silent gap", check_watches),
+        Check("session", "sessions: writes take effect exactly once, and no client goes back in time", check_sessions),
     )
 }
 
 
 def check(history: History, model: str, budget: Budget | None = None, *, level: str | None = None) -> Verdict:
-    """The verdict of the check of that name. BadRequest, which lists what there is, if there is no such model or level."""
+    """Checks a history against a consistency model and returns the verdict.
+
+    Args:
+        history: The history, as returned by `read` or `Recorder.history`.
+        model: The name of the model: `register`, `cas`, `kv`, `lock`, `semaphore`, `counter`, `queue`, `bank`, `list-append`, `watch` or
+            `session`.
+        budget: The time and memory limits of the check. The default is 60 seconds and 3,000,000 states.
+        level: The isolation level to check, such as `snapshot-isolation`. Only `list-append` has levels, and its default is
+            `strict-serializable`.
+
+    Returns:
+        The verdict. Its `answer` is valid, invalid or unknown, and its `findings` describe the anomalies. The answer is unknown if the
+        check was inconclusive, for example because the budget ran out, or if the history is empty.
+
+    Raises:
+        BadRequest: The model or level does not exist. The message lists the valid names.
+        BadHistory: The history contains an operation or fact that the model does not support.
+
+    Example:
+        ```python
+        verdict = check(read("history.jsonl"), "kv")
+        print(verdict.answer.value, verdict.reason)
+        ```
+    """
     return named(model, level)(history, budget or Budget())
 
 
 def named(model: str, level: str | None = None) -> Callable[[History, Budget], Verdict]:
-    """The check of that name. BadRequest as above."""
+    """Returns the checker for a model and level. Raises BadRequest if either does not exist."""
     if model not in CHECKS:
         known = "\n".join(f"  {check.name:14}{check.summary}" for check in CHECKS.values())
-        raise BadRequest(f"there is no model {model!r}; the known ones are\n{known}")
+        raise BadRequest(f"unknown model {model!r}; the available models are\n{known}")
     chosen = CHECKS[model]
     if level is None:
         return partial(_judged, model, chosen.run)
     if level not in chosen.levels:
-        known = ", ".join(chosen.levels) or "none, it has only one"
-        raise BadRequest(f"the model {model} has no level {level!r}; it has {known}")
+        known = ", ".join(chosen.levels) or "none (omit the level)"
+        raise BadRequest(f"the {model} model has no level {level!r}; available levels: {known}")
     return partial(_judged, model, chosen.levels[level])
 
 
@@ -80,12 +103,12 @@ def _judged(model: str, run: Callable[[History, Budget], Verdict], history: Hist
         _refuse_mixed_booleans(history)
     verdict = run(history, budget)
     if not history.operations and verdict.answer is Answer.VALID:
-        return replace(verdict, answer=Answer.UNKNOWN, reason="no operations: nothing was checked.")
+        return replace(verdict, answer=Answer.UNKNOWN, reason="the history has no operations, so nothing was checked.")
     return verdict
 
 
 def _refuse_mixed_booleans(history: History) -> None:
-    """BadHistory if true and 1, or false and 0, are both values or both keys of the history: Python takes them for equal."""
+    """Raises BadHistory if both true and 1, or both false and 0, occur as values or as keys, because Python treats them as equal."""
     seen: dict[tuple[str, object], tuple[type, int]] = {}
     facts = (("value", 1, history.facts.get(name)) for name in ("initial", "initial_by_key"))
     for what, line, value in (*facts, *(each for operation in history.operations for each in _values(operation))):
@@ -95,8 +118,10 @@ def _refuse_mixed_booleans(history: History) -> None:
             kind, before = seen.setdefault((what, one), (type(one), line))
             if kind is not type(one):
                 both = "true and 1" if one else "false and 0"
-                where = f", and the other in line {before}" if before else ""
-                raise BadHistory(history.source, line, f"{both} are both a {what} of this history{where}; write one of them as text")
+                where = f" (the other is on line {before})" if before else ""
+                raise BadHistory(
+                    history.source, line, f"{both} both occur as a {what} in this history{where}; write one of them as a string"
+                )
 
 
 def _values(operation: Operation) -> Iterator[tuple[str, int, object]]:

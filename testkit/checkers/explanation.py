@@ -1,10 +1,12 @@
-"""Why a partition is not linearizable, in as few operations as can be found.
+"""Explains why a partition is not linearizable, using as few operations as possible.
 
-An explanation must hold for the whole history. Without a write, a correct read may look wrong, so nothing is simply left out:
-an operation is *relaxed*. A read is dropped; anything else loses its answer and its end, so that it may take effect at any
-time or never. Every order of the whole history is still an order of what remains, so what fails after it failed before.
-Where it fails with all those relaxed, it fails without them too. So those that the best order does
-not use need not be shown.
+An explanation must hold for the whole history. Removing a write can make a correct read look wrong, so operations are *relaxed* instead of
+removed. A relaxed read is dropped. Any other relaxed operation loses its result and its return, so it may take effect at any time or never.
+Every linearization of the whole history is also a linearization of the relaxed history, so a violation in the relaxed history is also a
+violation in the original.
+
+If the search fails with the relaxed operations, it also fails without them. Relaxed operations that the best order does not use therefore
+need not be shown.
 """
 
 from collections.abc import Hashable, Sequence
@@ -16,27 +18,29 @@ from quorate.testkit.checkers.search import Search
 from quorate.testkit.checkers.verdict import Finding
 
 STEPS_MAX = 200_000
-"""For all attempts together: some tenths of a second. A larger explanation is still one."""
+"""The step limit for all attempts combined, which is a few tenths of a second. Stopping early gives a longer but still valid
+explanation.
+"""
 TURNS_PER_ATTEMPT_MAX = 1
-"""An attempt that takes longer counts as one that did not fail: many quick attempts find more than a few long ones."""
+"""An attempt that needs more turns is treated as not having failed, because many quick attempts find more than a few long ones."""
 SENTENCE_OPERATIONS_MAX = 4
-"""More are counted, not described."""
+"""The maximum number of operations described in a sentence. Further operations are only counted."""
 CONTEXT_OPERATIONS = 4
-"""How many of the last operations of the order are shown, where a hint or no small set of operations explains the failure."""
+"""The number of operations shown from the end of the order when a hint explains the failure, or when no small counterexample is found."""
 SHOWN_MAX = 12
-"""More operations than these explain nothing to a reader: then the end of the longest order is shown instead."""
+"""The size of the largest counterexample that is useful to a reader. Beyond it, the end of the longest order is shown instead."""
 NAME = "not linearizable"
 
 
 def explain(model: Model, key: Key, operations: Sequence[Operation], search: Search, initial: Hashable) -> Finding:
-    """The finding for a partition whose search has failed."""
+    """Returns the finding for a partition whose search has failed."""
     order = search.best()
     stuck = _stuck(model, search.known, order, initial)
     context = [*order[-CONTEXT_OPERATIONS:], *stuck]
     for operation in stuck:
         hint = model.hint(operation, operations, initial)
         if hint is not None:
-            # The hint is a proof by itself; the end of the order is shown for context.
+            # The hint is a complete proof. The end of the order is shown only for context.
             shown = [*order[-CONTEXT_OPERATIONS:], *hint[1], operation]
             return _finding(model, key, operations, shown, order, [operation], initial, _explain_hint(model, key, operation, hint))
     core, failed = _Reduction(model, search, initial).result()
@@ -62,7 +66,7 @@ def _finding(
     initial: Hashable,
     why: str,
 ) -> Finding:
-    """With positions for operations, and the states of as much of the order as is shown."""
+    """Builds a finding that refers to operations by position and includes the states for the displayed part of the order."""
     called = {operation.called for operation in shown}
     listed = [operation for operation in operations if operation.called in called]
     positions = {operation.called: position for position, operation in enumerate(listed)}
@@ -81,7 +85,7 @@ def _finding(
 
 
 def _states(model: Model, initial: Hashable, order: Sequence[Operation]) -> list[Hashable]:
-    """The state before the order, and after each of its operations."""
+    """Returns the initial state and the state after each operation of the order."""
     states = [initial]
     for operation in order:
         fits, state = model.step(states[-1], operation)
@@ -91,28 +95,28 @@ def _states(model: Model, initial: Hashable, order: Sequence[Operation]) -> list
 
 
 class _Reduction:
-    """Finds as few operations as it can that no order explains, all others relaxed."""
+    """Finds a small set of operations that is not linearizable when all other operations are relaxed."""
 
     def __init__(self, model: Model, search: Search, initial: Hashable) -> None:
         self._model = model
         self._initial = initial
         self._steps_left = STEPS_MAX
-        # The search never used what was invoked after the last return that it did not get past, so no attempt uses it either. An attempt
-        # proves that there is no order only if it fails without getting past that return.
+        # The search never used operations invoked after the last return that it could not get past, so no attempt uses them either. An
+        # attempt proves that no order exists only if it fails without getting past that return.
         self._kept = [operation for operation in search.known if operation.called < search.stuck_at]
         self._relaxed = [operation for operation in search.unknown if operation.called < search.stuck_at]
         self._whole = self._failed = search
 
     def result(self) -> tuple[list[Operation], Search]:
-        """The operations, and the search for an order that failed."""
-        # Reads first: without them there are fewer ways for the rest to fail late.
+        """Returns the remaining operations and the search that failed to linearize them."""
+        # Reads are relaxed first, because without them the remaining operations have fewer ways to fail late.
         self._relax_many([operation for operation in self._kept if self._model.is_read(operation)])
         self._relax_many(self._kept)
         self._keep_what_is_used()
         return self._kept, self._failed
 
     def _relax_many(self, candidates: Sequence[Operation]) -> None:
-        """Relax as many of these as possible, in halves, quarters, and so on down to one by one."""
+        """Relaxes as many candidates as possible, first in halves, then in quarters, and finally one at a time."""
         size = max(1, len(candidates) // 2)
         while size:
             position = 0
@@ -124,7 +128,7 @@ class _Reduction:
             size //= 2
 
     def _relax(self, chosen: Sequence[Operation]) -> bool:
-        """Relax these operations, if no order explains the rest either."""
+        """Relaxes the chosen operations if the rest is still not linearizable. Returns True if they were relaxed."""
         gone = {operation.called for operation in chosen}
         rest = [operation for operation in self._kept if operation.called not in gone]
         more = [relaxed(operation) for operation in chosen if not self._model.is_read(operation)]
@@ -134,7 +138,7 @@ class _Reduction:
         return True
 
     def _keep_what_is_used(self) -> None:
-        """The best order is shown with the original operations, so those that it uses are no longer relaxed."""
+        """Restores the relaxed operations that the best order uses, because that order is shown with the original operations."""
         originals = {operation.called: operation for operation in self._whole.known}
         while True:
             used = {operation.called for operation in self._failed.best()} - {operation.called for operation in self._kept}
@@ -146,7 +150,7 @@ class _Reduction:
             if self._steps_left <= 0 or not self._fails(kept, others):
                 break
             self._kept, self._relaxed = kept, others
-        # Where that takes too long, the whole partition is the explanation.
+        # If that takes too long, the whole partition serves as the explanation.
         self._kept, self._failed = self._whole.known, self._whole
 
     def _fails(self, kept: Sequence[Operation], relaxed: Sequence[Operation]) -> bool:
@@ -164,12 +168,12 @@ class _Reduction:
 
 
 def relaxed(operation: Operation) -> Operation:
-    """One that may take effect at any time from its invocation on, or never."""
+    """Returns a copy of the operation that may take effect at any time after its invocation, or never."""
     return replace(operation, outcome=Outcome.UNKNOWN, result=None, returned=None, returned_ns=None, returned_line=None)
 
 
 def _stuck(model: Model, operations: Sequence[Operation], order: Sequence[Operation], initial: Hashable) -> list[Operation]:
-    """Of those that are not in the order, the ones that could come next as far as time goes, and do not fit the state."""
+    """Returns the operations outside the order that real time allows to come next but that are illegal in the current state."""
     in_order = {operation.called for operation in order}
     rest = [operation for operation in operations if operation.called not in in_order]
     first = min((operation.returned for operation in rest if operation.returned is not None), default=None)
@@ -178,14 +182,14 @@ def _stuck(model: Model, operations: Sequence[Operation], order: Sequence[Operat
 
 
 def _explain_hint(model: Model, key: Key, operation: Operation, hint: Hint) -> str:
-    """Two lines: the operation, and what rules it out."""
+    """Returns two lines that describe the operation and the evidence against it."""
     sentence, witnesses = hint
     named = "".join(f" (process {witness.process}{', line ' + str(witness.line) if witness.line else ''})" for witness in witnesses)
-    return f"{_describe(model, operation)} of {_subject(key)},\nbut {sentence}{named}."
+    return f"{_describe(model, operation)} on {_subject(key)},\nbut {sentence}{named}."
 
 
 def _why(model: Model, key: Key, shown: Sequence[Operation], stuck: Sequence[Operation], state: Hashable) -> str:
-    """Two lines: what no order explains, and how far the best one gets."""
+    """Returns two lines that describe the conflicting operations and the point where the best order fails."""
     first = "; ".join(_describe(model, operation, shown[:position]) for position, operation in enumerate(shown[:SENTENCE_OPERATIONS_MAX]))
     if len(shown) > SENTENCE_OPERATIONS_MAX:
         first = f"{len(shown)} operations contradict each other: {first}; ..."
@@ -193,10 +197,10 @@ def _why(model: Model, key: Key, shown: Sequence[Operation], stuck: Sequence[Ope
 
 
 def _first_failure(model: Model, key: Key, stuck: Sequence[Operation], state: Hashable) -> str:
-    """How far the best order gets."""
+    """Describes the point where the best order fails."""
     next_ones = " nor ".join(_describe(model, operation) for operation in stuck[:2])
-    misfit = f"neither {next_ones} fits" if len(stuck) > 1 else f"{next_ones} does not fit"
-    return f"in the best order {_subject(key)} then {model.describe_state(state)}, and {misfit}."
+    misfit = f"neither [{next_ones}] can come next" if len(stuck) > 1 else f"[{next_ones}] cannot come next"
+    return f"after the longest valid order, {_subject(key)} {model.describe_state(state)}, and {misfit}."
 
 
 def _subject(key: Key) -> str:
@@ -204,7 +208,7 @@ def _subject(key: Key) -> str:
 
 
 def _describe(model: Model, operation: Operation, before: Sequence[Operation] = ()) -> str:
-    """One operation in words; `before` are those described already: "then" where all of them had returned."""
+    """Describes one operation. It is introduced with "then" if all operations in `before` returned before it was invoked."""
     words = f"process {operation.process} {model.describe_operation(operation)}{_at(operation.line)}"
     if not before:
         return words

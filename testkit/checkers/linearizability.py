@@ -1,8 +1,8 @@
-"""Linearizability (Herlihy and Wing, 1990): one order of all operations explains every answer and keeps real time.
+"""Checks linearizability (Herlihy and Wing, 1990): one order of all operations must explain every result and respect real time.
 
 A history is split into independent partitions. Their searches take turns, so that an expensive partition does not hide a violation in a
-cheap one. A violation in any partition makes the history INVALID. Otherwise a partition that was not finished makes it UNKNOWN, with the
-key and the budget that ran out; it is VALID only if all were finished.
+cheap one. A violation in any partition makes the history INVALID. Otherwise, an unfinished partition makes it UNKNOWN, and the verdict
+names the key and the exhausted budget. The history is VALID only if all searches finished.
 """
 
 from collections import deque
@@ -17,11 +17,11 @@ from quorate.testkit.checkers.search import Search
 from quorate.testkit.checkers.verdict import Answer, Budget, Finding, Verdict
 
 KEYS_NAMED_MAX = 5
-"""Undecided keys named in the reason; the others are counted."""
+"""The maximum number of undecided keys named in the verdict's reason. The others are only counted."""
 
 
 def check_linearizable(history: History, model: Model, budget: Budget | None = None, *, now_ms: Callable[[], int] | None = None) -> Verdict:
-    """The verdict of one model. BadHistory for an operation that it does not know or cannot read."""
+    """Checks a history against a sequential model. Raises BadHistory for an unsupported or malformed operation."""
     return _Check(history, model, budget or Budget(), now_ms or BootClock().now_ms).verdict()
 
 
@@ -29,13 +29,13 @@ def check_linearizable(history: History, model: Model, budget: Budget | None = N
 class _Partition:
     key: Key
     operations: list[Operation]
-    """All operations, also failed ones and reads without an answer."""
+    """All operations of the partition, including failed ones and reads without a response."""
     search: Search
     turns: Iterator[None]
 
 
 class _Check:
-    """One check under way."""
+    """The state of one linearizability check."""
 
     def __init__(self, history: History, model: Model, budget: Budget, now_ms: Callable[[], int]) -> None:
         self._history = history
@@ -47,7 +47,7 @@ class _Check:
         self._steps = 0
         self._states_max = 0
         self._open: list[tuple[Key, str]] = []
-        """Undecided partitions, with the reason."""
+        """The undecided partitions, each with the reason."""
 
     def verdict(self) -> Verdict:
         for operation in self._history.operations:
@@ -81,7 +81,7 @@ class _Check:
                 continue
             waiting.append(partition)
             if kept > self._budget.states_max:
-                # Give up the largest, so that the others have memory to go on.
+                # Abandon the largest search to free memory for the others.
                 largest = max(waiting, key=lambda partition: partition.search.seen_count)
                 waiting.remove(largest)
                 kept -= largest.search.seen_count
@@ -91,14 +91,16 @@ class _Check:
                 break
         if self._open:
             return self._unknown(count)
-        return self._verdict(Answer.VALID, f"{self._counted(count)}: there is an order that explains every answer", count)
+        return self._verdict(Answer.VALID, f"{self._counted(count)}: one order of operations explains every result", count)
 
     def _check(self, operation: Operation) -> None:
-        """BadHistory, naming the functions that there are, or saying what is wrong with an argument or a result."""
+        """Raises BadHistory if the model does not support the function, or if the argument or result is malformed."""
         model, source = self._model, self._history.source
         if operation.function not in model.functions:
             known = "; ".join(f"{name} ({words})" for name, words in model.functions.items())
-            raise BadHistory(source, operation.line, f"the model {model.name} does not know {operation.function!r}; it knows {known}")
+            raise BadHistory(
+                source, operation.line, f"the {model.name} model has no function {operation.function!r}; its functions are {known}"
+            )
         try:
             model.check(operation)
         except ValueError as error:
@@ -110,7 +112,7 @@ class _Check:
             yield _Partition(key, list(operations), search, search.run())
 
     def _turn(self, partition: _Partition) -> str:
-        """Continue one search for some steps. Why it cannot be finished, or an empty text."""
+        """Advances one search by one turn. Returns the reason if the search ended undecided, and otherwise an empty string."""
         next(partition.turns, None)
         return partition.search.undecided if partition.search.is_over else ""
 
@@ -134,7 +136,7 @@ class _Check:
         keys = ", ".join(_subject(key) for key, _ in self._open[:KEYS_NAMED_MAX])
         more = len(self._open) - KEYS_NAMED_MAX
         keys += f" and {more} more" if more > 0 else ""
-        reason = f"{self._counted(count)}: not decided for {keys}, because a budget ran out or the history does not tell"
+        reason = f"{self._counted(count)}: undecided for {keys}, because a budget ran out or the history lacks information"
         return self._verdict(Answer.UNKNOWN, f"{reason} ({'; '.join(reasons[:KEYS_NAMED_MAX])})", count)
 
     def _counted(self, count: int) -> str:
@@ -160,7 +162,7 @@ class _Check:
 
 
 def _effective(model: Model, operations: Sequence[Operation]) -> list[Operation]:
-    """Without what certainly changed nothing: failed operations, and reads without an answer."""
+    """Drops the operations that definitely had no effect: failed operations and reads without a response."""
     return [
         operation
         for operation in operations

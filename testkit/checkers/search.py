@@ -1,18 +1,20 @@
-"""The search for a linearization of one partition. Wing and Gong (1993), with Lowe's list, cache and partitions (2017).
+"""Searches for a linearization of one partition, using Wing and Gong (1993) with Lowe's linked list, cache and partitioning (2017).
 
-Calls and returns are one doubly linked list in the order of time. The operations that can come next are those from the head up to the
-first return. One that fits the state is lifted out of the list with its return, and the search starts again at the head. At a return, no
-operation has fitted: the last lifted one is put back, and the search continues behind it. When all operations are lifted, there is an
-order. A set of lifted operations with a state that was reached before is not entered again.
+Invocations and returns form one doubly linked list in chronological order. The operations that can come next are those between the head and
+the first return. An operation that is legal in the current state is lifted out of the list together with its return, and the search
+restarts at the head. Reaching a return means that no operation was legal, so the search backtracks: it restores the last lifted operation
+and continues after it. When all operations are lifted, a linearization exists. A configuration (a set of lifted operations and a state) is
+never explored twice.
 
-Additions to that algorithm:
-- Operations of unknown outcome are not in the list: none has to be lifted. They are tried last, where all else fails, and
-  only if they change the state. Of two that are alike the earlier goes first.
-- Of two ways to the same lifted operations and state, the one that used fewer of the unknown ones has all the continuations of the other.
-- A read that fits and does not change the state is never put back alone: if there is an order, there is one with the read here.
-- A model may say that an operation does not fit and never will: revisions and tokens only grow.
-- The set of lifted operations is kept as (how many of the first have gone, bits of the others), so a state costs the same
-  in a long history as in a short one.
+This implementation adds the following:
+
+- Indeterminate operations are not in the list, because none of them has to be lifted. They are tried only when all else fails, and only if
+  they change the state. Of two identical ones, the earlier is tried first.
+- If two paths reach the same configuration, the one that used a subset of the other's indeterminate operations subsumes the other.
+- A legal read that does not change the state is not a backtracking point. If any linearization exists, one has the read here.
+- A model may report that an operation can never become legal, for example because revisions and tokens only increase.
+- The set of lifted operations is stored as the length of the fully lifted prefix plus a bit set for the rest, so the size of a
+  configuration does not depend on the length of the history.
 """
 
 from collections.abc import Hashable, Iterator, Sequence
@@ -22,37 +24,40 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.model import NEVER, Model, Undecided
 
 STEPS_PER_TURN = 4096
-"""Some milliseconds, so that all partitions make progress."""
+"""The number of steps in one turn. A turn takes a few milliseconds, so that all partitions make progress."""
 
 
 class Frame:
-    """One operation of the order so far, and how the search stood before it."""
+    """One operation of the current order, and the state of the search before that operation."""
 
     __slots__ = ("bits", "is_final", "is_unknown", "low", "number", "parent", "state", "used")
 
     def __init__(self, search: "Search", number: int, *, is_unknown: bool, is_final: bool) -> None:
         self.parent = search.top
         self.number = number
-        """Position among the operations of its kind, known or unknown."""
+        """The index of the operation in `Search.known` or `Search.unknown`."""
         self.is_unknown = is_unknown
         self.is_final = is_final
-        """No other operation has to be tried in its place."""
+        """True if no alternative to this operation needs to be tried."""
         self.state, self.low, self.bits, self.used = search.state, search.low, search.bits, search.used
 
 
 class Search:
-    """Operations in the order of their invocations, none of them failed. Exhaust `run`, or drop it; then ask `linearizable`."""
+    """A linearizability search over operations in invocation order, none of which has failed.
+
+    Iterate over `run` to the end, or abandon it, and then read `linearizable`.
+    """
 
     def __init__(self, model: Model, operations: Sequence[Operation], initial: Hashable) -> None:
         self.linearizable: bool | None = None
-        """None until it is known, and for good if `undecided` says why."""
+        """The result, or None while it is unknown. It stays None if the search ends with a reason in `undecided`."""
         self.undecided = ""
         self.is_over = False
         self.steps = 0
         self.seen_count = 0
-        """States kept, which use most of the memory."""
+        """The number of cached configurations, which account for most of the memory."""
         self.stuck_at = -1
-        """The last return that nothing got past: what was invoked after it plays no part in a failure."""
+        """The position of the last return that the search could not get past. Later invocations play no part in a failure."""
         self.known = [operation for operation in operations if operation.outcome is Outcome.OK]
         self.unknown = [operation for operation in operations if operation.outcome is Outcome.UNKNOWN]
         self._step = model.step
@@ -61,7 +66,7 @@ class Search:
         self._head = 2 * len(self.known)
         self._following, self._preceding = _linked(self.known)
         self._seen: dict[tuple[int, int, Hashable], int | tuple[int, ...]] = {}
-        # Where the search stands: the state, the lifted operations, and what to try next.
+        # The current position of the search: the state, the lifted operations, and the next candidate.
         self.top: Frame | None = None
         self.state = initial
         self.low, self.bits, self.used = 0, 0, 0
@@ -70,7 +75,7 @@ class Search:
         self._best: tuple[int, Frame | None] = (0, None)
 
     def run(self) -> Iterator[None]:
-        """Search, and pause after every STEPS_PER_TURN steps of the model."""
+        """Runs the search, and yields after every STEPS_PER_TURN model steps."""
         operations, following, step = self.known, self._following, self._step
         pause = STEPS_PER_TURN
         while self._lifted < len(operations):
@@ -85,7 +90,7 @@ class Search:
                 fits, reached = step(state, operations[entry >> 1])
                 if fits:
                     moved = self._lift(entry, reached)
-                    # A read could be lifted here for good, and what comes of that is known: nothing.
+                    # Lifting this read would be final, and the resulting configuration is already known to fail.
                     hopeless = not moved and reached is state and self._is_read[entry >> 1]
                     if moved or hopeless:
                         break
@@ -104,7 +109,7 @@ class Search:
         self.linearizable = self.is_over = True
 
     def best(self) -> list[Operation]:
-        """The longest order that was found: as many as possible of the operations that returned."""
+        """Returns the order found so far that includes the most completed operations."""
         order: list[Operation] = []
         frame = self._best[1]
         while frame is not None:
@@ -113,7 +118,7 @@ class Search:
         return order[::-1]
 
     def _lift(self, entry: int, reached: Hashable) -> bool:
-        """Take an operation that fits as the next one, unless that was seen."""
+        """Appends a legal operation to the order. Returns False if the resulting configuration was already explored."""
         number = entry >> 1
         bits, low = self.bits | 1 << (number - self.low), self.low
         if bits & 1:
@@ -132,7 +137,7 @@ class Search:
         return True
 
     def _lift_unknown(self, entry: int) -> bool:
-        """Where nothing fits before the return `entry`: let one of unknown outcome take effect, if that changes something."""
+        """Applies an indeterminate operation that changes the state. This is tried when nothing before the return `entry` is legal."""
         limit = self.known[entry >> 1].returned
         assert limit is not None, self.known[entry >> 1]
         self.stuck_at = max(self.stuck_at, limit)
@@ -158,7 +163,7 @@ class Search:
         return False
 
     def _put_back(self) -> bool:
-        """Undo the last operation that leaves a choice, and go on behind it. False where there is none."""
+        """Backtracks to the last operation that has an alternative and continues after it. Returns False if there is none."""
         if self._lifted > self._best[0]:
             self._best = (self._lifted, self.top)
         while (frame := self.top) is not None:
@@ -181,7 +186,7 @@ class Search:
         return False
 
     def _is_new(self, key: tuple[int, int, Hashable], used: int) -> bool:
-        """Remember that `key` was reached with these unknown operations, unless it was with some or all of them."""
+        """Caches the configuration `key`. Returns False if it was already reached with a subset of the indeterminate operations `used`."""
         before = self._seen.get(key)
         if before is None:
             self._seen[key] = used
@@ -198,7 +203,7 @@ class Search:
 
 
 def _linked(operations: Sequence[Operation]) -> tuple[list[int], list[int]]:
-    """The doubly linked list: node 2i is the call of operation i, 2i + 1 its return; then the head and the end."""
+    """Builds the doubly linked list. Node 2i is the invocation of operation i, and 2i + 1 is its return. The head and tail come last."""
     times = [(operation.called, 2 * number) for number, operation in enumerate(operations)]
     times += [(operation.returned or 0, 2 * number + 1) for number, operation in enumerate(operations)]
     head = len(times)
@@ -210,7 +215,7 @@ def _linked(operations: Sequence[Operation]) -> tuple[list[int], list[int]]:
 
 
 def _duplicates(unknown: Sequence[Operation]) -> list[int]:
-    """For each operation the one before it that does the same, or -1."""
+    """Returns, for each operation, the index of the previous identical operation, or -1."""
     latest: dict[tuple[object, ...], int] = {}
     duplicates = []
     for number, operation in enumerate(unknown):

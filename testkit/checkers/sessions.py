@@ -1,17 +1,19 @@
-"""Sessions: a write takes effect once, however often it is sent, and a session never sees an older state than before.
+"""Checks session guarantees: a write takes effect once however often it is sent, and a session never goes back to an older state.
 
-The form is that of `changes`, with the subscriptions of watchers beside it (see `watches`). A session is a process; the fact `sessions`,
-((process, session), ...), joins processes that are one client; a `write` says itself to which session its process belongs.
-Fact `initial`: the pairs ((key, value), ...) that were there before; how often these values were written is not checked.
-Fact `other_writers`: true if keys were written by somebody who was not recorded, before or during the run; then neither
-how often a write took effect nor missing keys are checked.
+The operations are those of `changes`, plus the subscriptions of watchers (see `watches`). By default, each process is a session. The fact
+`sessions`, ((process, session), ...), groups the processes that belong to one client. A `write` also names the session of its process.
 
-What is checked:
-- Exactly once. A revision at which a key was set to a value is one effect. There are never more of them, in answers, reads and
-  watches together, than commands that may have set that value; an acknowledged one has the revision of its answer, every
-  repetition of it the same; and no state from that revision on lacks it.
-- Read your writes, monotonic reads, monotonic writes, writes follow reads (Terry and others, 1994), by revisions: an operation is
-  compared with all that its session had been answered when it was called.
+The fact `initial` holds the pre-existing pairs ((key, value), ...). The number of writes of these values is not checked. The fact
+`other_writers` is true if an unrecorded client wrote keys before or during the run. In that case, neither duplicate effects nor missing
+keys are checked.
+
+The following properties are checked:
+
+- Exactly-once semantics. Each revision at which a key was set to a value is one effect. Responses, reads and watches together never show
+  more effects than there are commands that may have set that value. An acknowledged command has the revision in its response, every retry
+  has the same revision, and no state from that revision onward lacks the write.
+- Read your writes, monotonic reads, monotonic writes, and writes follow reads (Terry et al., 1994). The revision of each operation is
+  compared with all responses that its session had received when the operation was invoked.
 """
 
 from bisect import bisect_right, insort
@@ -27,14 +29,14 @@ MODEL = "session"
 
 
 def check_sessions(history: History, budget: Budget) -> Verdict:
-    """BadHistory for operations of another form, and for one (session, sequence) of two different commands."""
+    """Checks a session history. Raises BadHistory for a malformed operation, or if two different commands share a (session, sequence)."""
     meter = Meter(budget)
     found = list(accesses(history, others=("watch",)))
     try:
         sessions = _sessions(history, found)
         before = {Change("put", key_of(key), value) for key, value in map(parts, parts(history.facts.get("initial") or ()))}
     except (TypeError, ValueError, IndexError):
-        problem = "of a session history `sessions` is the pairs ((process, session), ...), `initial` is ((key, value), ...)"
+        problem = "in a session history, the fact `sessions` must be ((process, session), ...) and `initial` must be ((key, value), ...)"
         raise BadHistory(history.source, 1, problem) from None
     has_others = history.flag("other_writers")
     findings: list[Finding] = []
@@ -44,29 +46,29 @@ def check_sessions(history: History, budget: Budget) -> Verdict:
         if not has_others:
             meter.check("counting the effects of each write")
             findings += _effects(history, found, before)
-        meter.check("looking for lost writes")
+        meter.check("searching for lost writes")
         deleters = _Deleters(found, has_others)
         findings += _Lost(found, deleters).findings(meter)
         first_calls: dict[object, int] = {}
         for access in found:
             first_calls.setdefault(access.command, access.operation.called)
         for name, members in sessions.items():
-            meter.check("following each session")
+            meter.check("checking each session")
             findings += _Session(name, deleters, first_calls).findings(members)
     except OutOfBudget as error:
         exhausted = str(error)
     facts: dict[str, int | float | str] = {"operations": len(history.operations), "sessions": len(sessions), "seconds": meter.seconds}
     if findings:
         names = ", ".join(dict.fromkeys(finding.name for finding in findings))
-        more = f" Not all was looked at: {exhausted}." if exhausted else ""
-        return Verdict(MODEL, Answer.INVALID, f"Sessions were not kept: {names}.{more}", first_of_each(findings), facts)
+        more = f" The check was incomplete: {exhausted}." if exhausted else ""
+        return Verdict(MODEL, Answer.INVALID, f"Session guarantees were violated: {names}.{more}", first_of_each(findings), facts)
     if exhausted:
-        return Verdict(MODEL, Answer.UNKNOWN, f"Not decided: {exhausted}.", (), facts)
-    return Verdict(MODEL, Answer.VALID, "No write took effect twice or was lost, and no session went back.", (), facts)
+        return Verdict(MODEL, Answer.UNKNOWN, f"Inconclusive: {exhausted}.", (), facts)
+    return Verdict(MODEL, Answer.VALID, "No write was lost or applied twice, and no session went back in time.", (), facts)
 
 
 def _sessions(history: History, found: list[Access]) -> dict[Hashable, list[Access]]:
-    """The answered operations of each session, in the order of their calls."""
+    """Returns the successful operations of each session, in invocation order."""
     joined: dict[object, object] = {}
     for pair in parts(history.facts.get("sessions", ())):
         process, session = parts(pair, 2)
@@ -83,11 +85,11 @@ def _sessions(history: History, found: list[Access]) -> dict[Hashable, list[Acce
     return sessions
 
 
-# Exactly once
+# Exactly-once semantics
 
 
 def _answers(history: History, found: list[Access]) -> Iterator[Finding]:
-    """Repetitions are answered alike, and no revision is given to two commands."""
+    """Checks that retries receive the same response and that no two commands receive the same revision."""
     named: dict[object, Access] = {}
     answered: dict[object, Access] = {}
     made: dict[int, Access] = {}
@@ -96,22 +98,25 @@ def _answers(history: History, found: list[Access]) -> Iterator[Finding]:
         if operation.function == "write":
             first = named.setdefault(command, access)
             if first.changes != access.changes:
-                problem = f"{command!r} names another command than on line {first.operation.line}: {first.changes} and {access.changes}"
+                problem = (
+                    f"{command!r} already identifies a different command on line {first.operation.line}: {first.changes} versus "
+                    f"{access.changes}"
+                )
                 raise BadHistory(history.source, operation.line, problem)
         if operation.outcome is not Outcome.OK or not access.wrote or not access.revision:
             continue
         before = answered.setdefault(command, access)
         if before.revision != access.revision:
-            why = f"{_describe(access)} was answered with revision {before.revision}, and, repeated, with {access.revision}."
+            why = f"{_describe(access)} returned revision {before.revision}, but its retry returned {access.revision}."
             yield Finding("retry answered differently", why, operation.key, (before.operation, operation))
         other = made.setdefault(access.revision, access)
         if other.command != command:
-            why = f"{_describe(other)} and {_describe(access)} both were answered with revision {access.revision}."
+            why = f"{_describe(other)} and {_describe(access)} both returned revision {access.revision}."
             yield Finding("one revision, two writes", why, operation.key, (other.operation, operation))
 
 
 def _effects(history: History, found: list[Access], before: set[Change]) -> Iterator[Finding]:
-    """No more revisions at which a key got a value than commands that may have given it, but for values of `before`."""
+    """Checks that no value was set at more revisions than there are commands that may have set it. The values in `before` are exempt."""
     seen: dict[Change, dict[int, Operation]] = {}
     commands: dict[Change, dict[object, Operation]] = {}
     failed: dict[Change, Operation] = {}
@@ -146,17 +151,17 @@ def _effects(history: History, found: list[Access], before: set[Change]) -> Iter
         elif not authors and change in failed:
             yield Finding("failed write applied", f"{what}, but the write had failed.", change.key, (failed[change], *operations))
         elif not authors:
-            yield Finding("phantom write", f"{what}, but nobody wrote that.", change.key, operations)
+            yield Finding("phantom write", f"{what}, but no operation wrote that value.", change.key, operations)
 
 
 class _Lost:
-    """Acknowledged writes that a state from their revision on does not have."""
+    """Finds acknowledged writes that are missing from a state at or after their revision."""
 
     def __init__(self, found: list[Access], deleters: "_Deleters") -> None:
         self._found = found
         self._deleters = deleters
         self._written: dict[Key, list[tuple[int, int]]] = {}
-        """Key: (revision, place in `found`), in order: the acknowledged changes."""
+        """The acknowledged changes of each key, as sorted (revision, index in `found`) pairs."""
         for place, access in enumerate(found):
             if access.operation.outcome is Outcome.OK and access.revision:
                 for change in access.changes:
@@ -165,8 +170,8 @@ class _Lost:
     def findings(self, meter: Meter) -> Iterator[Finding]:
         for access in self._found:
             if not access.revision or access.wrote:
-                continue  # what a transaction read, it read before it wrote
-            meter.check("looking for lost writes")
+                continue  # A transaction's reads precede its own writes.
+            meter.check("searching for lost writes")
             shown = {observation.key: observation.revision for observation in access.observations}
             for key in [key for key in self._written if within(key, access.read_ranges)] if access.read_ranges else shown:
                 yield from self._missing(access, key, shown.get(key, 0))
@@ -180,15 +185,15 @@ class _Lost:
         if shown == 0 and (author.may_delete(key) or self._deleters.may_have_deleted(key, revision, access)):
             return
         what = f"at revision {shown}" if shown else "absent"
-        why = f"process {access.operation.process} read the state of revision {access.revision} with {key!r} {what}"
+        why = f"process {access.operation.process} read revision {access.revision} of the store and found {key!r} {what}"
         yield Finding("lost write", f"{why}, but {_describe(author)} had revision {revision}.", key, (author.operation, access.operation))
 
 
-# Sessions in time
+# Session ordering
 
 
 class _Deleters:
-    """Who may have deleted a key."""
+    """The operations that may have deleted keys."""
 
     def __init__(self, found: list[Access], others: bool) -> None:
         self._others = others
@@ -196,7 +201,10 @@ class _Deleters:
         self._deleting = [access for access in self._deleting if access.deleted_ranges or any(c.kind == "delete" for c in access.changes)]
 
     def may_have_deleted(self, key: Key, since: int, seen: Access) -> bool:
-        """After revision `since`, and before what was seen: called before it returned, and at no later revision than its own."""
+        """Returns True if the key may have been deleted after revision `since` and before the read `seen`.
+
+        The deletion must have been invoked before `seen` returned, and must not have a later revision than `seen`.
+        """
         return self._others or any(
             access.may_delete(key)
             and not 0 < access.revision <= since
@@ -208,7 +216,7 @@ class _Deleters:
 
 @dataclass(frozen=True, slots=True)
 class _Progress:
-    """How far a session has come, and by what."""
+    """The highest revision that a session has reached, and the operation that reached it."""
 
     revision: int = 0
     access: Access | None = None
@@ -219,11 +227,11 @@ class _Session:
     name: Hashable
     deleters: _Deleters
     first_calls: dict[object, int]
-    """Of each command: a repetition is answered with the revision of the first."""
+    """The position of each command's first invocation. A retry returns the revision of the first attempt."""
     store: _Progress = _Progress()
-    """Of the store as a whole ..."""
+    """The session's progress on the store as a whole."""
     keys: dict[Key, _Progress] = field(default_factory=dict)
-    """... and of each key."""
+    """The session's progress on each key."""
 
     def findings(self, members: list[Access]) -> Iterator[Finding]:
         waiting = sorted(members, key=lambda access: access.operation.returned or 0)
@@ -251,7 +259,7 @@ class _Session:
                 name = "monotonic writes" if self.store.access.wrote else "writes follow reads"
                 yield self._regression(name, access, self.store, None, f"{_describe(access)} had revision {access.revision}")
             elif not access.wrote and access.revision < self.store.revision:
-                what = f"{_describe(access)} was answered from revision {access.revision}"
+                what = f"{_describe(access)} was served from revision {access.revision}"
                 yield self._regression(self._reading(self.store), access, self.store, None, what)
         shown = {observation.key: observation.revision for observation in access.observations}
         if access.read_ranges:
@@ -272,7 +280,7 @@ class _Session:
 
     def _regression(self, name: str, access: Access, mark: _Progress, key: Key | None, what: str) -> Finding:
         assert mark.access is not None, mark
-        before = f"{_describe(mark.access)}, answered before that in the same session ({self.name}), was at revision {mark.revision}"
+        before = f"{_describe(mark.access)}, which returned earlier in the same session ({self.name}), had revision {mark.revision}"
         return Finding(name, f"{what}, but {before}.", key, (mark.access.operation, access.operation))
 
 

@@ -1,6 +1,6 @@
-"""What a checker concludes from a history, why, and how much time and memory it may use.
+"""Defines the verdict of a checker, its findings, and its time and memory budget.
 
-UNKNOWN is a verdict of its own: a checker that runs out of time or memory says so, and never "valid".
+UNKNOWN is a distinct verdict. A checker that runs out of time or memory reports UNKNOWN, never VALID.
 """
 
 from collections.abc import Callable, Iterable
@@ -11,11 +11,11 @@ from quorate.clock import BootClock
 from quorate.testkit.checkers.histories.history import Operation
 
 FINDINGS_MAX = 10
-"""Of each name. Ten show whether an anomaly is an exception or the rule."""
+"""The maximum number of findings of each anomaly. Ten are enough to show whether an anomaly is rare or common."""
 
 
 class Answer(Enum):
-    """`exit_code` is what the command line returns for it."""
+    """The result of a check. `exit_code` is the corresponding exit status of the command line."""
 
     VALID = "valid"
     INVALID = "invalid"
@@ -28,19 +28,19 @@ class Answer(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """How much a check may cost before it gives up as UNKNOWN."""
+    """The time and memory that a check may use before it gives up and reports UNKNOWN."""
 
     seconds: float = 60.0
     states_max: int = 3_000_000
-    """States kept at once by all partitions together: what bounds the memory. A small one costs some 170 bytes."""
+    """The maximum number of states held at once across all partitions, which bounds memory. A small state takes about 170 bytes."""
 
 
 class OutOfBudget(Exception):
-    """The message is a sentence: which budget, how large, and what was being done."""
+    """A check exceeded its budget. The message names the limit and the activity that exceeded it."""
 
 
 class Meter:
-    """Ask it now and then, say every few thousand steps."""
+    """Enforces a budget. Call `check` periodically, for example every few thousand steps."""
 
     def __init__(self, budget: Budget, now_ms: Callable[[], int] | None = None) -> None:
         self._budget = budget
@@ -52,62 +52,62 @@ class Meter:
         return (self._now_ms() - self._start_ms) / 1000
 
     def check(self, activity: str, states: int = 0) -> None:
-        """OutOfBudget if the time is over, or `states` things at once are more than may be kept."""
+        """Raises OutOfBudget if the time limit has passed or if `states` exceeds the memory limit."""
         if self.seconds > self._budget.seconds:
-            raise OutOfBudget(f"the {self._budget.seconds:g} s were over while {activity}")
+            raise OutOfBudget(f"timed out after {self._budget.seconds:g} s while {activity}")
         if states > self._budget.states_max:
-            raise OutOfBudget(f"{activity} takes {states:,} states at once, more than the {self._budget.states_max:,} allowed")
+            raise OutOfBudget(f"{activity} needs {states:,} states at once, but the limit is {self._budget.states_max:,}")
 
 
 @dataclass(frozen=True, slots=True)
 class Edge:
-    """One step of a cycle: `source` must come before `target`, because of `reason`."""
+    """One edge of a dependency cycle: `source` must precede `target`."""
 
     source: Operation
     kind: str
-    """ww, wr, rw, process or realtime."""
+    """The kind of dependency: ww, wr, rw, process or realtime."""
     target: Operation
     reason: str
-    """A whole sentence: which key and values show it."""
+    """A sentence that names the key and values that prove the dependency."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One anomaly, with the operations that show it."""
+    """One anomaly, with the operations that demonstrate it."""
 
     name: str
-    """The anomaly's name in the literature: not linearizable, G0, G1a, G1b, G1c, G-single, G2, lost update, ..."""
+    """The name of the anomaly in the literature, such as "not linearizable", G0, G1a, G1b, G1c, G-single, G2 or "lost update"."""
     why: str
-    """Two lines at most, for a person."""
+    """A human-readable explanation of at most two lines."""
     key: str | bytes | int | None = None
     operations: tuple[Operation, ...] = ()
-    """Those that take part, to be drawn on a time line: the whole key's, or those around the place where it fails."""
+    """The operations to draw on a timeline: either all operations on the key or those near the failure."""
     order: tuple[int, ...] = ()
-    """The longest partial linearization that was found, as positions in `operations`; its end, where those are only its end."""
+    """The longest partial linearization found, as indices into `operations`. It covers only the operations that are listed there."""
     states: tuple[str, ...] = ()
-    """The model's state, in words, after each operation of `order`."""
+    """A description of the model's state after each operation of `order`."""
     stuck: tuple[int, ...] = ()
-    """Positions in `operations` of those that could come next, and none of which fits the state."""
+    """The indices in `operations` of the operations that could come next but are illegal in the final state."""
     cycle: tuple[Edge, ...] = ()
     omitted: int = 0
-    """How many operations or findings of this kind are not listed here: a report says so."""
+    """The number of operations or findings of this kind that are not listed. Reports display this number."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The answer for a whole history."""
+    """The result of checking a whole history."""
 
     model: str
     answer: Answer
     reason: str
-    """One sentence: what was checked, what was found, or which budget ran out."""
+    """A sentence that states what was checked, what was found, or which budget ran out."""
     findings: tuple[Finding, ...] = ()
     facts: dict[str, int | float | str] = field(default_factory=dict)
-    """Counts for people: operations, unknown outcomes, partitions, steps, seconds."""
+    """Statistics for display, such as the number of operations, unknown outcomes, partitions, steps and seconds."""
 
 
 def first_of_each(findings: Iterable[Finding]) -> tuple[Finding, ...]:
-    """The first FINDINGS_MAX of each name; the last of them says how many more there are."""
+    """Returns the first FINDINGS_MAX findings of each anomaly. The last one records how many were omitted."""
     by_name: dict[str, list[Finding]] = {}
     for finding in findings:
         by_name.setdefault(finding.name, []).append(finding)

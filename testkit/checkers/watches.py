@@ -1,16 +1,18 @@
-"""Watches: every change of a range from a revision on, in order, each once, and never a silent gap.
+"""Checks that watches deliver every change in their range from a start revision onward, in order, exactly once, and with no silent gap.
 
-The form: each subscription of a watcher is one operation `watch`.
-- argument (watcher, selector, from_revision): subscriptions with the same `watcher` continue each other. The selector is ("key", key),
-  ("prefix", prefix) or ("range", start, end), with "" for no end.
-- result (first, upto, events, compacted): the first revision that this subscription covers; the one up to which everything was
-  delivered (its progress: a subscription that broke off promises nothing beyond); events (revision, "put" or "delete", key, value or
-  None); and the revision up to which history was gone if the subscription ended for that reason, else None.
-Beside these stand the operations of `changes`. Fact `other_writers`: true if keys were also written by somebody who was not
-recorded, or by the end of leases: then an event may come from nowhere.
+Each subscription of a watcher is one `watch` operation:
 
-A watcher must have received every change that was acknowledged in its range at the revisions that its subscriptions cover,
-and every change that any other watcher received there. A gap that the watcher is told of is allowed; a silent one is an error.
+- The argument is (watcher, selector, from_revision). Subscriptions with the same `watcher` continue one another. The selector is ("key",
+  key), ("prefix", prefix) or ("range", start, end), where an empty end means unbounded.
+- The result is (first, upto, events, compacted). `first` is the first revision that the subscription covers. `upto` is the revision up to
+  which everything was delivered, and an interrupted subscription guarantees nothing beyond it. Each event is (revision, "put" or "delete",
+  key, value or None). `compacted` is the compaction revision if compaction ended the subscription, and otherwise None.
+
+The history also contains the operations of `changes`. The fact `other_writers` is true if keys were also changed by an unrecorded client or
+by lease expiry. In that case, an event need not match a recorded write.
+
+Within its range and the revisions that its subscriptions cover, a watcher must receive every acknowledged change and every change that
+another watcher received. A gap is allowed if the watcher is notified of it. A silent gap is an error.
 """
 
 from bisect import bisect_left, bisect_right
@@ -40,7 +42,7 @@ FORM = "(watcher, selector, from_revision) -> (first, upto, events, compacted)"
 
 
 class WatchEvent(NamedTuple):
-    """One event, and the subscription that brought it."""
+    """One event and the subscription that delivered it."""
 
     revision: int
     change: Change
@@ -62,25 +64,25 @@ class Watcher:
     ranges: list[Bounds]
     subscriptions: list[Subscription] = field(default_factory=list)
     received: dict[tuple[int, Key], WatchEvent] = field(default_factory=dict)
-    """Filled in by the check of its own order."""
+    """The received events by (revision, key). The order check fills this in."""
 
 
 def check_watches(history: History, budget: Budget) -> Verdict:
-    """BadHistory for operations of another form."""
+    """Checks a watch history. Raises BadHistory if an operation is malformed."""
     meter = Meter(budget)
     check = _Check(history)
     findings: list[Finding] = []
     exhausted = ""
     try:
         for watcher in check.watchers:
-            meter.check("looking at each watcher")
+            meter.check("checking each watcher")
             findings += check.order(watcher)
         for watcher in check.watchers:
             meter.check("comparing each watcher with the writes")
             findings += check.sources(watcher)
         check.collect()
         for watcher in check.watchers:
-            meter.check("looking for missing events", len(check.known))
+            meter.check("searching for missing events", len(check.known))
             findings += check.missing(watcher)
     except OutOfBudget as error:
         exhausted = str(error)
@@ -93,11 +95,17 @@ def check_watches(history: History, budget: Budget) -> Verdict:
     }
     if findings:
         names = ", ".join(dict.fromkeys(finding.name for finding in findings))
-        more = f" Not all was looked at: {exhausted}." if exhausted else ""
-        return Verdict(MODEL, Answer.INVALID, f"Watchers did not hear what happened: {names}.{more}", first_of_each(findings), facts)
+        more = f" The check was incomplete: {exhausted}." if exhausted else ""
+        return Verdict(MODEL, Answer.INVALID, f"Watch guarantees were violated: {names}.{more}", first_of_each(findings), facts)
     if exhausted:
-        return Verdict(MODEL, Answer.UNKNOWN, f"Not decided: {exhausted}.", (), facts)
-    return Verdict(MODEL, Answer.VALID, "Every watcher heard every change of its range, in order, once, or was told of a gap.", (), facts)
+        return Verdict(MODEL, Answer.UNKNOWN, f"Inconclusive: {exhausted}.", (), facts)
+    return Verdict(
+        MODEL,
+        Answer.VALID,
+        "Every watcher received every change in its range, in order and exactly once, or was notified of a gap.",
+        (),
+        facts,
+    )
 
 
 class _Check:
@@ -106,11 +114,11 @@ class _Check:
         self.watchers = watchers(history)
         self.acknowledged: dict[int, Access] = {}
         self._writes: dict[Change, list[Access]] = {}
-        """Who asked for a change, whatever came of it."""
+        """The operations that requested each change, regardless of their outcome."""
         self._deleting: list[Access] = []
         self._doubtful: set[tuple[int, Key]] = set()
         self._first: dict[object, Operation] = {}
-        """Of each command the first attempt: what a repetition was answered for may have happened before it was called."""
+        """The first attempt of each command. The write that a retry acknowledges may have happened before the retry was invoked."""
         for access in accesses(history, others=("watch",)):
             self._first.setdefault(access.command, access.operation)
             if access.operation.outcome is Outcome.OK and access.wrote and access.revision:
@@ -120,23 +128,23 @@ class _Check:
             if access.deleted_ranges:
                 self._deleting.append(access)
         self.known: list[tuple[int, Change, Operation]] = []
-        """Changes that certainly happened: acknowledged, or heard by somebody. By revision."""
+        """The changes that definitely happened because they were acknowledged or delivered to a watcher, sorted by revision."""
         self._sequence: dict[int, tuple[list[Key], Operation]] = {}
-        """The keys of one revision in the order in which the first watcher heard them."""
+        """The keys of each revision, in the order in which the first watcher received them."""
 
-    # One watcher by itself
+    # Checks of a single watcher
 
     def order(self, watcher: Watcher) -> Iterator[Finding]:
         last: WatchEvent | None = None
         previous: Subscription | None = None
         for subscription in watcher.subscriptions:
             if previous is not None and previous.compacted is None and subscription.first > previous.upto + 1:
-                before = f"had everything up to revision {previous.upto}"
-                why = f"watcher {watcher.name!r} {before} and went on at {subscription.first}: nobody spoke of a gap."
+                before = f"had received everything up to revision {previous.upto}"
+                why = f"watcher {watcher.name!r} {before} and resumed at {subscription.first}, but no gap was reported."
                 yield Finding("gap", why, operations=(previous.operation, subscription.operation))
             for received in subscription.events:
                 revision, change, operation = received
-                what = f"watcher {watcher.name!r} heard {_describe(received)}"
+                what = f"watcher {watcher.name!r} received {_describe(received)}"
                 if (twin := watcher.received.get((revision, change.key))) is not None:
                     yield Finding(
                         "duplicate event", f"{what} twice.", change.key, tuple({id(o): o for o in (twin.operation, operation)}.values())
@@ -145,18 +153,20 @@ class _Check:
                 if last is not None and revision < last.revision:
                     yield Finding("out of order", f"{what} after revision {last.revision}.", change.key, (operation,))
                 if revision < subscription.first:
-                    yield Finding("outside the watch", f"{what}, but was to begin at {subscription.first}.", change.key, (operation,))
+                    yield Finding(
+                        "outside the watch", f"{what}, but its watch starts at revision {subscription.first}.", change.key, (operation,)
+                    )
                 if not within(change.key, watcher.ranges):
-                    yield Finding("outside the watch", f"{what}, a key that it does not watch.", change.key, (operation,))
+                    yield Finding("outside the watch", f"{what}, but it does not watch that key.", change.key, (operation,))
                 watcher.received[revision, change.key] = last = received
             previous = subscription
 
-    # Against the writes
+    # Checks against the writes
 
     def sources(self, watcher: Watcher) -> Iterator[Finding]:
-        """Every event comes from a write. An event without one is not expected of other watchers."""
+        """Checks that every event comes from a write. Other watchers are not expected to receive an event that fails this check."""
         for received in watcher.received.values():
-            for finding in self._source(received, f"watcher {watcher.name!r} heard {_describe(received)}"):
+            for finding in self._source(received, f"watcher {watcher.name!r} received {_describe(received)}"):
                 self._doubtful.add((received.revision, received.change.key))
                 yield finding
 
@@ -166,9 +176,13 @@ class _Check:
         if author is not None:
             at = f"revision {revision} is process {author.operation.process}'s {author.operation.function}"
             if change not in author.changes and not (change.kind == "delete" and within(change.key, author.deleted_ranges)):
-                yield Finding("wrong event", f"{what}, but {at}, which did not do that.", change.key, (author.operation, operation))
+                yield Finding(
+                    "wrong event", f"{what}, but {at}, which did not make that change.", change.key, (author.operation, operation)
+                )
             elif _is_after(self._first[author.command], operation):
-                yield Finding("event before its write", f"{what}, but {at}, called only later.", change.key, (operation, author.operation))
+                yield Finding(
+                    "event before its write", f"{what}, but {at}, which was invoked only later.", change.key, (operation, author.operation)
+                )
         elif not self._others:
             yield from self._unacknowledged(received, what)
 
@@ -182,14 +196,16 @@ class _Check:
         if not possible and failed:
             yield Finding("event of a failed write", f"{what}, but the write had failed.", change.key, (failed[0], operation))
         elif not possible:
-            yield Finding("phantom event", f"{what}, which nobody wrote at that revision.", change.key, (operation,))
+            yield Finding("phantom event", f"{what}, but no operation made that change at that revision.", change.key, (operation,))
         elif all(_is_after(author, operation) for author in possible):
-            yield Finding("event before its write", f"{what}, which was asked for only later.", change.key, (operation, possible[0]))
+            yield Finding(
+                "event before its write", f"{what}, but that change was requested only later.", change.key, (operation, possible[0])
+            )
 
-    # Against each other
+    # Checks across watchers
 
     def collect(self) -> None:
-        """All that is known to have happened."""
+        """Collects all changes that are known to have happened."""
         known: dict[tuple[int, Key], tuple[int, Change, Operation]] = {}
         for revision, access in self.acknowledged.items():
             for change in access.changes:
@@ -209,18 +225,18 @@ class _Check:
                     continue
                 received = watcher.received.get((revision, change.key))
                 if received is None:
-                    known = "which another watcher heard" if operation.function == "watch" else "which was acknowledged"
+                    known = "which another watcher received" if operation.function == "watch" else "which was acknowledged"
                     what = f"{_describe(WatchEvent(revision, change, operation))}, {known}"
-                    why = f"watcher {watcher.name!r} had everything up to revision {subscription.upto}, but not {what}."
+                    why = f"watcher {watcher.name!r} was up to date at revision {subscription.upto}, but missed {what}."
                     yield Finding("missing event", why, change.key, (operation, subscription.operation))
                 elif received.change != change and operation.function == "watch":
                     other = _describe(WatchEvent(revision, change, operation))
-                    why = f"watcher {watcher.name!r} heard {_describe(received)}, another watcher {other}."
+                    why = f"watcher {watcher.name!r} received {_describe(received)}, but another watcher received {other}."
                     yield Finding("disagreement", why, change.key, (operation, received.operation))
         yield from self._sequences(watcher)
 
     def _sequences(self, watcher: Watcher) -> Iterator[Finding]:
-        """The changes of one revision come in the same order everywhere."""
+        """Checks that all watchers receive the changes of one revision in the same order."""
         by_revision: dict[int, list[Key]] = {}
         for revision, key in watcher.received:
             by_revision.setdefault(revision, []).append(key)
@@ -231,7 +247,10 @@ class _Check:
             first, other = self._sequence.setdefault(revision, (keys, operation))
             one, two = [key for key in first if key in keys], [key for key in keys if key in first]
             if one != two:
-                why = f"watcher {watcher.name!r} heard the changes of revision {revision} in the order {two}, another watcher {one}."
+                why = (
+                    f"watcher {watcher.name!r} received the changes of revision {revision} in the order {two}, but another watcher "
+                    f"received {one}."
+                )
                 yield Finding("out of order", why, None, (other, operation))
 
 
@@ -246,7 +265,7 @@ def _describe(received: WatchEvent) -> str:
 
 
 def watchers(history: History) -> list[Watcher]:
-    """All of a history, each with its subscriptions in the order of time. A subscription without an answer brought nothing."""
+    """Returns all watchers of a history with their subscriptions in chronological order. Unsuccessful subscriptions are skipped."""
     found: dict[object, Watcher] = {}
     for operation in history.operations:
         if operation.function != "watch":
@@ -256,14 +275,14 @@ def watchers(history: History) -> list[Watcher]:
             ranges = [_bounds(parts(selector))]
             subscription = _subscription(operation) if operation.outcome is Outcome.OK else None
         except (TypeError, ValueError, IndexError):
-            raise BadHistory(history.source, operation.line, f"{operation!r:.200} cannot be read: watch is {FORM}") from None
+            raise BadHistory(history.source, operation.line, f"cannot parse {operation!r:.200}: watch must have the form {FORM}") from None
         watcher = found.setdefault(name, Watcher(name, ranges))
         if watcher.ranges != ranges:
-            raise BadHistory(history.source, operation.line, f"watcher {name!r} goes on with another selector, {selector!r}")
+            raise BadHistory(history.source, operation.line, f"watcher {name!r} resumes with a different selector, {selector!r}")
         if subscription is None:
             continue
         if watcher.subscriptions and operation.called < (watcher.subscriptions[-1].operation.returned or 0):
-            raise BadHistory(history.source, operation.line, f"watcher {name!r} goes on before its last piece has ended")
+            raise BadHistory(history.source, operation.line, f"watcher {name!r} resumes before its previous subscription has ended")
         watcher.subscriptions.append(subscription)
     return list(found.values())
 
@@ -276,7 +295,7 @@ def _bounds(selector: tuple[object, ...]) -> Bounds:
             return prefix(encoded(beginning))
         case ("range", str() | bytes() as start, str() | bytes() as end):
             return bounds_of(start, end)
-    raise ValueError("a selector")
+    raise ValueError("expected a selector")
 
 
 def _subscription(operation: Operation) -> Subscription:
@@ -285,6 +304,6 @@ def _subscription(operation: Operation) -> Subscription:
     for event in parts(events):
         revision, kind, key, value = parts(event, 4)
         if kind not in ("put", "delete"):
-            raise ValueError("an event")
+            raise ValueError("expected an event")
         received.append(WatchEvent(number(revision), Change(str(kind), key_of(key), value), operation))
     return Subscription(operation, number(first), number(upto), received, None if compacted is None else number(compacted))

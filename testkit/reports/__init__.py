@@ -1,1 +1,1 @@
-"""Reports of verdicts: one HTML page without external files, and JSON."""
+"""Renders verdicts as JSON or as a self-contained HTML page."""

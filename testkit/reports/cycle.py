@@ -1,6 +1,6 @@
-"""A cycle of transactions: a box per transaction with its steps, an arrow per dependency with its kind.
+"""Draws a dependency cycle, with a box for each transaction and a labelled arrow for each dependency.
 
-The boxes stand in two columns, down the right one and up the left one, so that a cycle of any length fits the width of a page.
+The boxes are arranged in two columns, running down the right column and up the left one, so that a cycle of any length fits the page width.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,21 +15,21 @@ from quorate.testkit.reports.svg import group, text_width
 from quorate.text import counted
 
 DRAWN_MAX = 24
-"""Longer cycles are described in sentences only, and the page says so."""
+"""The length of the longest cycle that is drawn. Longer cycles are only described in text, with a note on the page."""
 STEPS_MAX = 9
-"""Lines in a box; the table below the drawing has them all."""
+"""The maximum number of lines in a box. The table below the drawing lists all steps."""
 STEP_COLUMNS = 46
 BETWEEN_COLUMNS = 190.0
 BETWEEN_ROWS = 58.0
 LINE = 18.0
 PADDING = 12.0
 BESIDE = 17.0
-"""How far the two arrows of a pair stand apart from the line between the centres."""
+"""The offset of each arrow in a two-transaction cycle from the line between the box centres."""
 
 
 @dataclass(slots=True)
 class Box:
-    """One transaction, and where it stands."""
+    """One transaction and its position in the drawing."""
 
     tag: str
     operation: Operation
@@ -53,12 +53,15 @@ class Box:
 
 
 def members(cycle: Sequence[Edge]) -> list[Operation]:
-    """The transactions of the cycle, each once, in its order."""
+    """Returns the distinct transactions of a cycle in cycle order."""
     return list({edge.source.called: edge.source for edge in cycle}.values())
 
 
 def draw(cycle: Sequence[Edge], names: Mapping[int, str], anchor: str) -> Markup:
-    """Nothing where there is no cycle, or one too long to be drawn. `names` by the position of the call; `anchor` is unique in a page."""
+    """Draws a cycle, or returns empty markup if there is none or it is too long.
+
+    `names` maps invocation positions to transaction names. `anchor` must be unique within the page.
+    """
     if not 2 <= len(cycle) <= DRAWN_MAX:
         return Markup("")
     boxes = [_box(names.get(each.called, ""), each) for each in members(cycle)]
@@ -83,7 +86,7 @@ def _box(tag: str, each: Operation) -> Box:
 
 
 def _place(boxes: list[Box]) -> tuple[float, float]:
-    """Give every box its place; the width and height of all."""
+    """Positions every box and returns the total width and height."""
     left_count = len(boxes) // 2
     left, right = [boxes[0], *reversed(boxes[len(boxes) - left_count + 1 :])], boxes[1 : len(boxes) - left_count + 1]
     heights = [sum(box.height for box in column) + BETWEEN_ROWS * (len(column) - 1) for column in (left, right)]

@@ -1,7 +1,7 @@
-"""Operations, values and times as text, for the terminal and the HTML pages.
+"""Formats operations, values and times for the terminal and for HTML pages.
 
-Control characters are always escaped, so that no history can send commands to a terminal. Shortened text contains an ellipsis.
-Arguments and results of a known form get a compact notation; anything else is shown as a plain value.
+Control characters are always escaped, so that a history cannot send commands to a terminal. Truncated text contains an ellipsis. Arguments
+and results of a known form use a compact notation, and anything else is shown as a plain value.
 """
 
 import re
@@ -16,11 +16,11 @@ UNQUOTED = re.compile(r"[^\W\d][\w./:@+-]*")
 """Strings that cannot be mistaken for another type are shown without quotes."""
 LITERALS = frozenset({"nil", "true", "false"})
 READS = frozenset({"read", "get", "r", "dequeue"})
-"""Functions whose result is shown even when it is nil."""
+"""The functions whose result is shown even when it is nil."""
 RELATIONS = frozenset({"=", "!=", "<", ">"})
 
 CELL_COLUMNS = 1000
-"""The longest text of one operation or transaction step in a table."""
+"""The maximum width of one operation or transaction step in a table."""
 OUTCOMES = {Outcome.OK: "ok", Outcome.FAILED: "failed", Outcome.UNKNOWN: "unknown"}
 OUTCOME_MARKS = {Outcome.OK: "", Outcome.FAILED: " ✗", Outcome.UNKNOWN: " ?"}
 
@@ -49,12 +49,12 @@ def value(thing: object) -> str:
 
 
 def key(thing: str | bytes | int | None) -> str:
-    """Empty for an operation without a key."""
+    """Formats a key, or returns an empty string for None."""
     return "" if thing is None else value(thing)
 
 
 def fact(thing: object) -> str:
-    """A number or text from the facts of a verdict or history."""
+    """Formats a value from the facts of a verdict or history."""
     match thing:
         case bool():
             return value(thing)
@@ -71,7 +71,7 @@ def fact(thing: object) -> str:
 
 
 def operation(each: Operation, *, with_key: bool = False) -> str:
-    """The request and its result: "write 3", "read → 3", "read y → [1] · append x 1", "cas 1 to 2 ?" with an unknown outcome."""
+    """Formats a request and its result, such as "write 3", "read → 3" or "read y → [1] · append x 1". A "?" marks an unknown outcome."""
     if _is_list_append(each):
         return " · ".join(operation_lines(each)) + OUTCOME_MARKS[each.outcome]
     request = [visible(each.function)]
@@ -84,7 +84,7 @@ def operation(each: Operation, *, with_key: bool = False) -> str:
 
 
 def operation_lines(each: Operation, *, with_key: bool = True) -> list[str]:
-    """One line for each step of a list-append transaction; a single line for any other operation."""
+    """Returns one line for each step of a list-append transaction, or a single line for any other operation."""
     if not _is_list_append(each):
         return [operation(each, with_key=with_key)]
     is_known = each.outcome is Outcome.OK and _are_steps(each.result)
@@ -94,12 +94,12 @@ def operation_lines(each: Operation, *, with_key: bool = True) -> list[str]:
 
 
 def transaction_names(history: History) -> dict[int, str]:
-    """T1, T2, ... for list-append transactions, by the position of the call. The sentences of the checker use the same names."""
+    """Maps the invocation position of each list-append transaction to its name (T1, T2, ...), as used in the checker's messages."""
     return {each.called: f"T{number}" for number, each in enumerate(history.operations, 1) if _is_list_append(each)}
 
 
 def _is_list_append(each: Operation) -> bool:
-    """Its steps are tuples such as ("append", key, value). Transactions of the key-value service have another form."""
+    """Returns True for a transaction with steps such as ("append", key, value). Key-value transactions have a different form."""
     return each.function == "txn" and _are_steps(each.argument)
 
 
@@ -119,7 +119,7 @@ def _step(step: Sequence[object], *, is_known: bool) -> str:
 
 
 def _argument(each: Operation) -> str | None:
-    """None where there is no argument."""
+    """Formats the argument, or returns None if there is no argument."""
     match each.function, each.argument:
         case _, None:
             return None
@@ -145,7 +145,7 @@ def _argument(each: Operation) -> str | None:
 
 
 def _result(each: Operation) -> str:
-    """Empty where an operation that reads nothing returned nothing."""
+    """Formats the result, or returns an empty string if an operation other than a read returned None."""
     match each.function, each.result:
         case (("put" | "write"), int(revision)):
             return f" → rev {revision}"
@@ -160,7 +160,7 @@ def _result(each: Operation) -> str:
         case "txn", (bool(succeeded), tuple(results), revision):
             return f" → {'then' if succeeded else 'else'} {value(results)}{_revision(revision)}"
         case "watch", (first, upto, tuple(events), compacted):
-            lost = "" if compacted is None else f", gone up to {value(compacted)}"
+            lost = "" if compacted is None else f", compacted up to {value(compacted)}"
             return f" → rev {value(first)}-{value(upto)}: {', '.join(map(_event, events)) or 'nothing'}{lost}"
     return "" if each.result is None and each.function not in READS else f" → {value(each.result)}"
 
@@ -200,12 +200,12 @@ def _event(event: object) -> str:
         case (revision, "put", name, new):
             return f"{value(name)}={value(new)} @{value(revision)}"
         case (revision, "delete", name, _):
-            return f"{value(name)} gone @{value(revision)}"
+            return f"{value(name)} deleted @{value(revision)}"
     return value(event)
 
 
 def _joined(parts: tuple[object, ...], separator: str) -> str:
-    """Comparisons or operations of a transaction of the key-value service."""
+    """Formats the comparisons or operations of a key-value transaction."""
 
     def word(part: object) -> str:
         return part if isinstance(part, str) and part in RELATIONS else value(part)
@@ -217,12 +217,12 @@ def _joined(parts: tuple[object, ...], separator: str) -> str:
 
 
 def display_width(text: str) -> int:
-    """How many columns the text takes in a monospaced font."""
+    """Returns the number of columns that the text occupies in a monospaced font."""
     return sum(2 if east_asian_width(letter) in "WF" else 1 for letter in text)
 
 
 def shorten(text: str, columns_max: int) -> str:
-    """Leaves out the middle: the end of a long list is as interesting as its beginning."""
+    """Shortens text by cutting out its middle, because the end of a long list matters as much as its beginning."""
     if display_width(text) <= columns_max:
         return text
     tail = columns_max // 3
@@ -239,11 +239,11 @@ def _truncated(text: str, columns_max: int) -> str:
 
 
 def left_out(finding: Finding) -> str:
-    """How much the checker omitted from a finding; empty if nothing."""
+    """Describes what the checker omitted from a finding, or returns an empty string if it omitted nothing."""
     number = finding.omitted
     if not number:
         return ""
     if finding.order or finding.stuck:
         whose = "the object" if finding.key is None else f"key {key(finding.key)}"
-        return f"{counted(number, 'other operation')} of {whose} not shown: it fails without them."
+        return f"{counted(number, 'other operation')} on {whose} not shown; the violation does not depend on them."
     return f"{number:,} more of this kind not shown."

@@ -1,6 +1,6 @@
-"""The whole history at a glance: how many operations were called in each stretch of time, by outcome, and where it failed.
+"""Draws an overview of a whole history: the number of invocations per time bucket, by outcome, with the violations marked.
 
-Every operation of the history is in it, so that a reader sees how large a part the other drawings show.
+The overview includes every operation, so that a reader can see how much of the history the other drawings cover.
 """
 
 from collections.abc import Sequence
@@ -16,14 +16,14 @@ from quorate.units import format_duration
 WIDTH = 1150.0
 HEIGHT = 64.0
 HEAD = 22.0
-"""Room above the columns for the marks of the findings."""
+"""The space above the columns that is reserved for the finding markers."""
 LEFT = 64.0
 STRETCHES_MAX = 120
 MARKS_MAX = 9
 
 
 class Scale:
-    """Positions along the axis: by time where every operation has one, else by the order of events."""
+    """Maps operations to the x axis, by time if every operation has a timestamp and otherwise by event order."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self.by_time = all(each.called_ns for each in operations[1:])
@@ -41,7 +41,10 @@ class Scale:
 
 
 def overview(history: History, failures: Sequence[tuple[str, Operation]]) -> Markup:
-    """`failures`: the anchor of each finding that is shown, and an operation where it fails. Nothing where nothing takes time."""
+    """Draws the overview, or returns empty markup if the history has no duration.
+
+    `failures` holds the anchor of each displayed finding and an operation at which the violation occurs.
+    """
     operations = history.operations
     if not operations or (scale := Scale(operations)).low == scale.high:
         return Markup("")
@@ -66,7 +69,7 @@ def overview(history: History, failures: Sequence[tuple[str, Operation]]) -> Mar
 
 
 def _column(x: float, width: float, base: float, count: dict[Outcome, int], highest: int) -> Markup:
-    """Outcomes stand on each other: what was acknowledged at the bottom."""
+    """Draws one stacked column, with the successful operations at the bottom."""
     drawn, y = [], base
     for outcome, number in count.items():
         if number:
@@ -80,5 +83,10 @@ def _column(x: float, width: float, base: float, count: dict[Outcome, int], high
 def _failure(x: float, anchor: str, base: float) -> Markup:
     mark = element("path", d=f"M{x - 6:.1f},{HEAD - 14}h12l-6,10z", class_="failure")
     return element(
-        "a", element("title", "here it fails"), mark, svg.line(x, HEAD - 4, x, base, "failure-line"), href=f"#{anchor}", class_="place"
+        "a",
+        element("title", "violation found here"),
+        mark,
+        svg.line(x, HEAD - 4, x, base, "failure-line"),
+        href=f"#{anchor}",
+        class_="place",
     )

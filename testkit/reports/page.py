@@ -1,7 +1,7 @@
-"""The page: one HTML file about some checked histories, which needs no network and no other file.
+"""Renders checked histories as one HTML file that needs no network access and no other files.
 
-Whatever the page does not show is counted in its place. Everything from a history is shown as text: values are escaped, and the page's
-content security policy allows only its own script.
+Wherever the page omits items, it shows their count. All content from a history is rendered as text: values are escaped, and the content
+security policy allows only the page's own script.
 """
 
 from collections import Counter
@@ -19,27 +19,27 @@ from quorate.units import format_duration
 
 PACKAGE = "quorate.testkit.reports"
 DRAWN_MAX = 12
-"""Findings that are drawn; the others stand in a table."""
+"""The maximum number of findings that are drawn. The others are listed in a table."""
 ROWS_MAX = 500
-"""Rows of a table: browsers get slow with more."""
+"""The maximum number of rows in a table. Larger tables slow browsers down."""
 STEPS_MAX = 24
-"""Of the longest partial order its end is shown: there it stopped."""
+"""The number of steps shown from the end of the longest partial order, which is where the search got stuck."""
 
 OVERVIEW_MIN = 30
-"""A shorter history is seen at a glance anyway."""
+"""The minimum number of operations for an overview. A shorter history is easy to read without one."""
 SYMBOLS = {Answer.VALID: "✓", Answer.INVALID: "✗", Answer.UNKNOWN: "?"}
 KINDS = {
-    "ww": "wrote over it",
-    "wr": "was read",
-    "rw": "did not see",
-    "process": "same process, earlier",
-    "realtime": "returned before the other was called",
+    "ww": "write-write dependency: the target overwrote the source",
+    "wr": "write-read dependency: the target read from the source",
+    "rw": "read-write anti-dependency: the source did not see the target",
+    "process": "process order: the source ran earlier in the same process",
+    "realtime": "real-time order: the source returned before the target was invoked",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """A history, what was said of it, and the command that says it again."""
+    """A history, its verdict, and the command that repeats the check."""
 
     history: History
     verdict: Verdict
@@ -48,7 +48,7 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One operation in a table."""
+    """The table row of one operation."""
 
     anchor: str
     operation: Operation
@@ -69,7 +69,7 @@ class Row:
     @property
     def returned(self) -> str:
         if self.operation.returned is None:
-            return "not known"
+            return "unknown"
         return _when(self.operation.returned_ns or 0, self.operation.returned)
 
     @property
@@ -84,7 +84,7 @@ def _when(ns: int, position: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """A finding for the template: drawings, rows, and what is not shown."""
+    """The view of a finding that the template renders: its drawings, its rows, and the counts of omitted items."""
 
     anchor: str
     finding: Finding
@@ -93,7 +93,7 @@ class Shown:
     timeline: timeline.Timeline | None
     cycle: Markup
     edges: list[tuple[str, str, str, str]]
-    """(from, kind, to, sentence)."""
+    """The (source, kind, target, explanation) of each edge."""
     rows: list[Row]
     steps: list[Row]
     stuck: list[Row]
@@ -104,23 +104,23 @@ class Shown:
 
     @property
     def not_drawn(self) -> str:
-        """What the time line leaves out, in words."""
+        """A description of the operations that the timeline omits."""
         line = self.timeline
         if line is None or not line.left_out:
             return ""
         parts = ((line.earlier, "earlier"), (line.between, "in between"), (line.later, "later"))
         left = ", ".join(f"{number:,} {where}" for number, where in parts if number)
         all_of_them = counted(len(self.finding.operations), "operation")
-        return f"Drawn: {line.drawn:,} of {all_of_them}, those nearest to the failure. Not drawn: {left}."
+        return f"The timeline shows {line.drawn:,} of {all_of_them}, those nearest to the violation. Not drawn: {left}."
 
     @property
     def has_others(self) -> bool:
-        """Are there operations that are neither in the order nor stuck?"""
+        """True if some operations are neither in the order nor stuck."""
         return len(self.finding.order) + len(self.finding.stuck) < len(self.finding.operations)
 
     @property
     def first_column(self) -> str:
-        """What the table of all operations begins with; nothing where they have neither names nor steps."""
+        """The heading of the first column in the operations table, or an empty string if the operations have no names or steps."""
         if any(row.name for row in self.rows):
             return "Name"
         return "Step" if self.finding.order or self.finding.stuck else ""
@@ -132,14 +132,14 @@ class Shown:
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """All that the page says of one history."""
+    """The section of the page for one history."""
 
     anchor: str
     checked: Checked
     overview: Markup
     shown: list[Shown]
     others: list[tuple[str, str, str]]
-    """(name, key, why) of findings that are not drawn."""
+    """The (name, key, explanation) of each finding that is not drawn."""
     others_missing: int
     counts: list[tuple[str, str]]
     functions: list[tuple[str, list[str]]]
@@ -156,7 +156,7 @@ class Section:
 
 
 def render(checked: Sequence[Checked]) -> str:
-    """The whole page, as text."""
+    """Returns the HTML of the whole page."""
     sections = [_section(each, f"h{number}") for number, each in enumerate(checked, 1)]
     style, script = templating.source("style.css"), templating.source("page.js", PACKAGE)
     return (
@@ -189,14 +189,14 @@ def _section(checked: Checked, anchor: str) -> Section:
         others_missing=max(len(others) - ROWS_MAX, 0),
         counts=_counts(history),
         functions=_functions(history),
-        # A seed is a name, not a quantity.
+        # A seed is an identifier, so it gets no thousands separators.
         run=[(name, str(fact)) if isinstance(fact, int) else (name, formatting.fact(fact)) for name, fact in history.facts.items()],
         check=[(name.replace("_", " "), formatting.fact(fact)) for name, fact in verdict.facts.items()],
     )
 
 
 def _place(finding: Finding) -> Operation | None:
-    """An operation that marks where it fails."""
+    """Returns an operation that marks the location of the violation."""
     known = [each for index in finding.stuck if (each := finding.operations[index]).returned is not None]
     if known:
         return min(known, key=lambda each: each.returned or 0)
@@ -206,7 +206,7 @@ def _place(finding: Finding) -> Operation | None:
 
 
 def shown_of(finding: Finding, names: Mapping[int, str], anchor: str) -> Shown:
-    """`names` as in cycle.draw; `anchor` is unique in a page."""
+    """Builds the view of a finding. `names` and `anchor` have the same meaning as in `cycle.draw`."""
     steps = {index: number for number, index in enumerate(finding.order, 1)}
     stuck = set(finding.stuck)
 
@@ -235,7 +235,7 @@ def shown_of(finding: Finding, names: Mapping[int, str], anchor: str) -> Shown:
 
 
 def _listed(finding: Finding, drawn: frozenset[int]) -> list[int]:
-    """Positions of the operations in the table, by their calls: what is drawn links to it, so that has room before all else."""
+    """Returns the indices of the table's operations in invocation order. Drawn operations take priority, because their bars link to it."""
 
     def called(index: int) -> int:
         return finding.operations[index].called
@@ -245,7 +245,7 @@ def _listed(finding: Finding, drawn: frozenset[int]) -> list[int]:
 
 
 def _counts(history: History) -> list[tuple[str, str]]:
-    """(number, what it counts)."""
+    """Returns the summary figures as (number, label) pairs."""
     operations = history.operations
     outcomes = Counter(each.outcome for each in operations)
     keys = {each.key for each in operations}
@@ -253,17 +253,17 @@ def _counts(history: History) -> list[tuple[str, str]]:
         (len(operations), "operation"),
         *((outcomes[outcome], f"with outcome {word}") for outcome, word in formatting.OUTCOMES.items()),
         (len({each.process for each in operations}), "process"),
-        # Operations without one (transactions, ranges) may be of more keys than stand in the history.
+        # Operations without a key (transactions and ranges) may access other keys, so the count would be wrong.
         *([(len(keys), "key")] if None not in keys and keys else []),
     ]
     times = [ns for each in operations for ns in (each.called_ns, each.returned_ns) if ns]
     plural = {"operation": "operations", "process": "processes", "key": "keys"}
     rows = [(f"{number:,}", noun if number == 1 else plural.get(noun, noun)) for number, noun in counts]
-    return rows + ([(format_duration((max(times) - min(times)) / 1e6, "precise"), "from first to last")] if times else [])
+    return rows + ([(format_duration((max(times) - min(times)) / 1e6, "precise"), "total duration")] if times else [])
 
 
 def _functions(history: History) -> list[tuple[str, list[str]]]:
-    """(function, its number of operations for each outcome), the most frequent first."""
+    """Returns each function with its number of operations per outcome, most frequent function first."""
     counts = Counter((each.function, each.outcome) for each in history.operations)
     functions = Counter(each.function for each in history.operations)
     return [(name, [f"{counts[name, outcome]:,}" for outcome in Outcome]) for name, _ in functions.most_common()]

@@ -1,6 +1,6 @@
-"""Verdicts as JSON and back. The field names are stable; bytes that are not UTF-8 are {"hex": ...}, as in history files.
+"""Converts verdicts to and from JSON. The field names are stable. As in history files, non-UTF-8 bytes are written as {"hex": ...}.
 
-Reading is strict: a document that is not a verdict is refused with the name of the wrong field.
+Parsing is strict. A document that is not a verdict is rejected with the name of the invalid field.
 """
 
 import dataclasses
@@ -22,7 +22,7 @@ _VERDICT, _FINDING, _OPERATION, _EDGE = TypeAdapter(Verdict), TypeAdapter(Findin
 
 
 def report_to_json(history: History, verdict: Verdict) -> dict[str, Json]:
-    """The verdict with the name of the file and the recorded facts of the run: what `quorate verify --json` prints."""
+    """Returns the output of `quorate verify --json`: the verdict, the file name, and the recorded facts of the run."""
     return {"file": history.source, **verdict_to_json(verdict), "run": {name: value_to_json(fact) for name, fact in history.facts.items()}}
 
 
@@ -87,7 +87,7 @@ def value_to_json(value: object) -> Json:
 
 
 def verdict_from_json(document: object) -> Verdict:
-    """ValueError if the document is not a verdict."""
+    """Parses a verdict. Raises ValueError if the document is not a valid verdict."""
     fields = _object(document, "a verdict")
     answer, findings = fields.pop("verdict", None), [_finding_from_json(finding) for finding in _list(fields, "findings")]
     return _parsed(Verdict, _VERDICT, fields | {"answer": answer, "findings": findings})
@@ -111,28 +111,28 @@ def _edge_from_json(document: object, by_call: Mapping[int, Operation]) -> Edge:
     for end in ("source", "target"):
         called = fields.get(end)
         if not isinstance(called, int) or called not in by_call:
-            raise ValueError(f"{end}: an edge of a cycle names the `called` of an operation of its finding, not {called!r:.40}")
+            raise ValueError(f"{end} of a cycle edge must be the `called` position of an operation in its finding, got {called!r:.40}")
         fields[end] = by_call[called]
     return _parsed(Edge, _EDGE, fields)
 
 
 def _object(document: object, what: str) -> dict[str, object]:
     if not isinstance(document, dict):
-        raise ValueError(f"{what} is an object, not {document!r:.60}")
+        raise ValueError(f"{what} must be an object, got {document!r:.60}")
     return dict(document)
 
 
 def _list(fields: Mapping[str, object], name: str) -> list[object]:
     items = fields.get(name)
     if not isinstance(items, list):
-        raise ValueError(f"{name}: a list, not {items!r:.60}")
+        raise ValueError(f"{name} must be a list, got {items!r:.60}")
     return items
 
 
 def _parsed(kind: type[Parsed], adapter: TypeAdapter[Parsed], fields: Mapping[str, object]) -> Parsed:
     unknown = fields.keys() - {field.name for field in dataclasses.fields(kind)}
     if unknown:
-        raise ValueError(f"{kind.__name__}: no field {', '.join(sorted(unknown))}")
+        raise ValueError(f"{kind.__name__} has no field {', '.join(sorted(unknown))}")
     try:
         return adapter.validate_python(fields)
     except ValidationError as problem:

@@ -1,7 +1,7 @@
-"""SVG elements, text of known width, lanes and a time axis.
+"""Builds SVG elements, lanes and time axes, and measures text.
 
-Everything inserted into an element is escaped. Text is set in a monospaced font, so that its width is known before a browser
-renders it and labels can be placed without overlap.
+All content inserted into an element is escaped. Text is set in a monospaced font, so that its width is known before a browser renders it
+and labels can be placed without overlap.
 """
 
 from collections.abc import Iterator
@@ -13,15 +13,15 @@ from markupsafe import Markup, escape
 from quorate.testkit.reports.formatting import display_width
 
 CHARACTER_WIDTH = 7.25
-"""At 12 px; slightly more than common monospaced fonts take."""
+"""The width of a character at 12 px. It is slightly more than common monospaced fonts need."""
 SMALL_CHARACTER_WIDTH = 6.65
-"""At 11 px."""
+"""The width of a character at 11 px."""
 
 Attribute = str | int | float | None
 
 
 def element(name: str, *children: str, **attributes: Attribute) -> Markup:
-    """`class_` becomes class, `data_x` data-x; an attribute that is None is omitted."""
+    """Builds an element. `class_` becomes `class`, `data_x` becomes `data-x`, and attributes that are None are omitted."""
     written = Markup("").join(
         Markup(' {}="{}"').format(attribute.rstrip("_").replace("_", "-"), _number(value))
         for attribute, value in attributes.items()
@@ -36,7 +36,7 @@ def _number(value: str | int | float) -> str:
 
 
 def figure(width: float, height: float, label: str, *children: str) -> Markup:
-    """The root element. Screen readers read the label."""
+    """Builds the root element. `label` is the text for screen readers."""
     return element(
         "svg",
         *children,
@@ -66,7 +66,7 @@ def group(*children: str, class_: str | None = None, **attributes: Attribute) ->
 
 
 def arrow_head(identifier: str) -> Markup:
-    """Referred to by `marker-end: url(#identifier)`."""
+    """Builds an arrowhead marker that can be referenced with `marker-end: url(#identifier)`."""
     tip = element("path", d="M0,0 L8,4 L0,8 z", class_="tip")
     return element("marker", tip, id=identifier, viewBox="0 0 8 8", refX=7, refY=4, markerWidth=8, markerHeight=8, orient="auto")
 
@@ -76,7 +76,7 @@ def text_width(content: str, character_width: float = CHARACTER_WIDTH) -> float:
 
 
 def ticks(low: float, high: float, count_max: int) -> Iterator[float]:
-    """At most `count_max` round numbers from low to high, evenly spaced: 0, 200, 400 ..."""
+    """Yields at most `count_max` evenly spaced round numbers between `low` and `high`, such as 0, 200 and 400."""
     if high <= low:
         yield low
         return
@@ -91,7 +91,7 @@ def ticks(low: float, high: float, count_max: int) -> Iterator[float]:
 
 @dataclass(frozen=True, slots=True)
 class Lane:
-    """A named horizontal band, from `top`, of `row_count` rows."""
+    """A named horizontal band of `row_count` rows that starts at `top`."""
 
     name: str
     top: float
@@ -103,13 +103,13 @@ class Lane:
         return self.top + self.row_count * self.row_height
 
     def draw(self, left: float, right: float) -> Markup:
-        """Its name in the margin left of `left`, and a line above it."""
+        """Draws the lane's top border, and its name in the margin before `left`."""
         name = text(left - 10, (self.top + self.bottom) / 2 + 4, self.name, "lane-name", "end")
         return line(0, self.top, right, self.top, "lane") + name
 
 
 def axis(y: float, labels: list[tuple[float, str]], left: float, right: float, top: float) -> Markup:
-    """A horizontal axis with grid lines up to `top`. A label that would touch the previous one is omitted with its grid line."""
+    """Draws a horizontal axis with grid lines up to `top`. A label that would touch the previous one is omitted with its grid line."""
     drawn = [line(left, y, right, y, "axis")]
     free_from = left - 2 * CHARACTER_WIDTH
     for x, label in labels:

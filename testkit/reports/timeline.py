@@ -1,7 +1,7 @@
-"""The time line of a finding: a lane per process, a bar per operation from its call to its return, numbered points where it takes effect.
+"""Draws the timeline of a finding, with a lane for each process, a bar for each operation, and numbered linearization points.
 
-The axis keeps the order of all calls, returns and points, and not the distances between them: it is stretched so that every label
-has room. Where not everything fits, the operations nearest to the failure are drawn, and the others are counted.
+The axis preserves the order of all invocations, returns and points, but not the distances between them. It is stretched so that every label
+has room. If not all operations fit, those nearest to the violation are drawn and the others are counted.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,33 +18,33 @@ from quorate.text import counted, visible
 from quorate.units import format_duration
 
 WIDTH = 1150
-"""What a page of 1280 px has room for."""
+"""The width available on a page that is 1280 px wide."""
 DRAWN_MAX = 60
-"""More bars cannot be read."""
+"""The maximum number of bars. More would be unreadable."""
 LABEL_COLUMNS = 34
 LABEL_COLUMNS_WIDE = 76
-"""Where all that is drawn has room for it."""
+"""The label width that is used if the drawing has room for it."""
 GAP = 12.0
 STRETCH_MAX = 4.0
 STEP_GAP = 17.0
-"""Between two numbered points, so that the line that joins them can be followed."""
+"""The minimum gap between two numbered points, so that the line joining them is easy to follow."""
 HEAD = 34.0
-"""Room above the lanes for what is said of the place of failure, where there is one."""
+"""The space above the lanes that is reserved for the label of the violation, if there is one."""
 HEAD_PLAIN = 4.0
 BAR = 12.0
 
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """The drawing, and how many operations of the finding it does not show."""
+    """A timeline drawing and the number of operations that it omits."""
 
     drawing: Markup
     shown: frozenset[int]
-    """Positions of those that are drawn."""
+    """The indices of the operations that are drawn."""
     earlier: int
-    """Called before the first one that is drawn."""
+    """The number of omitted operations that were invoked before the first drawn operation."""
     later: int
-    """Called after the last one that is drawn."""
+    """The number of omitted operations that were invoked after the last drawn operation."""
     between: int
 
     @property
@@ -58,16 +58,16 @@ class Timeline:
 
 @dataclass(slots=True)
 class Bar:
-    """One operation that is drawn."""
+    """The bar of one operation."""
 
     index: int
-    """Its position among the finding's operations."""
+    """The index of the operation in the finding."""
     operation: Operation
     role: str
     label: str
     state: str = ""
     step: int = 0
-    """Its number in the longest partial order, from 1; 0 where it has none."""
+    """The one-based position of the operation in the longest partial order, or 0 if it is not in that order."""
     left: float = 0.0
     right: float = 0.0
     point: float = 0.0
@@ -80,14 +80,14 @@ class Bar:
 
 @dataclass(slots=True)
 class Layout:
-    """Where everything stands along the axis."""
+    """The horizontal positions of all elements of a timeline."""
 
     bars: list[Bar]
     left: float
     right: float = 0.0
     frontier: float | None = None
     marks: list[tuple[float, int]] = field(default_factory=list)
-    """(x, time in ns) of every call and return."""
+    """The (x, time in ns) of every invocation and return."""
 
     @property
     def head(self) -> float:
@@ -98,7 +98,7 @@ class Layout:
         return self.right + GAP
 
     def stretch(self) -> None:
-        """Use the room there is: everything moves apart alike, so nothing that was apart can touch."""
+        """Stretches the layout to fill the available width. All distances grow by the same factor, so no new overlaps arise."""
         factor = min((WIDTH - GAP - self.left) / (self.right - self.left), STRETCH_MAX)
         if factor <= 1:
             return
@@ -114,7 +114,7 @@ class Layout:
 
 
 def timeline(finding: Finding, names: Mapping[int, str], anchor: str) -> Timeline:
-    """`names`: short ones of some operations, such as T1, by the position of the call; `anchor` is unique in a page."""
+    """Draws a timeline. `names` maps invocation positions to short names such as T1. `anchor` must be unique within the page."""
     ranked = _by_interest(finding)
     shown = ranked[:1]
     layout = _layout(finding, shown, names)
@@ -139,7 +139,10 @@ def timeline(finding: Finding, names: Mapping[int, str], anchor: str) -> Timelin
 
 
 def _by_interest(finding: Finding) -> list[int]:
-    """Positions of the operations. First what is stuck (what returns first before others) and the order (its end first), in turns."""
+    """Returns the indices of the operations, most relevant first.
+
+    The list starts by alternating between the stuck operations (earliest return first) and the operations of the order (last step first).
+    """
 
     def return_of(index: int) -> tuple[bool, int]:
         each = finding.operations[index]
@@ -162,7 +165,7 @@ def _bars(finding: Finding, shown: Sequence[int], names: Mapping[int, str], colu
         step = steps.get(index, 0)
         name = f"{names[each.called]} " if each.called in names else ""
         role = "stuck" if index in stuck else "placed" if step else "failed" if each.outcome is Outcome.FAILED else "plain"
-        # What the members of a cycle did stands in its own drawing.
+        # The steps of a cycle's transactions are shown in the cycle drawing.
         said = "" if name and finding.cycle else formatting.operation(each, with_key=each.key != finding.key)
         label = formatting.shorten((name + said).strip(), columns)
         state = finding.states[step - 1] if 0 < step <= len(finding.states) else ""
@@ -171,14 +174,14 @@ def _bars(finding: Finding, shown: Sequence[int], names: Mapping[int, str], colu
 
 
 def _layout(finding: Finding, shown: Sequence[int], names: Mapping[int, str], columns: int = LABEL_COLUMNS) -> Layout:
-    """One walk over calls, points and returns in their order; each stands as far left as its neighbours and labels allow."""
+    """Lays out invocations, points and returns in one ordered pass. Each is placed as far left as its neighbours and labels allow."""
     bars = _bars(finding, shown, names, columns)
     margin = max(text_width(_lane_name(bar.operation)) for bar in bars) + 24
     layout = Layout(bars, left=margin)
     events: list[tuple[int, int, int, Bar | None]] = []
     latest, points = 0, {}
     for number, index in enumerate(finding.order, 1):
-        # As early as it can be: right after the last call among all operations up to this one.
+        # The point is placed as early as possible: right after the latest invocation among the operations up to this one.
         latest = max(latest, finding.operations[index].called)
         points[number] = latest
     for bar in bars:
@@ -204,7 +207,7 @@ def _place(layout: Layout, events: list[tuple[int, int, int, Bar | None]]) -> No
             x += GAP
         elif kind == 1:
             ends = lane_ends.setdefault(bar.operation.process, [])
-            # An operation of unknown outcome never ends: what its process does next has a row of its own.
+            # An indeterminate operation never ends, so the next operation of its process needs a separate row.
             bar.row = next((row for row, end in enumerate(ends) if end < x), len(ends))
             ends[bar.row : bar.row + 1] = [float("inf")]
             bar.left = x
@@ -244,7 +247,7 @@ def _draw(finding: Finding, layout: Layout, anchor: str) -> Markup:
     return svg.figure(
         round(layout.width),
         bottom + 28,
-        f"Time line of {counted(len(layout.bars), 'operation')}",
+        f"Timeline of {counted(len(layout.bars), 'operation')}",
         svg.axis(bottom + 4, _times(layout), layout.left, layout.width, layout.head),
         *(lane.draw(layout.left, layout.width) for lane in lanes.values()),
         _frontier(finding, layout, bottom),
@@ -260,7 +263,7 @@ def _draw(finding: Finding, layout: Layout, anchor: str) -> Markup:
 
 
 def _times(layout: Layout) -> list[tuple[float, str]]:
-    """Nothing where the history has no times."""
+    """Returns the axis labels, or an empty list if the history has no timestamps."""
     known = [ns for _, ns in layout.marks if ns]
     if not known:
         return []
@@ -268,12 +271,12 @@ def _times(layout: Layout) -> list[tuple[float, str]]:
 
 
 def _frontier(finding: Finding, layout: Layout, bottom: float) -> Markup:
-    """The moment by which one of the stuck operations must have taken effect."""
+    """Draws the line at the time by which one of the stuck operations must have taken effect."""
     if layout.frontier is None:
         return Markup("")
     state = finding.states[len(finding.order) - 1] if finding.order and len(finding.states) >= len(finding.order) else ""
     subject = formatting.key(finding.key) or "it"
-    said = formatting.shorten(f"{subject} {visible(state)}; nothing fits" if state else "nothing fits", 2 * LABEL_COLUMNS)
+    said = formatting.shorten(f"{subject} {visible(state)}; no legal next step" if state else "no legal next step", 2 * LABEL_COLUMNS)
     half = text_width(said) / 2
     x = min(max(layout.frontier, half + 4), layout.width - half - 4)
     return svg.line(layout.frontier, HEAD - 8, layout.frontier, bottom, "frontier") + svg.text(
@@ -289,7 +292,7 @@ def _bar(bar: Bar, top: float, anchor: str) -> Markup:
         shape = element("polygon", points=outline, class_="bar open")
     else:
         shape = svg.box(bar.left, y, bar.right - bar.left, BAR, "bar")
-    # Where the state's text would leave the bar it stands at the bar's end instead of under its point.
+    # If centring the state under its point would overflow the bar, the text is aligned with the bar's end instead.
     width = text_width(bar.state, svg.SMALL_CHARACTER_WIDTH)
     state_x = min(max(bar.point - width / 2, bar.left), max(bar.right - width, bar.left))
     target = f"{anchor}-{bar.index}"

@@ -1,1 +1,1 @@
-"""Histories of concurrent operations: their model, their recording and their file formats."""
+"""The data model, recorder and file formats for histories of concurrent operations."""

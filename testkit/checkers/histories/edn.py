@@ -1,7 +1,7 @@
-"""As much of EDN, Clojure's data notation, as Jepsen's histories need: https://github.com/edn-format/edn
+"""Parses the subset of EDN, Clojure's data notation, that Jepsen histories use. See https://github.com/edn-format/edn.
 
-It reads line by line and keeps one form at a time, so a file may be of any length and nest to any depth.
-Keywords, symbols and characters become text, lists, vectors and sets tuples, maps dicts; tags are skipped, `#_` discards.
+The parser reads line by line and holds one form at a time, so a file may have any length and any nesting depth. Keywords, symbols and
+characters become strings. Lists, vectors and sets become tuples, and maps become dicts. Tags are skipped, and `#_` discards the next form.
 """
 
 import re
@@ -19,7 +19,7 @@ _TOKEN = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _SPECIAL = re.compile(r'["#;\\]')
-"""Lines without these are nothing but brackets and words: most of a history, and cut up ten times as fast."""
+"""Lines without these characters contain only brackets and words. Most lines do, and they can be tokenized ten times faster."""
 _APART = str.maketrans({bracket: f" {bracket} " for bracket in "()[]{}"} | {",": " "})
 _BRACKETS = dict.fromkeys("([{", "open") | dict.fromkeys(")]}", "close")
 _INTEGER = re.compile(r"[+-]?\d+N?")
@@ -33,13 +33,13 @@ _MAP = "{"
 _DISCARD = "#_"
 QUOTED_CHARACTERS_MAX = 40
 DIGITS_MAX = 300
-"""Below the bits that an integer of a history may have."""
+"""The maximum number of digits in an integer. It keeps integers below NUMBER_BITS_MAX."""
 STRING_CHARACTERS_MAX = 1 << 16
-"""Strings are error messages. A longer one has no closing quote, and would take in the rest of the file."""
+"""The maximum length of a string. Strings hold error messages, so a longer one lacks its closing quote and would consume the whole file."""
 
 
 class BadEdn(Exception):
-    """`line` is where it is, `args[0]` what it is."""
+    """The input is not valid EDN. `line` is the line number, and `args[0]` describes the problem."""
 
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(problem)
@@ -47,7 +47,7 @@ class BadEdn(Exception):
 
 
 class _Open:
-    """A collection whose end has not been read."""
+    """A collection whose closing bracket has not been read yet."""
 
     __slots__ = ("items", "line", "opener")
 
@@ -57,7 +57,7 @@ class _Open:
 
 
 def forms(lines: Iterable[tuple[int, str]], *, unwrap: bool = False) -> Iterator[tuple[int, object]]:
-    """The forms of some numbered lines, each with the line it begins on. `unwrap`: of a vector or list at the top, its items."""
+    """Yields each form with the number of its first line. With `unwrap`, a top-level vector or list yields its items instead."""
     stack: list[_Open] = []
     number = 0
     base = 0
@@ -85,11 +85,11 @@ def forms(lines: Iterable[tuple[int, str]], *, unwrap: bool = False) -> Iterator
         else:
             stack[-1].items.append(value)
     if stack:
-        raise BadEdn(number, f"the file ends within what {stack[-1].opener!r} opened on line {stack[-1].line}")
+        raise BadEdn(number, f"unexpected end of file: {stack[-1].opener!r} on line {stack[-1].line} is not closed")
 
 
 def _tokens(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str, str]]:
-    """(line, kind, text) of each token. A string may go on over several lines."""
+    """Yields (line, kind, text) for each token. A string may span several lines."""
     rest, first = "", 0
     for number, line in lines:
         if not rest and not _SPECIAL.search(line):
@@ -105,25 +105,25 @@ def _tokens(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str, str]]:
             match = _TOKEN.match(text, position)
             if match is None:
                 if text[position] != '"':
-                    raise BadEdn(number, f"cannot be read as EDN: {text[position:].strip()[:QUOTED_CHARACTERS_MAX]!r}")
+                    raise BadEdn(number, f"invalid EDN: {text[position:].strip()[:QUOTED_CHARACTERS_MAX]!r}")
                 rest, first = text[position:], start
                 if len(rest) > STRING_CHARACTERS_MAX:
-                    raise BadEdn(first, f"a string has no end: {rest[:QUOTED_CHARACTERS_MAX]!r}")
+                    raise BadEdn(first, f"unterminated string: {rest[:QUOTED_CHARACTERS_MAX]!r}")
                 break
             if match.lastgroup is not None:
                 yield start, match.lastgroup, match.group()
             position = match.end()
     if rest:
-        raise BadEdn(first, f"a string has no end: {rest.strip()[:QUOTED_CHARACTERS_MAX]!r}")
+        raise BadEdn(first, f"unterminated string: {rest.strip()[:QUOTED_CHARACTERS_MAX]!r}")
 
 
 def _closed(stack: list[_Open], token: str, number: int) -> object:
-    """The value of the collection that this token ends."""
+    """Returns the value of the collection that `token` closes."""
     if not stack:
-        raise BadEdn(number, f"{token!r} closes nothing")
+        raise BadEdn(number, f"unmatched {token!r}")
     opened = stack[-1]
     if _CLOSES.get(opened.opener) != token:
-        raise BadEdn(number, f"{token!r} where {opened.opener!r} of line {opened.line} has to be closed first")
+        raise BadEdn(number, f"{token!r} does not match {opened.opener!r} on line {opened.line}")
     if opened.opener != _MAP:
         return tuple(opened.items)
     if len(opened.items) % 2:
@@ -131,7 +131,7 @@ def _closed(stack: list[_Open], token: str, number: int) -> object:
     try:
         return dict(zip(opened.items[::2], opened.items[1::2]))
     except TypeError:
-        raise BadEdn(opened.line, "a map has a map for a key") from None
+        raise BadEdn(opened.line, "a map cannot be used as a map key") from None
 
 
 def _scalar(kind: str, token: str, number: int) -> object:
@@ -153,7 +153,7 @@ def _scalar(kind: str, token: str, number: int) -> object:
 
 def _integer(digits: str, number: int) -> int:
     if len(digits) > DIGITS_MAX:
-        raise BadEdn(number, f"a number of {len(digits):,} digits; those of a history have {DIGITS_MAX} at the most")
+        raise BadEdn(number, f"an integer must have at most {DIGITS_MAX} digits, got {len(digits):,}")
     return int(digits)
 
 

@@ -1,7 +1,7 @@
-"""From the lines of a history file to operations: each return finds its invocation.
+"""Assembles the events of a history file into operations by pairing each return with its invocation.
 
-Order comes from the position in the file alone. A file that contradicts itself is refused with the
-numbers of the lines, because a verdict about it would mean nothing.
+The order of events is determined only by their position in the file. An inconsistent file is rejected with the relevant line numbers,
+because a verdict on it would be meaningless.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -15,22 +15,22 @@ KINDS = (INVOKE, *(outcome.value for outcome in Outcome))
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One line: an invocation, or a return of the kind that `Outcome` names."""
+    """One line of a history: an invocation, or a return whose kind is a value of `Outcome`."""
 
     kind: str
     process: int
     function: str = ""
-    """Of a return: empty where the file does not repeat it."""
+    """The name of the function. It is empty for a return if the file does not repeat it."""
     key: str | bytes | int | None = None
     value: object = None
-    """An invocation's argument, or the result of a return that is ok."""
+    """The argument of an invocation, or the result of a successful return."""
     time_ns: int = 0
     line: int = 0
 
 
 @dataclass(slots=True)
 class _Call:
-    """An invocation and what is known of its return so far."""
+    """An invocation and, once it has been read, its return."""
 
     event: Event
     position: int
@@ -39,21 +39,21 @@ class _Call:
 
 
 def checked_number(value: int) -> int:
-    """ValueError for one that is too large for a history."""
+    """Returns `value`, or raises ValueError if it is too large for a history."""
     if value.bit_length() > NUMBER_BITS_MAX:
-        raise ValueError(f"a number of {value.bit_length():,} bits; those of a history have {NUMBER_BITS_MAX:,} at the most")
+        raise ValueError(f"an integer must have at most {NUMBER_BITS_MAX:,} bits, got {value.bit_length():,}")
     return value
 
 
 def checked_depth(items: Collection[object], depth: int) -> Collection[object]:
-    """ValueError if `depth` levels around the items are too many for a history."""
+    """Returns `items`, or raises ValueError if they are nested too deeply for a history."""
     if depth >= DEPTH_MAX:
-        raise ValueError(f"values of a history are nested {DEPTH_MAX} deep at the most")
+        raise ValueError(f"values must not be nested more than {DEPTH_MAX} levels deep")
     return items
 
 
 def assemble(events: Iterable[Event], *, source: str = "", facts: Mapping[str, object] | None = None) -> History:
-    """All operations of some events. BadHistory if operations of one process overlap, or a return has no invocation."""
+    """Builds a history from events. Raises BadHistory if operations of one process overlap or a return has no invocation."""
     calls: list[_Call] = []
     latest: dict[int, _Call] = {}
     for position, event in enumerate(events):
@@ -71,29 +71,31 @@ def assemble(events: Iterable[Event], *, source: str = "", facts: Mapping[str, o
 
 
 def _check_free(event: Event, previous: _Call, source: str) -> None:
-    """A process may invoke once it knows how its last operation ended."""
-    earlier = f"{previous.event.function} of line {previous.event.line}"
+    """Checks that the outcome of the process's previous operation is known, which a new invocation requires."""
+    earlier = f"{previous.event.function} on line {previous.event.line}"
     if previous.returned is None:
         problem = f"process {event.process} invokes {event.function}, but its {earlier} has not returned"
-        raise BadHistory(source, event.line, f"{problem}: operations of one process must not overlap")
+        raise BadHistory(source, event.line, f"{problem}; operations of one process must not overlap")
     if previous.returned.kind == Outcome.UNKNOWN.value:
-        problem = f"process {event.process} invokes {event.function}, but the outcome of its {earlier} stayed unknown"
-        problem += f" (line {previous.returned.line}): it may still take effect, so they overlap"
-        raise BadHistory(source, event.line, f"{problem}; a client goes on under a new process number")
+        problem = f"process {event.process} invokes {event.function}, but the outcome of its {earlier} is unknown"
+        problem += f" (line {previous.returned.line}). That operation may still take effect, so the two overlap"
+        raise BadHistory(source, event.line, f"{problem}; the client must continue with a new process number")
 
 
 def _check_return(event: Event, previous: _Call | None, source: str) -> None:
     if previous is None:
-        raise BadHistory(source, event.line, f"process {event.process} returns ({event.kind}), but has invoked nothing")
+        raise BadHistory(source, event.line, f"process {event.process} returns ({event.kind}) without an invocation")
     invoked = previous.event
     if previous.returned is not None:
-        problem = f"process {event.process} returns ({event.kind}) a second time from its {invoked.function} of line {invoked.line}"
-        raise BadHistory(source, event.line, f"{problem}: it returned at line {previous.returned.line}")
+        problem = f"process {event.process} returns ({event.kind}) a second time from its {invoked.function} on line {invoked.line}"
+        raise BadHistory(source, event.line, f"{problem}; it already returned on line {previous.returned.line}")
     if event.function and event.function != invoked.function:
-        problem = f"process {event.process} returns from {event.function}, but what it invoked (line {invoked.line}) is {invoked.function}"
+        problem = f"process {event.process} returns from {event.function}, but it invoked {invoked.function} on line {invoked.line}"
         raise BadHistory(source, event.line, problem)
     if event.key is not None and event.key != invoked.key:
-        problem = f"process {event.process} returns for key {event.key!r}, but invoked (line {invoked.line}) for {invoked.key!r}"
+        problem = (
+            f"process {event.process} returns for key {event.key!r}, but its invocation on line {invoked.line} has key {invoked.key!r}"
+        )
         raise BadHistory(source, event.line, problem)
 
 

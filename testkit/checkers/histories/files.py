@@ -1,18 +1,19 @@
-"""History files: our own JSON lines, and what other testers write.
+"""Reads history files in Quorate's JSON Lines format and in the formats of other test tools.
 
-Our own, one JSON object a line, the header first:
+Quorate's format has one JSON object per line and starts with a header:
 
     {"quorate": "history", "version": 1, "model": "kv", "seed": 7, "facts": {"initial": null}}
     {"type": "invoke", "process": 0, "f": "put", "key": "x", "value": "1", "time": 1200}
     {"type": "invoke", "process": 1, "f": "get", "key": "x", "time": 1300}
     {"type": "ok", "process": 0, "value": 17, "time": 2100}
-    {"type": "info", "process": 1, "error": "Uncertain: no answer", "time": 9000}
+    {"type": "info", "process": 1, "error": "Uncertain: no response", "time": 9000}
 
-`value` is the argument of an invocation and the result of an `ok`; left out where it is null. `fail`: it did not happen and
-never will. `info`: not known; the process invokes nothing more under that number. Times are ns, for people.
+`value` is the argument of an invocation or the result of an `ok`, and is omitted if it is null. `fail` means that the operation did not
+take effect and never will. `info` means that the outcome is unknown, and that the process number is not used again. Times are in
+nanoseconds and are used only for display.
 
-Values: null, booleans, integers, text, arrays (tuples), and {"hex": "ff00"} for bytes. Bytes that are UTF-8 are
-text, wherever they come from, so that a value has one form. `plain` brings a value into it.
+A value is null, a boolean, an integer, a string, an array (tuple), or {"hex": "ff00"} for bytes. Bytes that are valid UTF-8 always become a
+string, so that each value has one canonical form. `normalize` converts a value to that form.
 """
 
 import json
@@ -32,14 +33,14 @@ VERSION = 1
 OWN_START = re.compile(r'\s*\{\s*"')
 JSON_ARRAY_START = re.compile(r'\s*\[\s*\{\s*"\w+"\s*:')
 LINE_LENGTH_MAX = 64 << 20
-"""A line holds one event, or a whole history that Clojure printed as one vector."""
-FORMATS = "JSON lines of `quorate`, Jepsen's EDN operations ({:process 0, :type :invoke, ...}), or Jepsen's log lines"
+"""The maximum length of a line. A line holds one event, or a whole history that Clojure printed as one vector."""
+FORMATS = "Quorate's JSON Lines, Jepsen's EDN operations ({:process 0, :type :invoke, ...}), or Jepsen's log lines"
 QUOTED_CHARACTERS_MAX = 60
-"""So much of a line that cannot be read is repeated to the reader."""
+"""The maximum number of characters of an invalid line that an error message quotes."""
 
 
 def plain(value: object) -> object:
-    """A value in the one form that it has in histories. TypeError for what no history can hold."""
+    """Converts a value to its canonical form. Raises TypeError if a history cannot hold the value."""
     match value:
         case None | bool() | int():
             return value
@@ -52,11 +53,11 @@ def plain(value: object) -> object:
                 return bytes(value)
         case tuple() | list():
             return tuple(plain(item) for item in value)
-    raise TypeError(f"a history holds None, bool, int, str, bytes and tuples of these, not {value!r:.100}")
+    raise TypeError(f"a history value must be None, bool, int, str, bytes or a tuple of these, got {value!r:.100}")
 
 
 def to_json(value: object) -> object:
-    """A plain value as JSON has it."""
+    """Converts a normalized value to its JSON representation."""
     match value:
         case bytes():
             return {"hex": value.hex()}
@@ -67,7 +68,7 @@ def to_json(value: object) -> object:
 
 
 def from_json(value: object, depth: int = 0) -> object:
-    """The plain value that some JSON stands for. ValueError if it stands for none."""
+    """Converts a JSON value to a normalized value. Raises ValueError if a history cannot hold the value."""
     match value := _integer(value):
         case None | bool() | str():
             return value
@@ -77,17 +78,30 @@ def from_json(value: object, depth: int = 0) -> object:
             return tuple(from_json(item, depth + 1) for item in checked_depth(value, depth))
         case {"hex": str(digits), **others} if not others:
             return plain(bytes.fromhex(digits))
-    raise ValueError(f"not a value of a history: {json.dumps(value)[:QUOTED_CHARACTERS_MAX]}")
+    raise ValueError(f"invalid history value: {json.dumps(value)[:QUOTED_CHARACTERS_MAX]}")
 
 
 def read(path: str | Path) -> History:
-    """The history of a file, whichever format it has. BadHistory with the line, OSError."""
+    """Reads a history file and detects its format.
+
+    The supported formats are the JSON Lines that `Recorder` writes, Jepsen's EDN operations, and Jepsen's log lines.
+
+    Args:
+        path: The path of the file.
+
+    Returns:
+        The history, which can be passed to `check`.
+
+    Raises:
+        BadHistory: The file is empty, malformed or inconsistent. The message includes the line number.
+        OSError: The file cannot be opened or read.
+    """
     with open(path, "rb") as file:
         return read_stream(file, str(path))
 
 
 def read_stream(file: BinaryIO, source: str) -> History:
-    """The same of what is open already; `source` is what errors call it."""
+    """Reads a history from an open file. `source` is the name used in error messages."""
     lines = _lines(file, source)
     number, head = 1, ""
     for number, head in lines:  # noqa: B007
@@ -100,17 +114,19 @@ def read_stream(file: BinaryIO, source: str) -> History:
         return assemble(_own_events(lines, facts, source), source=source, facts=facts)
     start = [(number, head), *islice(lines, 2 if head.strip() == "[" else 0)]
     if JSON_ARRAY_START.match("".join(line for _, line in start)):
-        raise BadHistory(source, number, "this is a JSON array, but a history has one object per line; convert it with `jq -c '.[]'`")
+        raise BadHistory(
+            source, number, "the file is a JSON array, but a history must have one object per line; convert it with `jq -c '.[]'`"
+        )
     text = (_checked_text(number, line, source) for number, line in chain(start, lines))
     if head.lstrip()[0] in "{[(;#":
         return assemble(edn_events(text, source), source=source, facts={"format": "edn"})
     if "jepsen" in head:
         return assemble(log_events(text, source), source=source, facts={"format": "log"})
-    raise BadHistory(source, number, f"cannot tell what this is: {_quoted(head)}; expected {FORMATS}")
+    raise BadHistory(source, number, f"unrecognized format: {_quoted(head)}; expected {FORMATS}")
 
 
 def _lines(file: BinaryIO, source: str) -> Iterator[tuple[int, str]]:
-    """Bytes that are no text are kept as surrogates, because a crash of the recorder may have cut the last character in half."""
+    """Yields numbered lines. Invalid UTF-8 is kept as surrogates, because a recorder crash may have truncated the last character."""
     number = 0
     try:
         for number, line in enumerate(read_lines(file, line_length_max=LINE_LENGTH_MAX, errors="surrogateescape"), 1):
@@ -123,12 +139,12 @@ def _header(line: str, number: int, source: str) -> dict[str, object]:
     expected = 'expected the header {"quorate": "history", "version": 1, ...}'
     header = _object(line, number, source, expected)
     if header.get("quorate") != "history":
-        raise BadHistory(source, number, f"{expected}, not {_quoted(line)}")
+        raise BadHistory(source, number, f"{expected}, got {_quoted(line)}")
     if header.get("version") not in (VERSION, str(VERSION)):
-        raise BadHistory(source, number, f"version {header.get('version')!r} of the format; this quorate reads version {VERSION}")
+        raise BadHistory(source, number, f"unsupported format version {header.get('version')!r}; this release reads version {VERSION}")
     facts = header.get("facts", {})
     if not isinstance(facts, dict):
-        raise BadHistory(source, number, f"the facts of a header are an object, not {json.dumps(facts)[:QUOTED_CHARACTERS_MAX]}")
+        raise BadHistory(source, number, f'"facts" in the header must be an object, got {json.dumps(facts)[:QUOTED_CHARACTERS_MAX]}')
     try:
         known = {name: from_json(value) for name, value in facts.items()}
         return known | {name: from_json(header[name]) for name in ("model", "seed") if name in header}
@@ -137,7 +153,7 @@ def _header(line: str, number: int, source: str) -> dict[str, object]:
 
 
 def _own_events(lines: Iterator[tuple[int, str]], facts: dict[str, object], source: str) -> Iterator[Event]:
-    """The events below the header. A last line without its end is what a crash of the recorder leaves: a fact, no damage."""
+    """Yields the events after the header. A recorder crash can truncate the last line, which is noted in `facts` and is not an error."""
     for number, line in lines:
         if not line.strip():
             continue
@@ -150,29 +166,29 @@ def _own_events(lines: Iterator[tuple[int, str]], facts: dict[str, object], sour
 
 
 def _event(line: str, number: int, source: str) -> Event:
-    fields = _object(line, number, source, "expected an event, as a JSON object")
+    fields = _object(line, number, source, "expected an event as a JSON object")
     kind, process = fields.get("type"), _integer(fields.get("process"))
     kind = folded(kind) if isinstance(kind, str) and kind not in KINDS and folded(kind) in KINDS else kind
     if kind not in KINDS:
-        raise BadHistory(source, number, f'"type" is one of {", ".join(KINDS)}, not {kind!r}')
+        raise BadHistory(source, number, f'"type" must be one of {", ".join(KINDS)}, got {kind!r}')
     if type(process) is not int or process.bit_length() > NUMBER_BITS_MAX:
-        raise BadHistory(source, number, f'"process" is an integer, not {process!r:.60}')
+        raise BadHistory(source, number, f'"process" must be an integer, got {process!r:.60}')
     function, time_ns = fields.get("f", ""), _integer(fields.get("time", 0))
     if type(function) is not str or (kind == INVOKE and not function):
-        raise BadHistory(source, number, f'"f" names the function that is invoked, not {function!r}')
+        raise BadHistory(source, number, f'"f" must be the name of the invoked function, got {function!r}')
     if type(time_ns) is not int or time_ns.bit_length() > NUMBER_BITS_MAX:
-        raise BadHistory(source, number, f'"time" is an integer of ns, not {time_ns!r:.60}')
+        raise BadHistory(source, number, f'"time" must be an integer number of nanoseconds, got {time_ns!r:.60}')
     try:
         key, value = from_json(fields.get("key")), from_json(fields.get("value"))
     except ValueError as error:
         raise BadHistory(source, number, str(error)) from None
     if not isinstance(key, str | bytes | int | None):
-        raise BadHistory(source, number, f'"key" is text, bytes or an integer, not {key!r}')
+        raise BadHistory(source, number, f'"key" must be a string, bytes or an integer, got {key!r}')
     return Event(str(kind), process, function, key, value, time_ns, number)
 
 
 def _integer(value: object) -> object:
-    """Tools without an integer type write 3 as 3.0. From 2**53 on, such a number may have been rounded."""
+    """Converts 3.0, as written by tools without an integer type, to 3. Floats of 2**53 or more may have been rounded and are kept."""
     return int(value) if type(value) is float and value.is_integer() and abs(value) < 1 << 53 else value
 
 
@@ -181,15 +197,15 @@ def _object(line: str, number: int, source: str, expected: str) -> dict[str, obj
     try:
         fields = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise BadHistory(source, number, f"{expected}, not {_quoted(line)} ({error})") from None
+        raise BadHistory(source, number, f"{expected}, got {_quoted(line)} ({error})") from None
     if not isinstance(fields, dict):
-        raise BadHistory(source, number, f"{expected}, not {_quoted(line)}")
+        raise BadHistory(source, number, f"{expected}, got {_quoted(line)}")
     return fields
 
 
 def _checked_text(number: int, line: str, source: str) -> tuple[int, str]:
     if not line.isascii() and re.search("[\udc80-\udcff]", line):
-        raise BadHistory(source, number, f"expected text in UTF-8, not {_quoted(line)}; save the file as UTF-8")
+        raise BadHistory(source, number, f"expected UTF-8 text, got {_quoted(line)}; save the file as UTF-8")
     return number, line
 
 

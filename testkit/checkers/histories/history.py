@@ -1,6 +1,6 @@
-"""What concurrent clients requested and what they were answered, as checkers read it.
+"""The data model of a history: the requests of concurrent clients and the responses that they received.
 
-An outcome that the client did not learn stays unknown. Such an operation may take effect at any later time, or never.
+If a client did not learn the outcome of an operation, the operation is indeterminate. It may take effect at any later time, or never.
 """
 
 from collections.abc import Mapping
@@ -10,52 +10,54 @@ from enum import Enum
 from quorate.errors import QuorateError
 
 NUMBER_BITS_MAX = 1_000
-"""The largest integer of a history. Larger ones have no float, and Python refuses to print their sums."""
+"""The maximum size of an integer in a history. Larger integers overflow a float, and Python refuses to print their sums."""
 DEPTH_MAX = 100
-"""Tuples within tuples: printing and comparing them is recursive."""
+"""The maximum nesting depth of tuples. It is limited because printing and comparing tuples is recursive."""
 
 
 class BadHistory(QuorateError):
-    """The history is damaged, of another format, or contradicts itself."""
+    """The history is corrupt, inconsistent, or in an unsupported format."""
 
     def __init__(self, source: str, line: int, problem: str) -> None:
         super().__init__(f"{source or 'history'}:{line}: {problem}")
 
 
 class Outcome(Enum):
-    """How an operation ended for its client. The values are the words of history files."""
+    """The outcome of an operation as seen by its client. The values are the event types used in history files."""
 
     OK = "ok"
     FAILED = "fail"
-    """Definite: it did not happen and never will."""
+    """The operation definitely did not take effect and never will."""
     UNKNOWN = "info"
-    """It may have happened, may yet happen, or may never happen."""
+    """The operation may have taken effect, may take effect later, or may never take effect."""
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One call of one client. Values are immutable: str, int, bool, None, bytes and tuples of these.
+    """One call by one client.
 
-    A file has no integer of more than NUMBER_BITS_MAX, and no tuple deeper than DEPTH_MAX."""
+    Values are immutable: str, int, bool, None, bytes and tuples of these. In a file, integers are limited to NUMBER_BITS_MAX bits and
+    tuples to DEPTH_MAX levels of nesting.
+    """
 
     process: int
     function: str
-    """What was asked for: read, write, cas, put, range, txn, acquire, ... Each model lists those that it knows."""
+    """The name of the invoked function, such as read, write, cas, put, range, txn or acquire. Each model lists the ones it supports."""
     key: str | bytes | int | None
-    """What it was asked of; None where the model has one object only or the keys stand in `argument`."""
+    """The key that the operation accessed, or None if the model has only one object or the keys are in `argument`."""
     argument: object
     result: object
-    """What the client was answered; None without an answer."""
+    """The result that the client received, or None if there was no response."""
     outcome: Outcome
     called: int
-    """Position of the invocation among all events of the history: unique, and in the order of time."""
+    """The position of the invocation among all events of the history. Positions are unique and in chronological order."""
     returned: int | None
-    """Position of the return; None where the outcome is unknown."""
+    """The position of the return, or None if the outcome is unknown."""
     called_ns: int = 0
     returned_ns: int | None = None
-    """Times for people and for drawings; the order comes from the positions alone."""
+    """The time of the return. Times are used only for display, and the order is determined by the positions."""
     line: int = 0
-    """Line of the invocation in its file, 0 where there is none."""
+    """The line number of the invocation, or 0 if the history was not read from a file."""
     returned_line: int | None = None
 
     def __repr__(self) -> str:
@@ -66,17 +68,19 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """All operations of one run, in the order of their invocations."""
+    """All operations of one run, in invocation order."""
 
     operations: tuple[Operation, ...]
     facts: Mapping[str, object] = field(default_factory=dict)
-    """What the recorder knew of the run: model, seed, initial values, ..."""
+    """The metadata of the run, such as the model, the seed and the initial values."""
     source: str = ""
-    """The file it was read from."""
+    """The name of the file from which the history was read."""
 
     def flag(self, name: str) -> bool:
-        """A fact that is true or false, and false where it is left out. BadHistory for anything else: a guess might weaken the check."""
+        """Returns a boolean fact, or False if it is absent. Raises BadHistory for any other value, because a guess could weaken
+        the check.
+        """
         value = self.facts.get(name, False)
         if not isinstance(value, bool):
-            raise BadHistory(self.source, 1, f"the fact `{name}` is true or false, not {value!r:.100}")
+            raise BadHistory(self.source, 1, f"the fact `{name}` must be true or false, got {value!r:.100}")
         return value

@@ -1,13 +1,13 @@
-"""What Jepsen writes, as events: operations in EDN, and the older lines of its log.
+"""Converts Jepsen histories to events. Both EDN operations and the older log lines are supported.
 
     {:process 0, :type :invoke, :f :cas, :value [1 2], :time 3275, :index 4}
     {:process 1, :type :ok, :f :txn, :value [[:append 3 1] [:r 4 [1 2]]]}
     INFO  jepsen.util - 4  :invoke  :read  nil
 
-Maps stand one after another or in one vector. The rules: what the nemesis does is no operation of a client and is left out;
-a read or write whose value is a vector is one of jepsen.independent, `[key value]`, and then all of the file are;
-`:fail` is definite and `:info` unknown, as everywhere. Results become those that our models speak of: a write's is None, a
-cas that is `:ok` was carried out, a transaction's is its list of operations with what they read.
+The maps either follow each other or are wrapped in one vector. Nemesis operations are skipped. A read or write whose value is a vector is a
+`[key value]` pair from jepsen.independent, and in that case all operations in the file must be such pairs. As usual, `:fail` is a definite
+failure and `:info` is an unknown outcome. Results are converted to the form that Quorate's models expect: a write returns None, an `:ok`
+cas returns True, and a transaction returns its list of operations with the values that they read.
 """
 
 import re
@@ -26,20 +26,20 @@ _INDEPENDENT = ("read", "write", "cas")
 
 
 def edn_events(lines: Iterable[tuple[int, str]], source: str) -> Iterator[Event]:
-    """The clients' events of an EDN history. BadHistory."""
+    """Yields the client events of an EDN history. Raises BadHistory if the input is malformed."""
     translator = _Translator(source)
     try:
         for line, form in forms(lines, unwrap=True):
             if not isinstance(form, dict):
-                raise BadHistory(source, line, f"{_OPERATION}, not {form!r:.60}")
+                raise BadHistory(source, line, f"{_OPERATION}, got {form!r:.60}")
             missing = [name for name in ("process", "type", "f") if name not in form]
             if missing:
-                raise BadHistory(source, line, f"{_OPERATION}: there is no :{missing[0]}")
+                raise BadHistory(source, line, f"{_OPERATION}, but :{missing[0]} is missing")
             process, kind = form["process"], form["type"]
             if isinstance(process, str):
-                continue  # the nemesis and its like have names
+                continue  # Processes with names, such as the nemesis, are not clients.
             if type(process) is not int:
-                raise BadHistory(source, line, f":process is a number or a name, not {process!r:.40}")
+                raise BadHistory(source, line, f":process must be a number or a name, got {process!r:.40}")
             time = form.get("time")
             time_ns = int(time) if isinstance(time, int | float) and isfinite(time) else 0
             yield translator.event(line, process, kind, form["f"], form.get("value"), time_ns)
@@ -48,28 +48,28 @@ def edn_events(lines: Iterable[tuple[int, str]], source: str) -> Iterator[Event]
 
 
 def log_events(lines: Iterable[tuple[int, str]], source: str) -> Iterator[Event]:
-    """The clients' events of a Jepsen log; its other lines are passed over. BadHistory."""
+    """Yields the client events of a Jepsen log and skips its other lines. Raises BadHistory if the input is malformed."""
     translator = _Translator(source)
     for line, text in lines:
         match = _LOG_OPERATION.search(text)
         if match is None:
             if text.strip() and not _LOG.search(text):
-                raise BadHistory(source, line, f"expected a line of a Jepsen log, not {text.strip()!r:.60}")
+                raise BadHistory(source, line, f"expected a Jepsen log line, got {text.strip()!r:.60}")
             continue
         try:
             fields = [form for _, form in forms([(line, match["rest"])])]
         except BadEdn as error:
             raise BadHistory(source, line, str(error)) from None
         if len(fields) < 3:
-            raise BadHistory(source, line, f"expected process, type, function and value, not {match[0].strip()!r:.80}")
+            raise BadHistory(source, line, f"expected a process, type, function and value, got {match[0].strip()!r:.80}")
         kind, function, value, *_ = fields
         if len(match["process"]) > PROCESS_DIGITS_MAX:
-            raise BadHistory(source, line, f"{match['process'][:PROCESS_DIGITS_MAX]}... is no process")
+            raise BadHistory(source, line, f"the process number {match['process'][:PROCESS_DIGITS_MAX]}... is too large")
         yield translator.event(line, int(match["process"]), kind, function, value, 0)
 
 
 class _Translator:
-    """Remembers, for one file, whether values come with keys and what each process has invoked."""
+    """Converts the Jepsen operations of one file to events, and tracks whether the file's values include keys."""
 
     def __init__(self, source: str) -> None:
         self._source = source
@@ -78,9 +78,9 @@ class _Translator:
 
     def event(self, line: int, process: int, kind: object, function: object, value: object, time_ns: int) -> Event:
         if kind not in KINDS:
-            raise BadHistory(self._source, line, f":type is one of {', '.join(f':{kind}' for kind in KINDS)}, not {kind!r:.40}")
+            raise BadHistory(self._source, line, f":type must be one of {', '.join(f':{kind}' for kind in KINDS)}, got {kind!r:.40}")
         if type(function) is not str:
-            raise BadHistory(self._source, line, f":f is a keyword, not {function!r:.40}")
+            raise BadHistory(self._source, line, f":f must be a keyword, got {function!r:.40}")
         try:
             key, argument = None, _plain(value)
         except ValueError as error:
@@ -92,29 +92,31 @@ class _Translator:
         return Event(str(kind), process, function, key, argument, time_ns, line)
 
     def _split(self, line: int, kind: str, function: str, value: object) -> tuple[str | bytes | int | None, object]:
-        """(key, value) of a value; the key is None where there are none."""
+        """Splits a Jepsen value into (key, value). The key is None if the history has no keys."""
         is_pair = isinstance(value, tuple) and len(value) == 2
         is_keyed = is_pair and (function != "cas" or isinstance(value[1], tuple))  # type: ignore[index]
         if self._keyed is None:
             self._keyed, self._key_line = is_keyed, line
         if is_keyed != self._keyed:
             words = ("has no key", "has") if self._keyed else ("has a key", "has none")
-            raise BadHistory(self._source, line, f"the {function} {words[0]}, but that of line {self._key_line} {words[1]}: {value!r:.60}")
+            raise BadHistory(
+                self._source, line, f"the {function} {words[0]}, but the operation on line {self._key_line} {words[1]}: {value!r:.60}"
+            )
         if function == "cas":
             expected = value[1] if is_keyed else value  # type: ignore[index]
             if not isinstance(expected, tuple) or len(expected) != 2:
-                raise BadHistory(self._source, line, f"a cas has the value [old new], not {value!r:.60}")
+                raise BadHistory(self._source, line, f"the value of a cas must be [old new], got {value!r:.60}")
         if not is_keyed:
             return None, value
         assert isinstance(value, tuple), value
         key, inner = value
         if not isinstance(key, str | int | None):
-            raise BadHistory(self._source, line, f"a key is text or a number, not {key!r:.60}")
+            raise BadHistory(self._source, line, f"a key must be a string or an integer, got {key!r:.60}")
         return key, inner
 
 
 def _plain(value: object, depth: int = 0) -> object:
-    """Values without maps: a map becomes its pairs, a float its text. ValueError for what no history can hold."""
+    """Converts maps to tuples of pairs and floats to strings. Raises ValueError if a history cannot hold the value."""
     match value:
         case tuple():
             return tuple(_plain(item, depth + 1) for item in checked_depth(value, depth))

@@ -1,6 +1,6 @@
-"""A Client whose every operation is recorded, in the words of the model `kv`.
+"""Wraps a Client and records each of its operations in the form that the `kv` model expects.
 
-A definite error is recorded as a failure. After any other error, a timeout or a cancellation the outcome is unknown. Errors are raised
+A definite error is recorded as a failure. Any other error, timeout or cancellation is recorded as an unknown outcome. Errors propagate
 unchanged.
 """
 
@@ -23,24 +23,82 @@ RELATIONS = {Relation.EQUAL: "=", Relation.NOT_EQUAL: "!=", Relation.LESS: "<", 
 
 
 class RecordedClient:
-    """One process: one operation at a time. Any number of them may share a Client. `consistency`: only reads that are
-    linearizable belong into a history that is checked for it."""
+    """A key-value client that records its operations in a history for the `kv` model.
+
+    Each instance is one process of the history, so it must run one operation at a time. Any number of instances may share a `Client`. A
+    definite error is recorded as a failure. Any other error, timeout or cancellation is recorded as an unknown outcome. Errors propagate
+    unchanged.
+
+    Use only linearizable reads in a history that will be checked for linearizability.
+
+    Args:
+        client: The client that sends the requests.
+        recorder: The recorder that receives the events.
+
+    Example:
+        ```python
+        recorded = RecordedClient(client, recorder)
+        await recorded.put("x", "1")
+        await recorded.get("x")
+        verdict = check(recorder.history(), "kv")
+        ```
+    """
 
     def __init__(self, client: Client, recorder: Recorder) -> None:
         self._client = client
         self._recorded = recorder.client()
 
     async def put(self, key: Text, value: Text, *, timeout: float | None = None) -> PutResult:
+        """Calls `Client.put` and records the operation.
+
+        Args:
+            key: The key to write.
+            value: The new value.
+            timeout: The timeout in seconds, or None for the client's default.
+
+        Returns:
+            The result of `Client.put`.
+        """
         request = self._client.put(key, value, timeout=timeout)
         return await self._record("put", key, value, request, lambda result: result.revision)
 
     async def get(self, key: Text, *, consistency: Consistency = LINEARIZABLE, timeout: float | None = None) -> KeyValue | None:
+        """Calls `Client.get` and records the operation.
+
+        Args:
+            key: The key to read.
+            consistency: The consistency level of the read.
+            timeout: The timeout in seconds, or None for the client's default.
+
+        Returns:
+            The entry, or None if the key does not exist.
+        """
         return await self._record("get", key, None, self._client.get(key, consistency=consistency, timeout=timeout), item)
 
     async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
+        """Calls `Client.delete` and records the operation.
+
+        Args:
+            key: The key to delete.
+            timeout: The timeout in seconds, or None for the client's default.
+
+        Returns:
+            The result of `Client.delete`.
+        """
         return await self._record("delete", key, None, self._client.delete(key, timeout=timeout), deleted)
 
     async def delete_range(self, start: Text, end: Text, *, limit: int = 0, timeout: float | None = None) -> DeleteResult:
+        """Calls `Client.delete_range` and records the operation.
+
+        Args:
+            start: The start of the range, inclusive.
+            end: The end of the range, exclusive.
+            limit: The maximum number of keys to delete, or 0 for no limit.
+            timeout: The timeout in seconds, or None for the client's default.
+
+        Returns:
+            The result of `Client.delete_range`.
+        """
         request = self._client.delete_range(start, end, limit=limit, timeout=timeout)
         return await self._record("delete_range", None, (start, end, limit), request, deleted)
 
@@ -54,6 +112,19 @@ class RecordedClient:
         consistency: Consistency = LINEARIZABLE,
         timeout: float | None = None,
     ) -> RangeResult:
+        """Calls `Client.range` and records the operation.
+
+        Args:
+            start: The start of the range, inclusive.
+            end: The end of the range, exclusive. An empty value means that there is no upper bound.
+            prefix: A key prefix to read instead of `start` and `end`.
+            limit: The maximum number of keys to return, or 0 for no limit.
+            consistency: The consistency level of the read.
+            timeout: The timeout in seconds, or None for the client's default.
+
+        Returns:
+            The result of `Client.range`.
+        """
         request = self._client.range(start, end, prefix=prefix, limit=limit, consistency=consistency, timeout=timeout)
         if prefix is not None:
             return await self._record("prefix", None, (prefix, limit), request, ranged)
@@ -62,6 +133,17 @@ class RecordedClient:
     async def compare_and_swap(
         self, key: Text, *, expected: Text | int | None, value: Text | None, timeout: float | None = None
     ) -> SwapResult:
+        """Calls `Client.compare_and_swap` and records the operation.
+
+        Args:
+            key: The key to update.
+            expected: The expected value, the expected revision as an integer, or None if the key must not exist.
+            value: The new value, or None to delete the key.
+            timeout: The timeout in seconds, or None for the client's default.
+
+        Returns:
+            The result of `Client.compare_and_swap`.
+        """
         function = "cas_revision" if isinstance(expected, int) else "cas"
         request = self._client.compare_and_swap(key, expected=expected, value=value, timeout=timeout)
         return await self._record(function, key, (expected, value), request, lambda result: (result.succeeded, result.revision))
@@ -74,6 +156,20 @@ class RecordedClient:
         *,
         timeout: float | None = None,
     ) -> TxnResult:
+        """Calls `Client.transaction` and records the operation.
+
+        Args:
+            comparisons: The conditions to evaluate.
+            then: The operations to run if all comparisons hold.
+            otherwise: The operations to run if any comparison does not hold.
+            timeout: The timeout in seconds, or None for the client's default.
+
+        Returns:
+            The result of `Client.transaction`.
+
+        Raises:
+            ValueError: An operation uses a lease, a past revision or another option that the `kv` model does not support.
+        """
         argument = (tuple(map(compared, comparisons)), tuple(map(branch, then)), tuple(map(branch, otherwise or [])))
         request = self._client.transaction(comparisons, then, otherwise, timeout=timeout)
         return await self._record("txn", None, argument, request, transacted)
@@ -99,7 +195,7 @@ class RecordedClient:
 
 
 def item(found: KeyValue | None) -> object:
-    """(value, revision, version) of a key, or None."""
+    """Returns the (value, revision, version) of an entry, or None if there is no entry."""
     return None if found is None else (found.value, found.mod_revision, found.version)
 
 
@@ -129,13 +225,13 @@ def _nested(result: PutResult | DeleteResult | GetResult | RangeResult) -> objec
 
 
 def compared(comparison: Comparison) -> object:
-    """A comparison in words."""
+    """Converts a comparison to its form in a history."""
     target, key, relation, operand = comparison
     return TARGETS[Target(target)], key, RELATIONS[Relation(relation)], operand
 
 
 def branch(operation: Operation) -> object:
-    """An operation of a transaction in words."""
+    """Converts an operation of a transaction to its form in a history."""
     match operation:
         case (codes.PUT, key, value):
             return "put", key, value
@@ -147,4 +243,4 @@ def branch(operation: Operation) -> object:
             return "delete_range", start, end, limit
         case (codes.RANGE, start, end, limit, 0, 0):
             return "range", start, end, limit
-    raise ValueError(f"not an operation that can be recorded (leases, past revisions and options cannot): {operation!r:.100}")
+    raise ValueError(f"cannot record the operation {operation!r:.100}; leases, past revisions and options are not supported")

@@ -1,8 +1,8 @@
-"""Records the requests and answers of concurrent clients as they happen.
+"""Records the requests and responses of concurrent clients as they happen.
 
-An invocation is written before the request is sent, and each line with one write, so that a crash of the recorder leaves a readable file in
-which open invocations are unknown. After a power cut lines may be missing; such a history proves nothing. A process with an operation of
-unknown outcome invokes nothing more: its client continues under a new process number.
+An invocation is written before its request is sent, and each line is written with one system call. A recorder crash therefore leaves a
+readable file in which pending invocations have an unknown outcome. After a power failure, lines may be missing, and such a history proves
+nothing. After an operation with an unknown outcome, the client continues with a new process number.
 """
 
 import json
@@ -16,9 +16,31 @@ from quorate.testkit.checkers.histories.history import History, Outcome
 
 
 class Recorder:
-    """With a path into that file, which must not exist yet: a history is evidence. Without one it is kept in memory.
+    """Records a history of concurrent operations, in a file or in memory.
 
-    `now_ns` is the clock: `BootClock().now_ns` on live nodes, the world's own in a simulation."""
+    A recorder is a context manager that closes its file on exit. It works only in the process that created it, not in a forked child.
+
+    Args:
+        path: The file to write. It must not exist yet, so that an earlier history is never overwritten. If None, the history is kept in
+            memory.
+        now_ns: A function that returns the current time in nanoseconds. Use `time.monotonic_ns` or `BootClock().now_ns` with live nodes,
+            and the virtual clock in a simulation.
+        model: The name of the model to store in the header.
+        seed: The random seed of the run, to store in the header.
+        facts: Additional metadata for the checker, such as `initial`.
+
+    Raises:
+        OSError: The file already exists or cannot be written.
+        TypeError: A fact has a type that a history cannot hold.
+
+    Example:
+        ```python
+        with Recorder("history.jsonl", now_ns=time.monotonic_ns, model="register") as recorder:
+            process = recorder.client()
+            process.invoke("write", "x", 1)
+            process.ok()
+        ```
+    """
 
     def __init__(
         self,
@@ -52,32 +74,55 @@ class Recorder:
         self.close()
 
     def client(self) -> "RecordedProcess":
-        """A client under a process number of its own."""
+        """Creates a process with a new process number.
+
+        Returns:
+            A `RecordedProcess`. For each operation, call its `invoke` method and then one of `ok`, `fail` and `unknown`.
+        """
         return RecordedProcess(self)
 
     def history(self) -> History:
-        """What has been recorded so far; what is still under way is unknown."""
+        """Returns the history recorded so far. Operations that are still in progress have an unknown outcome."""
         if self.path is not None:
             return read(self.path)
         return assemble(self._events, facts=self._facts)
 
     def close(self) -> None:
-        """Nothing more is recorded."""
+        """Closes the history file, if there is one. No more events can be written to it."""
         if self._file is not None:
             self._file.close()
 
     def _on_forked(self) -> None:
-        """In a forked child, which would give its clients the same process numbers as the parent."""
-        self._failure = OSError("this recorder was made before fork() and records in the parent process only; make another in the child")
+        """Disables the recorder in a forked child, which would otherwise reuse the parent's process numbers."""
+        self._failure = OSError(
+            "this recorder was created before fork() and works only in the parent process; create a new one in the child"
+        )
 
     def next_process(self) -> int:
+        """Allocates and returns an unused process number.
+
+        :meta private:
+        """
         self._process_count += 1
         return self._process_count - 1
 
     def record(self, kind: str, process: int, function: str = "", key: object = None, value: object = None, why: str = "") -> None:
-        """One event, now. TypeError for a value that no history can hold; OSError if it cannot be written."""
+        """Records one event at the current time. Most callers should use `client` instead.
+
+        Args:
+            kind: The type of the event: `invoke`, `ok`, `fail` or `info`.
+            process: The process number.
+            function: The name of the invoked function.
+            key: The key that the operation accesses.
+            value: The argument of an invocation or the result of a successful return.
+            why: The error message of a `fail` or `info` event.
+
+        Raises:
+            TypeError: The key or value has a type that a history cannot hold.
+            OSError: This event or an earlier one could not be written, or the caller is a forked child.
+        """
         if self._failure is not None:
-            raise self._failure  # half a line may stand at the end: what follows would not be readable
+            raise self._failure  # The file may end with a partial line, so later lines would be unreadable.
         now_ns = self._now_ns()
         key, value = plain(key), plain(value)
         assert isinstance(key, str | bytes | int | None), key
@@ -94,14 +139,14 @@ class Recorder:
         line = json.dumps(fields).encode() + b"\n"
         try:
             if self._file.write(line) != len(line):
-                raise OSError(f"{self.path}: only a part of a line could be written")
+                raise OSError(f"{self.path}: only part of a line could be written")
         except OSError as failure:
             self._failure = failure
             raise
 
 
 class RecordedProcess:
-    """One client that does one thing at a time: `invoke`, then one of `ok`, `fail` and `unknown`."""
+    """A client that runs one operation at a time. Call `invoke` and then one of `ok`, `fail` and `unknown`."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
@@ -112,25 +157,25 @@ class RecordedProcess:
         return f"<RecordedProcess {self.process} {self._open or 'free'}>"
 
     def invoke(self, function: str, key: str | bytes | int | None = None, argument: object = None) -> None:
-        """To be called before anything is sent."""
-        assert not self._open, f"{self} still waits for the answer to {self._open}"
+        """Records an invocation. Call this method before sending the request."""
+        assert not self._open, f"{self} is still waiting for the response to {self._open}"
         self._recorder.record(INVOKE, self.process, function, key, argument)
         self._open = function
 
     def ok(self, result: object = None) -> None:
-        """It was done, and this was the answer."""
+        """Records that the operation succeeded with the given result."""
         self._return(Outcome.OK, result)
 
     def fail(self, why: str = "") -> None:
-        """It certainly was not done and never will be."""
+        """Records that the operation definitely did not take effect and never will."""
         self._return(Outcome.FAILED, why=why)
 
     def unknown(self, why: str = "") -> None:
-        """It may have been done, or may still be. From now on this client has another process number."""
+        """Records that the outcome is unknown, and switches this client to a new process number."""
         self._return(Outcome.UNKNOWN, why=why)
         self.process = self._recorder.next_process()
 
     def _return(self, outcome: Outcome, result: object = None, why: str = "") -> None:
-        assert self._open, f"{self} has invoked nothing"
+        assert self._open, f"{self} has no pending invocation"
         self._recorder.record(outcome.value, self.process, value=result, why=why)
         self._open = ""

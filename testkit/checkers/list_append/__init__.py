@@ -1,5 +1,5 @@
-"""List-append transactions: the dependencies between them, and which isolation levels a history contradicts.
+"""Infers the dependencies between list-append transactions and finds the isolation levels that a history violates.
 
-Read in this order: `transactions` (the operations), `versions` (what single reads show), `dependencies` and `graph` (who precedes whom),
-`cycles`, `isolation` (which anomaly contradicts which level), `checker` (the verdict).
+Read the modules in this order: `transactions` (parsing), `versions` (anomalies in single reads), `dependencies` and `graph` (the dependency
+graph), `cycles`, `isolation` (the anomalies that each level forbids), and `checker` (the verdict).
 """

@@ -1,10 +1,10 @@
-"""Which isolation a history of list-append transactions contradicts, and why. Elle's inference (Kingsbury & Alvaro, VLDB 2020).
+"""Checks the isolation of list-append transactions with Elle's inference (Kingsbury & Alvaro, VLDB 2020).
 
-Without a cycle among the dependencies and without an anomaly in the reads, one order of the transactions explains all reads. So "valid" at
-strict-serializable is a proof: all dependencies are known except the order of appends that nobody read, and these can have any order. Below
-serializable, "valid" means only that no contradiction was found. A cycle proves that the level is violated.
+If the dependencies have no cycle and the reads show no anomaly, one order of the transactions explains all reads. At strict-serializable,
+"valid" is therefore a proof: all dependencies are known except the order of unobserved appends, and those can have any order. Below
+serializable, "valid" means only that no violation was found. A cycle proves that the level is violated.
 
-`transactions` describes the form of histories, `versions` and `cycles` the anomalies, `isolation` the levels.
+`transactions` describes the history format, `versions` and `cycles` describe the anomalies, and `isolation` describes the levels.
 """
 
 from quorate.testkit.checkers.histories.history import History, Outcome
@@ -17,19 +17,20 @@ from quorate.testkit.checkers.verdict import Answer, Budget, Finding, Meter, Out
 
 MODEL = "list-append"
 _SENTENCES = {
-    "G0": "their appends are interleaved: each wrote before the next, and the last before the first",
-    "G1c": "each saw, or wrote after, the one before it, and the first the last: information flowed in a circle",
-    "G-single": "one of them missed what the next wrote, and yet comes after it by the others",
-    "G-nonadjacent": "more than one missed what the next wrote, but no two in a row: not even one snapshot for each explains it",
-    "G2": "two or more missed what the next one wrote: no serial order has all of them (write skew, if two miss each other)",
+    "G0": "their appends are interleaved: each transaction wrote before the next, and the last wrote before the first",
+    "G1c": "each transaction read from or wrote after the previous one, so information flowed in a cycle",
+    "G-single": "one transaction missed a write of the next one, yet the other dependencies order it after that write",
+    "G-nonadjacent": "two or more non-adjacent transactions each missed a write of the next one, which even snapshot isolation forbids",
+    "G2": "two or more transactions each missed a write of the next one, so no serial order exists (with two transactions, this is "
+    "write skew)",
 }
-_PROVISOS = ("", "if each process sees its own transactions in order, ", "if what is called after a return comes later, ")
+_PROVISOS = ("", "assuming that each process sees its own transactions in order, ", "assuming that transactions respect real-time order, ")
 
 
 def check_list_append(history: History, budget: Budget, level: str = "strict-serializable") -> Verdict:
-    """The verdict at one of LEVELS. BadHistory if the history is not one of list-append transactions."""
+    """Checks a history at one of LEVELS. Raises BadHistory if it does not consist of list-append transactions."""
     if level not in LEVELS:
-        raise ValueError(f"there is no level {level!r}; there are {', '.join(LEVELS)}")
+        raise ValueError(f"level must be one of {', '.join(LEVELS)}, got {level!r}")
     meter = Meter(budget)
     findings: list[Finding] = []
     facts: dict[str, int | float | str] = {"transactions": len(history.operations)}
@@ -43,7 +44,7 @@ def check_list_append(history: History, budget: Budget, level: str = "strict-ser
 
 
 def _search(history: History, meter: Meter, findings: list[Finding], facts: dict[str, int | float | str]) -> None:
-    """Fill in findings and facts as far as the budget goes."""
+    """Fills in `findings` and `facts` until the search finishes or the budget runs out."""
     transactions = Transactions(history)
     facts["unknown"] = sum(operation.outcome is Outcome.UNKNOWN for operation in history.operations)
     facts["aborted"] = sum(operation.outcome is Outcome.FAILED for operation in history.operations)
@@ -54,7 +55,7 @@ def _search(history: History, meter: Meter, findings: list[Finding], facts: dict
     meter.check("ordering the versions of each key")
     dependencies = Dependencies(evidence)
     facts["dependencies"] = dependencies.graph.edge_count
-    meter.check("looking for cycles", dependencies.graph.edge_count)
+    meter.check("searching for cycles", dependencies.graph.edge_count)
     search = CycleSearch(dependencies.graph, meter.check)
     try:
         search.run()
@@ -70,7 +71,7 @@ def _cycle_finding(dependencies: Dependencies, cycle: Cycle, omitted: dict[str, 
     path = " < ".join(names[:8] + (["..."] if len(names) > 8 else []) + names[:1])
     operations = tuple(dependencies.transactions[node].operation for node in cycle.nodes)
     why = f"{path}: {_PROVISOS[cycle.order]}{_SENTENCES[base]}."
-    # The first cycle of a name says how many more components have one.
+    # The first cycle of each anomaly reports how many other components contain that anomaly.
     return Finding(cycle.name, why, operations=operations, cycle=edges, omitted=omitted.pop(cycle.name, 0))
 
 
@@ -86,10 +87,10 @@ def _verdict(level: str, findings: list[Finding], facts: dict[str, int | float |
     counted = tuple(finding for finding in findings if finding.name in against)
     aside = f" It shows {', '.join(allowed)}, which {level} allows." if allowed else ""
     if counted:
-        answer, reason = Answer.INVALID, f"The history contradicts {level}: {', '.join(against)}."
-        reason += f" Not all was searched: {exhausted}." if exhausted else f" The strongest level that it does not contradict: {holds}."
+        answer, reason = Answer.INVALID, f"The history violates {level}: {', '.join(against)}."
+        reason += f" The search was incomplete: {exhausted}." if exhausted else f" Strongest level not violated: {holds}."
     elif exhausted:
-        answer, reason = Answer.UNKNOWN, f"Not decided: {exhausted}."
+        answer, reason = Answer.UNKNOWN, f"Inconclusive: {exhausted}."
     else:
-        answer, reason = Answer.VALID, f"Nothing in {facts['transactions']} transactions contradicts {level}.{aside}"
+        answer, reason = Answer.VALID, f"No violation of {level} was found in {facts['transactions']} transactions.{aside}"
     return Verdict(MODEL, answer, reason, counted, facts)

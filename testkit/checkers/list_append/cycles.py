@@ -1,7 +1,8 @@
-"""Cycles in a graph of dependencies, by class: one short cycle for each component of each class, the worst classes first.
+"""Finds cycles in a dependency graph. It reports one short cycle per component and anomaly class, most severe class first.
 
-The strongly connected components decide whether a class is present; only the length of the cycle that is shown depends on the budget. A
-component is not shown again if it already has a cycle of a worse class, or of the same class with a weaker order, which proves more.
+The strongly connected components determine whether a class is present. Only the length of the reported cycle depends on the budget. A
+component is not reported again if it already has a cycle of a more severe class, or a cycle of the same class that assumes a weaker order
+and therefore proves more.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -25,26 +26,26 @@ from quorate.testkit.checkers.list_append.graph import (
 from quorate.testkit.checkers.list_append.isolation import CLASSES, ORDERS
 
 CYCLES_MAX = 8
-"""Cycles shown for each name; the others are counted."""
+"""The maximum number of cycles reported for each anomaly. The others are only counted."""
 SEARCH_NODES_MAX = 400_000
-"""Nodes visited in one component for a shorter cycle, once there is one: well below a second."""
+"""The maximum number of nodes visited per component in search of a shorter cycle. This takes well under a second."""
 
 G0, G1C, G_SINGLE, G_NONADJACENT, G2 = range(len(CLASSES))
 _ORDER_KINDS = (0, kinds(PROCESS), kinds(REALTIME))
-"""Process order is part of the real-time order."""
+"""The edge kinds that each order adds. Process order is a subset of real-time order."""
 Successors = Callable[[int], list[int]]
 
 
 @dataclass(frozen=True, slots=True)
 class Cycle:
-    """Node i precedes node i + 1, the last one the first, by `kinds[i]`."""
+    """A dependency cycle. Node i precedes node i + 1 by an edge of kind `kinds[i]`, and the last node precedes the first."""
 
     nodes: tuple[int, ...]
     kinds: tuple[int, ...]
 
     @property
     def rank(self) -> int:
-        """Its place in CLASSES."""
+        """The index of the cycle's class in CLASSES."""
         count = self.kinds.count(RW)
         if count == 0:
             return G1C if WR in self.kinds else G0
@@ -55,7 +56,7 @@ class Cycle:
 
     @property
     def order(self) -> int:
-        """Its place in ORDERS."""
+        """The index of the cycle's order in ORDERS."""
         return 2 if REALTIME in self.kinds else 1 if PROCESS in self.kinds else 0
 
     @property
@@ -64,7 +65,9 @@ class Cycle:
 
 
 class CycleSearch:
-    """`run` once; then `cycles`, and how many more components of a name there are in `omitted`."""
+    """A search for cycles. After one call to `run`, `cycles` holds the results and `omitted` counts the unreported components
+    per anomaly.
+    """
 
     def __init__(self, graph: Graph, check: Check) -> None:
         self.cycles: list[Cycle] = []
@@ -73,7 +76,7 @@ class CycleSearch:
         self._check = check
         self._alive = bytearray(b"\1") * len(graph.out)
         self._found: list[tuple[int, int, int]] = []
-        """(class, order, a position on a cycle of it)."""
+        """The class, the order and one position of each cycle found so far."""
         self._shown: dict[str, int] = {}
 
     def run(self) -> None:
@@ -91,7 +94,7 @@ class CycleSearch:
             self._nonadjacent(suspects, depends | kinds(RW), order)
             self._plain(suspects, depends | kinds(RW), G2, order)
 
-    # One class each
+    # Searches by class
 
     def _plain(self, suspects: list[int], allowed: Kinds, rank: int, order: int) -> None:
         for component in self._components(suspects, allowed):
@@ -101,7 +104,7 @@ class CycleSearch:
                 self._show(rank, order, component[0] << 1, self._shortest(searches, inside, self._graph.size), allowed)
 
     def _nonadjacent(self, suspects: list[int], allowed: Kinds, order: int) -> None:
-        """G-single too: the cycle itself shows which of the two it is."""
+        """Searches for G-nonadjacent and G-single cycles. The edges of each cycle determine which of the two it is."""
         graph, alive = self._graph, self._alive
 
         def successors(position: int) -> list[int]:
@@ -120,14 +123,14 @@ class CycleSearch:
             searches = (([target for target in inside(position) if target & 1], position) for position in begin)
             self._show(G_NONADJACENT, order, component[0], self._shortest(searches, inside, graph.size * 2), allowed)
 
-    # What they share
+    # Shared helpers
 
     def _components(self, nodes: Iterable[int], allowed: Kinds) -> Iterator[list[int]]:
         inside = self._successors_within(None, allowed)
         return (component for component in components(nodes, len(self._graph.out), inside, self._check) if len(component) > 1)
 
     def _successors_within(self, members: set[int] | None, allowed: Kinds) -> Successors:
-        """Successors within `members`, or within all nodes that may be on a cycle."""
+        """Returns a successor function restricted to `members` or, if that is None, to the nodes that may be on a cycle."""
         successors, alive = self._graph.successors, self._alive
         if members is None:
             return lambda node: [target for target in successors(node, allowed) if alive[target]]
@@ -137,7 +140,7 @@ class CycleSearch:
         return any(other <= rank and kept <= order and position in positions for other, kept, position in self._found)
 
     def _shortest(self, searches: Iterable[tuple[list[int], int]], inside: Successors, free_from: int) -> list[int]:
-        """The shortest closed walk that a search from `starts` to `goal` finds: the goal first, then what leads back to it."""
+        """Returns the shortest closed walk found by the (starts, goal) searches. The walk begins with the goal."""
         best: list[int] = []
         length, visited = len(self._graph.out) * 2, 0
         for starts, goal in searches:
@@ -147,7 +150,7 @@ class CycleSearch:
                 best, length = [goal, *path[:-1]], sum(node < free_from for node in path)
             if length == 2 or (best and visited > SEARCH_NODES_MAX):
                 break
-            self._check("looking for a shorter cycle")
+            self._check("searching for a shorter cycle")
         return best
 
     def _show(self, rank: int, order: int, position: int, walk: list[int], allowed: Kinds) -> None:
@@ -166,7 +169,7 @@ class CycleSearch:
         self.cycles.append(cycle)
 
     def _cycle(self, steps: list[tuple[int, bool]], allowed: Kinds) -> Cycle:
-        """The transactions and the kinds between them, from (node, whether the step into it is by RW)."""
+        """Builds a cycle of transactions from steps of the form (node, whether the incoming edge is RW)."""
         nodes, chosen = [], []
         for (node, _), (after, by_rw) in zip(steps, steps[1:] + steps[:1]):
             if node < self._graph.size:
@@ -178,10 +181,10 @@ class CycleSearch:
 
 
 def _without_repeated_nodes(walk: list[tuple[int, bool]]) -> list[tuple[int, bool]]:
-    """A closed walk of (node, came by RW) without two RW in a row, cut down to a part that meets no node twice.
+    """Shortens a closed walk of (node, reached by RW) steps with no two consecutive RW edges, so that it visits no node twice.
 
-    Such a walk meets a node at most once by RW and once otherwise; what lies between the former and the latter is closed too,
-    and at its seam comes back by another kind than RW.
+    Such a walk visits a node at most once by an RW edge and once by another edge. The part from the first kind of visit to the second is
+    also a closed walk, and the edge that closes it is not RW.
     """
     index = 0
     place: dict[int, int] = {}

@@ -1,9 +1,11 @@
-"""Which transaction precedes which, and the sentence that says why: Adya's dependencies, process order and real-time order.
+"""Builds the dependency graph from Adya's dependencies, process order and real-time order, and explains each edge.
 
-An edge is there only if every execution that explains the history has it. Nodes are the transactions that
-committed. ww: the next append to a key; wr: read its last append; rw: read the version that it followed. An append that nobody
-read comes after the longest read of its key. The real-time order goes through one auxiliary node for each moment between returns
-and calls, the edges from many readers to many unread appends through two for each append, so that the size stays linear.
+The graph has an edge only if every execution that explains the history has it. The nodes are the committed transactions. A ww edge leads to
+the next append to a key. A wr edge leads to a transaction that read the source's last append. An rw edge leads from a reader to the append
+that followed the version it read. An unobserved append comes after the longest read of its key.
+
+Auxiliary nodes keep the size of the graph linear. Real-time order uses one for each boundary between returns and invocations. The edges
+from many readers to many unobserved appends use two for each append.
 """
 
 from itertools import pairwise
@@ -17,7 +19,7 @@ KIND_NAMES = {WW: "ww", WR: "wr", RW: "rw", PROCESS: "process", REALTIME: "realt
 
 
 class Dependencies:
-    """`graph`, whose node i is `transactions[i]`."""
+    """The dependency graph of a history. Node i of `graph` is `transactions[i]`."""
 
     def __init__(self, analysis: ReadAnalysis) -> None:
         self._analysis = analysis
@@ -45,12 +47,12 @@ class Dependencies:
                 add(reader, RW, chain[position])
 
     def _is_final(self, versions: Versions, index: int) -> bool:
-        """Is this the writer's last append to the key? A read that ends before is reported as G1b, and gives no edge."""
+        """Returns True if this is the writer's last append to the key. A read that ends earlier is reported as G1b and adds no edge."""
         appended = self.transactions[self._node[versions.writers[index]]].appends[versions.key]
         return bool(appended[-1] == versions.values[index])
 
     def _add_unread_appends(self, versions: Versions) -> None:
-        """The last one that was read precedes all of these, and so does everybody who read the longest version."""
+        """Orders the unobserved appends after the last observed append and after every reader of the longest version."""
         graph, chain = self.graph, versions.writers
         unread = [self._node[number] for number in versions.unread]
         if chain:
@@ -61,8 +63,8 @@ class Dependencies:
         readers = {self._node[read.transaction] for read in versions.reads if read.external >= 0 and versions.position(read) == len(chain)}
         if not readers or not unread:
             return
-        # up[i] leads to all unread appends from i on, down[i] to all up to i: a reader that made one of them uses both and skips
-        # its own.
+        # up[i] leads to the unobserved appends from index i onward, and down[i] leads to those up to i. A reader that made one of these
+        # appends uses both chains to skip its own.
         up = [graph.add_auxiliary() for _ in unread]
         down = [graph.add_auxiliary() for _ in unread]
         for index, writer in enumerate(unread):
@@ -80,7 +82,7 @@ class Dependencies:
                 graph.add(reader, RW, down[own - 1])
 
     def _add_client_order(self) -> None:
-        """Calls and returns in the order of time."""
+        """Adds the process and real-time edges by walking through invocations and returns in chronological order."""
         graph = self.graph
         events = []
         for node, transaction in enumerate(self.transactions):
@@ -107,7 +109,7 @@ class Dependencies:
                 if process in last_of:
                     graph.add(last_of[process], PROCESS, node)
 
-    # Sentences
+    # Explanations
 
     def edge(self, source: int, kind: int, target: int) -> Edge:
         one, other = self.transactions[source], self.transactions[target]
@@ -115,10 +117,10 @@ class Dependencies:
 
     def _reason(self, one: Transaction, kind: int, other: Transaction) -> str:
         if kind == PROCESS:
-            return f"Process {one.operation.process} called {other.name} after {one.name} had returned to it."
+            return f"Process {one.operation.process} invoked {other.name} after {one.name} had returned."
         if kind == REALTIME:
             return (
-                f"{one.name} had returned to process {one.operation.process} before process {other.operation.process} called {other.name}."
+                f"{one.name} had returned to process {one.operation.process} before process {other.operation.process} invoked {other.name}."
             )
         keys = one.appends if kind != RW else {read.key: None for read in one.reads}
         for key in keys:
@@ -126,7 +128,7 @@ class Dependencies:
             reason = versions and {WW: self._ww, WR: self._wr, RW: self._rw}[kind](one, other, versions)
             if reason:
                 return reason
-        raise AssertionError(f"no reason why {one.name} {KIND_NAMES[kind]} {other.name}")
+        raise AssertionError(f"no explanation for the edge {one.name} {KIND_NAMES[kind]} {other.name}")
 
     def _ww(self, one: Transaction, other: Transaction, versions: Versions) -> str:
         writers, values, key = versions.writers, versions.values, versions.key
@@ -138,8 +140,8 @@ class Dependencies:
         if writers and writers[-1] == one.number and other.number in versions.unread:
             mine = self._unread(other, versions)
             evidence = self._witness(versions, values[-1])
-            lacks = f"{evidence} ends with {one.name}'s {values[-1]!r} and lacks it"
-            return f"{other.name} appended {mine!r} to {key!r}; {lacks}, so it came later."
+            lacks = f"{evidence} ends with {one.name}'s {values[-1]!r} and lacks that value"
+            return f"{other.name} appended {mine!r} to {key!r}; {lacks}, so the append came later."
         return ""
 
     def _wr(self, one: Transaction, other: Transaction, versions: Versions) -> str:
@@ -150,7 +152,7 @@ class Dependencies:
             if position and versions.writers[position - 1] == one.number:
                 seen = shown(read.value[: read.external])
                 made = f"{one.name}'s append of {versions.values[position - 1]!r}"
-                return f"{other.name} read {versions.key!r} as {seen}, which {made} had made."
+                return f"{other.name} read {versions.key!r} as {seen}, the version produced by {made}."
         return ""
 
     def _rw(self, one: Transaction, other: Transaction, versions: Versions) -> str:

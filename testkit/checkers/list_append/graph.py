@@ -1,25 +1,26 @@
-"""Directed graphs whose edges have kinds: strong components and shortest cycles, without recursion.
+"""Directed graphs with labelled edges, and iterative algorithms for strongly connected components and shortest cycles.
 
-Time and memory are linear. A relation that would need many edges (every transaction that returned before others were called)
-goes through auxiliary nodes, which are numbered from `size` on and stand for no transaction. The edge into an auxiliary node has the
-kind of the relation; the edges out of it have the kind AUXILIARY and add no length.
+Time and memory are linear. A relation that would need many edges, such as real-time order, is routed through auxiliary nodes. These are
+numbered from `size` upward and do not represent transactions. The edge into an auxiliary node has the kind of the relation. The edges out
+of it have the kind AUXILIARY and add no length.
 
-For walks in which no two edges of kind RW may follow each other, a position is node * 2 + (whether the last edge was RW).
-Tarjan 1972 for the components; 0-1 breadth-first search for the cycles.
+For walks that must not have two consecutive RW edges, a position is node * 2 + (whether the last edge was RW).
+
+Components are found with Tarjan's algorithm (1972), and cycles with 0-1 breadth-first search.
 """
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 WW, WR, RW, PROCESS, REALTIME, AUXILIARY = range(6)
-"""An AUXILIARY edge may always be followed: only edges of one relation lead into its source."""
+"""The edge kinds. An AUXILIARY edge may always be followed, because the edges into its source all belong to one relation."""
 KIND_BITS = 3
 KIND_MASK = (1 << KIND_BITS) - 1
 CHECK_EVERY = 4_096
-"""Nodes between two checks of the budget."""
+"""The number of nodes visited between two budget checks."""
 
 Kinds = int
-"""A set of kinds as bits."""
+"""A bit set of edge kinds."""
 Check = Callable[[str], None]
 
 
@@ -28,7 +29,7 @@ def kinds(*members: int) -> Kinds:
 
 
 class Graph:
-    """`size` transactions, then auxiliary nodes. An edge is target << KIND_BITS | kind in its source's list."""
+    """A graph of `size` transaction nodes followed by auxiliary nodes. Each adjacency list stores edges as target << KIND_BITS | kind."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -51,7 +52,7 @@ class Graph:
         return [code >> KIND_BITS for code in self.out[node] if allowed >> (code & KIND_MASK) & 1]
 
     def position_successors(self, position: int, allowed: Kinds) -> list[int]:
-        """An auxiliary node keeps how it was reached; a transaction that was reached by RW is left by any other kind."""
+        """Returns the next positions. An auxiliary node preserves the RW flag, and a transaction reached by RW cannot be left by RW."""
         node, after_rw = position >> 1, position & 1
         if node >= self.size:
             return [code >> KIND_BITS << 1 | after_rw for code in self.out[node]]
@@ -61,9 +62,9 @@ class Graph:
 
 
 def components(nodes: Iterable[int], limit: int, successors: Callable[[int], Sequence[int]], check: Check) -> Iterator[list[int]]:
-    """The strong components of what is reachable from `nodes` (all below `limit`), each after all that it reaches."""
+    """Yields the strongly connected components reachable from `nodes`, in reverse topological order. All nodes are below `limit`."""
     number = [0] * limit
-    """0: not visited; else order of the visit from 1, lowered to the earliest node known to be reachable; `done` when settled."""
+    """For each node: 0 if unvisited, `done` once its component is complete, and otherwise its low-link value, counted from 1."""
     done = limit + 1
     visited = 0
     stack: list[int] = []
@@ -82,7 +83,7 @@ def components(nodes: Iterable[int], limit: int, successors: Callable[[int], Seq
                 if not seen:
                     visited += 1
                     if visited % CHECK_EVERY == 0:
-                        check("looking for cycles")
+                        check("searching for cycles")
                     number[node] = low
                     number[target] = visited
                     stack.append(target)
@@ -111,8 +112,11 @@ def components(nodes: Iterable[int], limit: int, successors: Callable[[int], Seq
 def shortest_path(
     starts: Iterable[int], goal: int, free_from: int, successors: Callable[[int], Sequence[int]], longest: int
 ) -> tuple[list[int], int]:
-    """(the shortest path from one of `starts` to `goal`, both included, or [] if it would be longer than `longest`; nodes
-    visited). Positions from `free_from` on are auxiliary and cost nothing; a start costs as much as any other step."""
+    """Returns the shortest path from one of `starts` to `goal`, including both ends, and the number of nodes visited.
+
+    The path is empty if it would be longer than `longest`. Positions from `free_from` upward are auxiliary and cost nothing. A start costs
+    as much as any other step.
+    """
     came: dict[int, int] = {}
     queue: deque[tuple[int, int, int]] = deque()
     for start in starts:

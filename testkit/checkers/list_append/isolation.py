@@ -1,18 +1,18 @@
-"""Which anomaly contradicts which isolation level.
+"""Defines which anomalies each isolation level forbids.
 
-A level is contradicted only by anomalies that its definition excludes: Adya's thesis (1999) for the classes of cycles, Cerone and Gotsman
-(2018) for snapshot isolation, Daudjee and Salem (2004, 2006) for its strong and session forms.
+A level is violated only by anomalies that its definition excludes. The sources are Adya's thesis (1999) for the cycle classes, Cerone and
+Gotsman (2018) for snapshot isolation, and Daudjee and Salem (2004, 2006) for its strong and session variants.
 
-An anomaly has two numbers: its class, by the kinds of dependencies in its cycle, and its order, by what the system must guarantee about the
-order of calls. A level has two numbers too, and excludes the anomalies whose numbers do not exceed its own.
+An anomaly has two ranks. Its class depends on the kinds of dependencies in its cycle. Its order depends on the ordering guarantee that the
+cycle assumes. A level also has two ranks, and it forbids the anomalies whose ranks do not exceed its own.
 """
 
 from collections.abc import Iterable
 
 CLASSES = ("G0", "G1c", "G-single", "G-nonadjacent", "G2")
-"""Cycles of ww; of ww and wr; with one rw; with several rw, no two of them adjacent; any. From the worst on."""
+"""The cycle classes, most severe first: only ww edges, ww and wr edges, one rw edge, several non-adjacent rw edges, and any edges."""
 ORDERS = ("", "-process", "-realtime")
-"""Dependencies alone; with the order of each process; with the real-time order."""
+"""The name suffixes for cycles that use only data dependencies, that also use process order, and that also use real-time order."""
 
 LEVELS = {
     "strict-serializable": (4, 2),
@@ -23,14 +23,14 @@ LEVELS = {
     "snapshot-isolation": (3, 0),
     "read-committed": (1, 0),
 }
-"""Level: (the last class that it excludes, the last order that it keeps)."""
+"""Maps each level to the last class that it forbids and the strongest order that it guarantees."""
 
 PLACES = {
     **{name + suffix: (place, order) for place, name in enumerate(CLASSES) for order, suffix in enumerate(ORDERS)},
     **dict.fromkeys(("incompatible order", "duplicate write", "garbage read", "internal", "G1a", "G1b", "dirty update"), (0, 0)),
     **dict.fromkeys(("non-repeatable read", "lost update"), (2, 0)),
 }
-"""Anomaly: (class, order). Those that are no cycles contradict what a cycle of the same place does."""
+"""Maps each anomaly to its (class, order). A non-cycle anomaly violates the same levels as a cycle with the same ranks."""
 
 
 def contradicts(anomaly: str, level: str) -> bool:
@@ -40,7 +40,7 @@ def contradicts(anomaly: str, level: str) -> bool:
 
 
 def strongest(anomalies: Iterable[str]) -> list[str]:
-    """The strongest levels that none of these contradicts; empty if even read-committed is contradicted."""
+    """Returns the strongest levels that none of the anomalies violates. The list is empty if even read-committed is violated."""
     found = set(anomalies)
     left = {level: place for level, place in LEVELS.items() if not any(contradicts(anomaly, level) for anomaly in found)}
     return [

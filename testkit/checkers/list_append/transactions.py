@@ -1,10 +1,10 @@
-"""List-append transactions, read from a history.
+"""Parses the list-append transactions of a history. See Kingsbury & Alvaro, "Elle", VLDB 2020.
 
-The form: an operation's function is "txn", its argument a tuple of steps ("append", key, value) and ("r", key, None); the result
-repeats the steps with the reads filled in by tuples (None: the list was empty). Of a transaction that did not return OK only the
-appends are known. A history in another form, or one that appends a value to a key twice, is refused with BadHistory.
+The function of each operation is "txn", and its argument is a tuple of steps ("append", key, value) and ("r", key, None). The result
+repeats the steps, with each read filled in as a tuple, or None for an empty list. If a transaction did not return OK, only its appends are
+known. A history in another form, or one that appends the same value to a key twice, is rejected with BadHistory.
 
-A transaction is called T<n>: the n-th operation of its history, from 1. Kingsbury & Alvaro, "Elle", VLDB 2020.
+The n-th operation of a history, counting from 1, is named T<n>.
 """
 
 from dataclasses import dataclass, field
@@ -18,19 +18,19 @@ List: TypeAlias = tuple[object, ...]
 
 @dataclass(slots=True)
 class Read:
-    """One read of a transaction that committed."""
+    """One read by a committed transaction."""
 
     transaction: int
     key: Key
     value: List
     external: int
-    """The number of elements before the transaction's own appends; -1 if the value does not end with those."""
+    """The number of elements before the transaction's own appends, or -1 if the value does not end with those appends."""
 
 
 @dataclass(slots=True)
 class Transaction:
     number: int
-    """Its place in the history, from 0."""
+    """The zero-based index of the transaction in the history."""
     operation: Operation
     appends: dict[Key, list[object]]
     committed: bool
@@ -42,17 +42,17 @@ class Transaction:
 
     @property
     def known(self) -> bool:
-        """Did its client learn that it committed?"""
+        """True if the client learned that the transaction committed."""
         return self.operation.outcome is Outcome.OK
 
 
 class Transactions:
-    """All of one history; an unknown one counts as committed as soon as a committed read holds one of its appends."""
+    """All transactions of a history. An indeterminate transaction counts as committed if a committed read contains one of its appends."""
 
     def __init__(self, history: History) -> None:
         self.all: list[Transaction] = []
         self.writers: dict[Key, dict[object, int]] = {}
-        """Key: value: who appended it."""
+        """For each key and value, the number of the transaction that appended the value."""
         self.reads: dict[Key, list[Read]] = {}
         self._source = history.source
         for number, operation in enumerate(history.operations):
@@ -64,22 +64,22 @@ class Transactions:
         operation = transaction.operation
         self.all.append(transaction)
         if operation.function != "txn":
-            raise self._bad(operation, f"list-append knows no function {operation.function!r}, only 'txn'")
+            raise self._bad(operation, f"the list-append model supports only the function 'txn', got {operation.function!r}")
         asked = self._steps(operation, operation.argument, "argument")
         answered = self._steps(operation, operation.result, "result") if transaction.known else asked
         if len(asked) != len(answered):
-            raise self._bad(operation, f"{len(asked)} steps were asked for, the result has {len(answered)}")
+            raise self._bad(operation, f"the argument has {len(asked)} steps, but the result has {len(answered)}")
         appends = transaction.appends
         for (function, key, value), (same_function, same_key, result) in zip(asked, answered):
             if function != same_function or key != same_key or (function == "append" and value != result):
-                raise self._bad(operation, f"asked for {(function, key, value)!r}, the result has {answered!r}")
+                raise self._bad(operation, f"the requested step {(function, key, value)!r} does not match the result {answered!r}")
             if function == "append":
                 appends.setdefault(key, []).append(value)
                 other = self.writers.setdefault(key, {}).setdefault(value, transaction.number)
                 if other != transaction.number or appends[key].count(value) > 1:
                     first = place(self.all[other].operation)
-                    problem = f"{value!r} is appended to {key!r} a second time, after {first}"
-                    raise self._bad(operation, f"{problem}: list-append needs values that are unique for their key")
+                    problem = f"{value!r} is appended to {key!r} a second time (first at {first})"
+                    raise self._bad(operation, f"{problem}; list-append values must be unique within each key")
             elif transaction.known:
                 read = Read(transaction.number, key, seen := self._elements(operation, result), len(seen))
                 if key in appends:
@@ -97,24 +97,24 @@ class Transactions:
                 for value in unknown.intersection(read.value):
                     self.all[writers[value]].committed = True
 
-    # The form
+    # Validation
 
     def _steps(self, operation: Operation, value: object, part: str) -> tuple[tuple[str, Key, object], ...]:
-        """The steps in an argument or a result."""
+        """Validates and returns the steps of an argument or result."""
         if not isinstance(value, tuple):
-            raise self._bad(operation, f"a transaction's {part} is a list of steps, not {value!r}")
+            raise self._bad(operation, f"a transaction's {part} must be a list of steps, got {value!r}")
         for step in value:
             if not (isinstance(step, tuple) and len(step) == 3 and step[0] in ("append", "r")):
-                raise self._bad(operation, f"a step is (append, key, value) or (r, key, list), not {step!r}")
+                raise self._bad(operation, f"a step must be (append, key, value) or (r, key, list), got {step!r}")
             if isinstance(step[1], tuple):
-                raise self._bad(operation, f"a key is a string, bytes or a number, not {step[1]!r}")
+                raise self._bad(operation, f"a key must be a string, bytes or an integer, got {step[1]!r}")
         return value
 
     def _elements(self, operation: Operation, value: object) -> List:
         if value is None:
             return ()
         if not isinstance(value, tuple):
-            raise self._bad(operation, f"a read's result is a list, not {value!r}")
+            raise self._bad(operation, f"the result of a read must be a list, got {value!r}")
         return value
 
     def _bad(self, operation: Operation, problem: str) -> BadHistory:
@@ -122,5 +122,5 @@ class Transactions:
 
 
 def place(operation: Operation) -> str:
-    """Where an operation stands, for a sentence."""
+    """Describes the location of an operation in its history."""
     return f"line {operation.line}" if operation.line else f"event {operation.called} of process {operation.process}"

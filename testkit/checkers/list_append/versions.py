@@ -1,7 +1,7 @@
-"""What single reads show: the order of each key's versions, and the anomalies that need no cycle.
+"""Infers the version order of each key from its reads, and finds the anomalies that do not involve a cycle.
 
-The longest read of a key gives the order of its versions, if every other read is a prefix of it. A key whose reads contradict each other or
-a transaction's own order, or repeat a value, is reported and gives no dependencies.
+The longest read of a key gives its version order, provided that every other read is a prefix of it. If the reads of a key contradict each
+other, contradict the order of a transaction's own appends, or repeat a value, the key is reported and contributes no dependencies.
 """
 
 from collections.abc import Iterator
@@ -11,35 +11,35 @@ from quorate.testkit.checkers.list_append.transactions import Key, List, Read, T
 from quorate.testkit.checkers.verdict import Finding
 
 SHOWN_MAX = 6
-"""Elements of a list that a sentence repeats."""
+"""The maximum number of list elements quoted in a message."""
 TAKING_PART_MAX = 12
-"""Operations listed with one finding."""
+"""The maximum number of operations listed with one finding."""
 
 
 @dataclass(slots=True)
 class Versions:
-    """One key whose reads agree."""
+    """The version order of a key whose reads are consistent with each other."""
 
     key: Key
     longest: Read | None
-    """None where nobody read the key."""
+    """The longest read, or None if the key was never read."""
     writers: list[int]
-    """Who appended the elements of the longest read, in order; appends that did not commit are left out ..."""
+    """The transaction that appended each element of `values`."""
     values: List
-    """... as they are here."""
+    """The elements of the longest read, without uncommitted appends."""
     rank: list[int] | None
-    """For each length of a read, how many committed elements it holds; None where that is the length itself."""
+    """For each read length, the number of committed elements in such a read. None if all elements are committed."""
     unread: list[int]
-    """Who committed appends that are in no read: they come after the longest one, in an unknown order."""
+    """The committed transactions with unobserved appends. These appends follow the longest read in an unknown order."""
     reads: list[Read]
 
     def position(self, read: Read) -> int:
-        """How many committed elements came before the transaction's own, as it saw it."""
+        """Returns the number of committed elements that the read observed before the transaction's own appends."""
         return read.external if self.rank is None else self.rank[read.external]
 
 
 class ReadAnalysis:
-    """All keys of a history: `versions` of those that agree, `findings` for the anomalies."""
+    """Analyzes the reads of every key. `versions` holds the consistent keys, and `findings` holds the anomalies."""
 
     def __init__(self, transactions: Transactions) -> None:
         self.transactions = transactions
@@ -84,7 +84,7 @@ class ReadAnalysis:
     # Anomalies
 
     def _internal(self, transaction: Transaction) -> Iterator[Finding]:
-        """A transaction sees its own appends, and otherwise what it saw before."""
+        """Checks that a transaction sees its own appends and that its reads are otherwise repeatable."""
         if not transaction.reads:
             return
         own: dict[Key, list[object]] = {}
@@ -101,10 +101,13 @@ class ReadAnalysis:
                 why = f"{transaction.name} had appended {shown(mine)} to {key!r} and then read {shown(value)}."
                 yield self._finding("internal", why, key, [transaction])
             elif all_mine and not set(all_mine).isdisjoint(others):
-                why = f"{transaction.name} read {key!r} as {shown(value)}: there are appends in it that it only made later."
+                why = f"{transaction.name} read {key!r} as {shown(value)}, which contains appends that it made only later."
                 yield self._finding("internal", why, key, [transaction])
             elif before.get(key, others) != others:
-                why = f"{transaction.name} read {key!r} twice: what others had appended was {shown(before[key])}, then {shown(others)}."
+                why = (
+                    f"{transaction.name} read {key!r} twice and saw different appends by others: first {shown(before[key])}, then "
+                    f"{shown(others)}."
+                )
                 yield self._finding("non-repeatable read", why, key, [transaction])
             before[key] = others
 
@@ -113,8 +116,8 @@ class ReadAnalysis:
         at = next((i for i, pair in enumerate(zip(read.value, longest.value)) if pair[0] != pair[1]), len(longest.value))
         one, other = self._reader(read), self._reader(longest)
         why = (
-            f"{one.name} read {key!r} as {shown(read.value, at)}, {other.name} as {shown(longest.value, at)}: "
-            f"neither is the beginning of the other from position {at + 1} on, so no order of appends gives both."
+            f"{one.name} read {key!r} as {shown(read.value, at)}, and {other.name} read it as {shown(longest.value, at)}. The "
+            f"lists diverge at position {at + 1}, so no order of appends produces both."
         )
         return self._finding("incompatible order", why, key, [one, other, *map(self._reader, apart[1:])])
 
@@ -123,13 +126,13 @@ class ReadAnalysis:
         twice = next(value for index, value in enumerate(read.value) if value in read.value[:index])
         reader = self._reader(read)
         taking_part = [reader]
-        why = f"{reader.name} read {key!r} as {shown(read.value)}, with {twice!r} more than once, but it was appended once only."
+        why = f"{reader.name} read {key!r} as {shown(read.value)}, which contains {twice!r} more than once, but it was appended only once."
         if twice in self.transactions.writers.get(key, {}):
             taking_part.insert(0, self._writer(key, twice))
         return self._finding("duplicate write", why, key, taking_part)
 
     def _foreign(self, key: Key, reads: list[Read], suspects: list[Read]) -> Iterator[Finding]:
-        """G1a, dirty updates and garbage reads: elements that no committed transaction appended."""
+        """Finds elements that no committed transaction appended: aborted reads (G1a), dirty updates and garbage reads."""
         writers, everyone = self.transactions.writers.get(key, {}), self.transactions.all
         reported: set[object] = set()
         for suspect in suspects:
@@ -141,15 +144,15 @@ class ReadAnalysis:
                 readers = [self._reader(read) for read in reads if value in read.value]
                 first = readers[0]
                 if writer is None:
-                    why = f"{first.name} read {value!r} in {key!r}, which nobody appended."
+                    why = f"{first.name} read {value!r} in {key!r}, but no transaction appended it."
                     yield self._finding("garbage read", why, key, readers)
                     continue
-                why = f"{first.name} read {value!r} in {key!r}, which {writer.name} appended, and {writer.name} was aborted."
+                why = f"{first.name} read {value!r} in {key!r}, which {writer.name} appended, but {writer.name} aborted."
                 yield self._finding("G1a", why, key, [writer, *readers])
                 upon = [v for v in suspect.value[index + 1 :] if v in writers and everyone[writers[v]].committed]
                 if upon:
                     committed = self._writer(key, upon[0])
-                    why = f"{committed.name} committed {upon[0]!r} to {key!r} on top of {value!r}, which {writer.name} took back."
+                    why = f"{committed.name} committed {upon[0]!r} to {key!r} on top of {value!r}, which {writer.name} rolled back."
                     yield self._finding("dirty update", why, key, [writer, committed, first])
 
     def _intermediate(self, key: Key, reads: list[Read]) -> Iterator[Finding]:
@@ -160,13 +163,11 @@ class ReadAnalysis:
             writer, reader = everyone[writers[last]], self._reader(read)
             appended = writer.appends[key]
             if writer is not reader and writer.committed and last != appended[-1]:
-                why = (
-                    f"{reader.name} read {key!r} up to {last!r}, which {writer.name} appended before {appended[-1]!r}: half a transaction."
-                )
+                why = f"{reader.name} read {key!r} up to {last!r}, an intermediate state: {writer.name} went on to append {appended[-1]!r}."
                 yield self._finding("G1b", why, key, [writer, reader])
 
     def _disordered(self, key: Key, longest: Read) -> Iterator[Finding]:
-        """A transaction's own appends come in the order in which it made them, and none is left out: no edge between two shows that."""
+        """Checks that each transaction's appends appear in order and without gaps. No edge between two transactions would reveal this."""
         writers, seen = self.transactions.writers.get(key, {}), dict[int, int]()
         for value in longest.value:
             if value not in writers:
@@ -176,12 +177,12 @@ class ReadAnalysis:
             seen[writer.number] = place + 1
             if writer.appends[key][place] != value:
                 what = f"{self._reader(longest).name} read {key!r} as {shown(longest.value, longest.value.index(value))}"
-                why = f"{what}, but {writer.name} had appended {shown(writer.appends[key])}, in this order."
+                why = f"{what}, but {writer.name} had appended {shown(writer.appends[key])} in that order."
                 yield self._finding("incompatible order", why, key, [writer, self._reader(longest)])
                 return
 
     def _lost_updates(self, versions: Versions) -> Iterator[Finding]:
-        """Several read the same version of a key and then appended to it: all but the first did not see what they wrote over."""
+        """Finds transactions that read the same version of a key and then appended to it. All but the first missed an earlier append."""
         upon: dict[int, list[Transaction]] = {}
         for read in versions.reads:
             reader = self._reader(read)
@@ -191,9 +192,12 @@ class ReadAnalysis:
                     group.append(reader)
         for position, group in upon.items():
             if len(group) > 1:
-                version = f"{versions.values[position - 1]!r} the last in it" if position else "nothing in it"
+                version = f"ending in {versions.values[position - 1]!r}" if position else "as empty"
                 names = ", ".join(transaction.name for transaction in group[:SHOWN_MAX]) + (", ..." if len(group) > SHOWN_MAX else "")
-                why = f"{names} all read {versions.key!r} with {version} and appended to it: only one of them can have been the next."
+                why = (
+                    f"{names} all read {versions.key!r} {version} and then appended to it, but only one of them can have written "
+                    "the next version."
+                )
                 yield self._finding("lost update", why, versions.key, group)
 
     def _reader(self, read: Read) -> Transaction:
@@ -209,7 +213,7 @@ class ReadAnalysis:
 
 
 def shown(values: List | list[object], around: int | None = None) -> str:
-    """A list for a sentence: whole if it is short, else its end, or what stands `around` a position."""
+    """Formats a list for a message. A long list is cut down to its end, or to the elements near the index `around`."""
     end = len(values) if around is None else min(len(values), around + 2)
     start = max(0, end - SHOWN_MAX)
     dots = "... " if start else ""

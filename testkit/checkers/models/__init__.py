@@ -1,4 +1,4 @@
-"""Sequential models: what each object would answer if clients came one after another."""
+"""Sequential models, which specify how each kind of object responds when operations run one at a time."""
 
 from quorate.testkit.checkers.models.counter import Counter
 from quorate.testkit.checkers.models.keyvalue.model import KeyValue

@@ -1,12 +1,12 @@
-"""Counters: nothing that was added is lost or counted twice.
+"""The counter model: no increment is lost or counted twice.
 
 | function | argument | result |
 |---|---|---|
-| increment | None | None, or the value after it |
-| add | how much, also below zero | None, or the value after it |
+| increment | None | None, or the new value |
+| add | the amount, which may be negative | None, or the new value |
 | read | None | the value |
 
-Every key is a counter of its own. The facts `initial` and `initial_by_key` are as for registers; 0 without them.
+Each key is a separate counter. The facts `initial` and `initial_by_key` work as for registers, and the default is 0.
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -19,19 +19,19 @@ class Counter(Model):
     name = "counter"
     summary = "counters: increment, add and read"
     functions: Mapping[str, str] = {
-        "increment": "no argument -> nothing, or the value after it",
-        "add": "how much -> nothing, or the value after it",
+        "increment": "no argument -> nothing, or the new value",
+        "add": "the amount -> nothing, or the new value",
         "read": "no argument -> the value",
     }
 
     def check(self, operation: Operation) -> None:
         if operation.function == "add" and type(operation.argument) is not int:
-            raise ValueError(f"add has an integer for its argument, not {operation.argument!r:.100}")
+            raise ValueError(f"the argument of add must be an integer, got {operation.argument!r:.100}")
         if operation.function != "add" and operation.argument is not None:
-            raise ValueError(f"{operation.function} has no argument, not {operation.argument!r:.100}")
+            raise ValueError(f"{operation.function} takes no argument, got {operation.argument!r:.100}")
         is_read = operation.function == "read"
         if operation.outcome is Outcome.OK and type(operation.result) is not int and (is_read or operation.result is not None):
-            raise ValueError(f"the result of {operation.function} is an integer, not {operation.result!r:.100}")
+            raise ValueError(f"the result of {operation.function} must be an integer, got {operation.result!r:.100}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read"
@@ -39,7 +39,7 @@ class Counter(Model):
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         value = initial_value(operations, facts)
         if not isinstance(value, int | None):
-            raise ValueError(f"a counter begins at an integer, not {value!r:.100}")
+            raise ValueError(f"the initial value of a counter must be an integer, got {value!r:.100}")
         return value or 0
 
     def step(self, state: Hashable, operation: Operation) -> Step:
@@ -53,13 +53,13 @@ class Counter(Model):
         return f"is {state}"
 
     def describe_operation(self, operation: Operation) -> str:
-        heard = "" if operation.result is None else f" and heard {operation.result}"
+        heard = "" if operation.result is None else f" and received {operation.result}"
         if operation.function == "read":
             return with_outcome(operation, f"read {operation.result}" if operation.result is not None else "read")
         return with_outcome(operation, f"added {_amount(operation)}{heard}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """A value beyond what was ever added up, or below what must have been."""
+        """Detects a read outside the bounds that the completed and attempted additions allow."""
         if stuck.function != "read" or stuck.returned is None or not isinstance(initial, int):
             return None
         least = most = initial
@@ -72,9 +72,9 @@ class Counter(Model):
             most += amount if is_certain else max(0, amount)
         assert isinstance(stuck.result, int), stuck
         if stuck.result < least:
-            return f"what was added and acknowledged before makes at least {least}", ()
+            return f"the additions acknowledged before the read give a total of at least {least}", ()
         if stuck.result > most:
-            return f"all that was added by then makes at most {most}", ()
+            return f"the additions invoked by then give a total of at most {most}", ()
         return None
 
 

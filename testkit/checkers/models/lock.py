@@ -1,13 +1,13 @@
-"""Locks: at most one owner at a time, and fencing tokens that grow.
+"""The lock model: a lock has at most one owner at a time, and fencing tokens increase.
 
 | function | argument | result |
 |---|---|---|
-| acquire | the owner, None for the process itself | True, or the fencing token (an integer); False if it was taken |
-| release | the owner, None for the process itself | None or True; False if it was not the owner's |
+| acquire | the owner, or None for the process itself | True or the fencing token (an integer); False if the lock was held |
+| release | the owner, or None for the process itself | None or True; False if the owner did not hold the lock |
 
-Every key is a lock of its own, free at first; it is not re-entrant. A token is higher than every one before it. Where locks
-expire with a lease, the history has the fact `expires` (true): then an acquisition may also succeed while another
-holds the lock, a release may come too late, and only the tokens are checked.
+Each key is a separate lock, which is initially free and is not reentrant. Each token is higher than all earlier tokens. If locks expire
+with a lease, the history sets the fact `expires` to true. An acquisition may then succeed while another owner holds the lock, a release may
+come too late, and only the tokens are checked.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -19,7 +19,7 @@ from quorate.testkit.checkers.models.model import NEVER, Hint, Key, Model, Step,
 
 
 class Held(NamedTuple):
-    """Who holds it, the highest token so far, and whether it may expire."""
+    """The owner of a lock, the highest token so far, and whether the lock can expire."""
 
     owner: object
     token: int
@@ -28,34 +28,34 @@ class Held(NamedTuple):
 
 class Lock(Model):
     name = "lock"
-    summary = "locks: acquire and release, one owner at a time, fencing tokens that grow"
+    summary = "locks: acquire and release, one owner at a time, increasing fencing tokens"
     functions: Mapping[str, str] = {
-        "acquire": "the owner, or none for the process -> true or the fencing token; false if it was taken",
-        "release": "the owner, or none for the process -> nothing or true; false if it was not the owner's",
+        "acquire": "the owner, or none for the process -> true or the fencing token; false if the lock was held",
+        "release": "the owner, or none for the process -> nothing or true; false if the owner did not hold the lock",
     }
 
     def check(self, operation: Operation) -> None:
         if not isinstance(operation.argument, str | bytes | int | None):
-            raise ValueError(f"the owner of a lock is text or a number, not {operation.argument!r:.100}")
+            raise ValueError(f"the owner of a lock must be a string or an integer, got {operation.argument!r:.100}")
         result = operation.result
         if operation.outcome is not Outcome.OK:
             return
         if operation.function == "acquire" and not isinstance(result, int):
-            raise ValueError(f"the result of acquire is true, false or a fencing token, not {result!r:.100}")
+            raise ValueError(f"the result of acquire must be true, false or a fencing token, got {result!r:.100}")
         if operation.function == "release" and not isinstance(result, bool | None):
-            raise ValueError(f"the result of release is nothing, true or false, not {result!r:.100}")
+            raise ValueError(f"the result of release must be null, true or false, got {result!r:.100}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.result is False
 
     def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
-        """By lock, with the owner filled in."""
+        """Partitions the operations by lock, and uses the process as the owner where none is given."""
         return super().partition([replace(each, argument=each.process) if each.argument is None else each for each in operations])
 
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         expires = facts.get("expires", False)
         if not isinstance(expires, bool):
-            raise ValueError(f"the fact `expires` is true or false, not {expires!r:.100}")
+            raise ValueError(f"the fact `expires` must be true or false, got {expires!r:.100}")
         return Held(None, -1, expires)
 
     def step(self, state: Hashable, operation: Operation) -> Step:
@@ -85,25 +85,25 @@ class Lock(Model):
 
     def describe_state(self, state: Hashable) -> str:
         assert isinstance(state, Held), state
-        token = f", the highest token being {state.token}" if state.token >= 0 else ""
+        token = f" (highest token {state.token})" if state.token >= 0 else ""
         return ("is free" if state.owner is None else f"is held by {state.owner!r}") + token
 
     def describe_operation(self, operation: Operation) -> str:
         owner = "" if operation.argument in (None, operation.process) else f" for {operation.argument!r}"
         if operation.function == "release":
-            return f"did not hold it{owner}" if operation.result is False else with_outcome(operation, f"released{owner}")
+            return f"did not hold the lock{owner}" if operation.result is False else with_outcome(operation, f"released{owner}")
         if operation.result is False:
-            return f"found it taken{owner}"
+            return f"failed to acquire the lock{owner}"
         token = f" with token {operation.result}" if operation.result is not True and operation.outcome is Outcome.OK else ""
         return with_outcome(operation, f"acquired{owner}{token}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """A token that does not exceed one that was given out before."""
+        """Detects a token that is not higher than one issued earlier."""
         token = stuck.result
         if stuck.function != "acquire" or isinstance(token, bool) or not isinstance(token, int):
             return None
         for other in operations:
             is_before = other.function == "acquire" and other.returned is not None and other.returned < stuck.called
             if is_before and type(other.result) is int and other.result >= token:
-                return f"token {other.result} had been given out before", (other,)
+                return f"token {other.result} had been issued earlier", (other,)
         return None

@@ -1,7 +1,7 @@
-"""The base class of sequential models, which the linearizability checker searches with.
+"""The base class of the sequential models that the linearizability checker uses.
 
-A state is an immutable, hashable value, and `step` depends on its arguments alone. An operation whose outcome is
-unknown has no result to be compared with: it fits wherever its arguments do, and changes the state as if it were carried out.
+A state is an immutable, hashable value, and `step` is a pure function. An operation with an unknown outcome has no result to compare. It is
+legal wherever its arguments are, and it changes the state as if it had been executed.
 """
 
 from abc import ABC, abstractmethod
@@ -11,74 +11,78 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 
 Key = str | bytes | int | None
 Step = tuple[bool, Hashable]
-"""Whether the operation could have this result in this state, and the state after it."""
+"""Whether the operation's result is legal in this state, and the state after the operation."""
 
 
 NEVER: Hashable = object()
-"""Takes the place of the state after a step that does not fit and never will, whatever happens before it: the search goes back at once.
-This is an optimisation; any other state is right too."""
+"""The state returned for a step that is illegal now and after any further operations, so that the search backtracks immediately.
+
+This is only an optimization. Returning any other state is also correct.
+"""
 
 
 class Undecided(Exception):
-    """The effect of an operation of unknown outcome depends on something that is not in the history; `args[0]` says on what. The search
-    skips it, and answers UNKNOWN if it finds no order without it."""
+    """The effect of an indeterminate operation depends on information that is not in the history.
+
+    `args[0]` describes that information. The search skips the operation, and reports UNKNOWN if it finds no order without it.
+    """
 
 
 Hint = tuple[str, tuple[Operation, ...]]
-"""A sentence, and the operations that prove it."""
+"""An explanation and the operations that prove it."""
 
 
 class Model(ABC):
-    """One kind of object. Most models have keys that can be checked apart, and nothing that holds across them."""
+    """The sequential specification of one kind of object. In most models, keys are independent and can be checked separately."""
 
     name: str
     summary: str
-    """One line, for a list of models."""
+    """A one-line description for the list of models."""
     functions: Mapping[str, str]
-    """Every function, with its arguments and results in words."""
+    """Maps each function to a description of its arguments and results."""
 
     @abstractmethod
     def check(self, operation: Operation) -> None:
-        """ValueError, saying what was expected, if the argument or the result does not fit the function."""
+        """Raises ValueError, stating what was expected, if the argument or result is invalid for the function."""
 
     @abstractmethod
     def is_read(self, operation: Operation) -> bool:
-        """Whether it changes nothing, in whatever state it has the result that it has."""
+        """Returns True if the operation changes nothing in any state in which its result is legal."""
 
     def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
-        """Parts that can be checked apart, each with the key to name it by; all in the order given. By default one for each key."""
+        """Returns the independent partitions, each with a key as its name and its operations in order. The default is one per key."""
         parts: dict[Key, list[Operation]] = {}
         for operation in operations:
             parts.setdefault(operation.key, []).append(operation)
         return parts.items()
 
     def contradiction(self, operations: Sequence[Operation]) -> Hint | None:
-        """Two operations of different parts that exclude each other, where the model knows of something that holds for all parts."""
+        """Returns two operations from different partitions that together violate a global invariant of the model, or None."""
         return None
 
     @abstractmethod
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
-        """The state before the first operation of a part. ValueError for facts that do not fit the model."""
+        """Returns the initial state of a partition. Raises ValueError if the facts are invalid for the model."""
 
     @abstractmethod
     def step(self, state: Hashable, operation: Operation) -> Step:
-        """Carry out the operation."""
+        """Applies an operation to a state."""
 
     @abstractmethod
     def describe_state(self, state: Hashable) -> str:
-        """The state as words that follow the key: "is 3"."""
+        """Describes a state as a phrase that follows the key, such as "is 3"."""
 
     @abstractmethod
     def describe_operation(self, operation: Operation) -> str:
-        """What the client did and what it was answered, as words that follow its name: "read 3"."""
+        """Describes an operation and its result as a phrase that follows the process name, such as "read 3"."""
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Why no order at all explains this operation, where single operations of its part, failed ones too, prove it."""
+        """Explains why no order allows `stuck`, if individual operations of its partition (including failed ones) prove it."""
         return None
 
 
 def initial_value(operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
-    """The fact `initial`: one value for every key, or pairs ((key, value), ...) where `initial_by_key` has them."""
+    """Returns the partition's initial value from the ((key, value), ...) pairs in `initial_by_key`, or else from the fact `initial`."""
     pairs = facts.get("initial_by_key")
     if isinstance(pairs, tuple) and operations:
         for pair in pairs:
@@ -89,11 +93,11 @@ def initial_value(operations: Sequence[Operation], facts: Mapping[str, object]) 
 
 
 def with_outcome(operation: Operation, words: str) -> str:
-    """`words`, with a remark if the operation failed or has no answer."""
+    """Appends a remark to `words` if the operation failed or received no response."""
     match operation.outcome:
         case Outcome.OK:
             return words
         case Outcome.FAILED:
-            return f"{words}, which failed,"
+            return f"{words} (failed)"
         case _:
-            return f"{words}, without an answer,"
+            return f"{words} (no response)"

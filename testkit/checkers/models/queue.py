@@ -1,11 +1,11 @@
-"""Queues: what goes in first comes out first, once.
+"""The FIFO queue model: values are dequeued in the order in which they were enqueued, each at most once.
 
 | function | argument | result |
 |---|---|---|
-| enqueue | the value | None (True and the value itself are taken for it) |
+| enqueue | the value | None (True and the value itself are also accepted) |
 | dequeue | None | the value, or None if the queue was empty |
 
-Every key is a queue of its own. The fact `initial` is the tuple of values in it at first, the oldest first.
+Each key is a separate queue. The fact `initial` is the tuple of its initial values, oldest first.
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -14,23 +14,26 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.model import Hint, Model, Step, initial_value, with_outcome
 
 WORDS_VALUES_MAX = 8
-"""So many values of a state are shown."""
+"""The maximum number of values shown in the description of a state."""
 
 
 class Queue(Model):
     name = "queue"
     summary = "first-in-first-out queues: enqueue and dequeue"
-    functions: Mapping[str, str] = {"enqueue": "the value -> nothing", "dequeue": "no argument -> the value, or nothing if it was empty"}
+    functions: Mapping[str, str] = {
+        "enqueue": "the value -> nothing",
+        "dequeue": "no argument -> the value, or nothing if the queue was empty",
+    }
 
     def check(self, operation: Operation) -> None:
         if operation.function == "dequeue":
             if operation.argument is not None:
-                raise ValueError(f"dequeue has no argument, not {operation.argument!r:.100}")
+                raise ValueError(f"dequeue takes no argument, got {operation.argument!r:.100}")
             return
         if operation.argument is None:
-            raise ValueError("enqueue has a value for its argument; nothing cannot be told from an empty queue")
+            raise ValueError("the argument of enqueue must not be null, because null is the result of a dequeue from an empty queue")
         if operation.result is not None and operation.result is not True and operation.result != operation.argument:
-            raise ValueError(f"the result of enqueue is nothing, not {operation.result!r:.100}")
+            raise ValueError(f"the result of enqueue must be null, true or the enqueued value, got {operation.result!r:.100}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "dequeue" and operation.result is None and operation.outcome is Outcome.OK
@@ -38,7 +41,7 @@ class Queue(Model):
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         values = initial_value(operations, facts)
         if not isinstance(values, tuple | None):
-            raise ValueError(f"a queue begins with a tuple of values, not {values!r:.100}")
+            raise ValueError(f"the initial value of a queue must be a tuple of values, got {values!r:.100}")
         return values or ()
 
     def step(self, state: Hashable, operation: Operation) -> Step:
@@ -62,10 +65,10 @@ class Queue(Model):
             return with_outcome(operation, f"enqueued {operation.argument!r}")
         if operation.outcome is not Outcome.OK:
             return with_outcome(operation, "dequeued")
-        return "found it empty" if operation.result is None else f"dequeued {operation.result!r}"
+        return "found the queue empty" if operation.result is None else f"dequeued {operation.result!r}"
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """A value that nobody enqueued, or that came out more often than it went in."""
+        """Detects a value that was never enqueued, or that was dequeued more often than it was enqueued."""
         if stuck.function != "dequeue" or stuck.result is None:
             return None
         assert isinstance(initial, tuple), initial
@@ -75,7 +78,7 @@ class Queue(Model):
         if not possible and value not in initial:
             if entered:
                 return f"{value!r} was enqueued only by an operation that failed", (entered[0],)
-            return f"nobody ever enqueued {value!r}", ()
+            return f"{value!r} was never enqueued", ()
         others = [each for each in operations if each.function == "dequeue" and each.result == value and each is not stuck]
         if len(others) >= len(possible) + initial.count(value):
             return f"{value!r} was dequeued more often than it was enqueued", (others[0],)

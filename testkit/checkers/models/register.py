@@ -1,13 +1,13 @@
-"""Registers: one value each, read and written; with compare-and-swap as `cas`.
+"""The register models. A register holds one value, and the `cas` model adds compare-and-swap.
 
 | function | argument | result |
 |---|---|---|
 | read | None | the value |
 | write | the value | None |
-| cas (model `cas` only) | (expected, new) | whether it was carried out |
+| cas (model `cas` only) | (expected, new) | whether the swap succeeded |
 
-Every key is a register of its own. The fact `initial` is the value before the first write, None without one; where keys
-differ, the fact `initial_by_key` is ((key, value), ...).
+Each key is a separate register. The fact `initial` is the value before the first write, and defaults to None. If keys have different
+initial values, the fact `initial_by_key` is ((key, value), ...).
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -17,7 +17,7 @@ from quorate.testkit.checkers.models.model import Hint, Model, Step, initial_val
 
 
 class Register(Model):
-    """Read and write."""
+    """A read-write register."""
 
     name = "register"
     summary = "registers: read and write"
@@ -25,7 +25,7 @@ class Register(Model):
 
     def check(self, operation: Operation) -> None:
         if operation.function == "read" and operation.argument is not None:
-            raise ValueError(f"a read has no argument, not {operation.argument!r}")
+            raise ValueError(f"read takes no argument, got {operation.argument!r}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read"
@@ -47,13 +47,13 @@ class Register(Model):
         return with_outcome(operation, f"wrote {operation.argument!r}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """A value that nobody wrote, only a failed write wrote, or that was not written yet."""
+        """Detects a read of a value that was never written, was written only by a failed write, was written later, or was overwritten."""
         value = stuck.result
         if stuck.function != "read" or stuck.outcome is not Outcome.OK or value == initial:
             return None
         writers = [operation for operation in operations if self._written(operation) == (value,)]
         if not writers:
-            return f"nobody ever wrote {value!r}", ()
+            return f"{value!r} was never written", ()
         if all(writer.outcome is Outcome.FAILED for writer in writers):
             return f"{value!r} was written only by an operation that failed", (writers[0],)
         if all(stuck.returned is not None and writer.called > stuck.returned for writer in writers if writer.outcome is not Outcome.FAILED):
@@ -61,7 +61,7 @@ class Register(Model):
         return self._overwritten(stuck, operations, writers)
 
     def _overwritten(self, stuck: Operation, operations: Sequence[Operation], writers: Sequence[Operation]) -> Hint | None:
-        """Another write came after all of that value, and had returned when this read began."""
+        """Finds a write that followed all writes of the value and that returned before the read began."""
         if any(writer.outcome is Outcome.UNKNOWN for writer in writers):
             return None
         last = max(writer.returned or 0 for writer in writers)
@@ -69,28 +69,30 @@ class Register(Model):
             is_between = last < operation.called and operation.returned is not None and operation.returned < stuck.called
             written = self._written(operation) if operation.outcome is Outcome.OK else ()
             if written and is_between:
-                return f"{written[0]!r} was written after {stuck.result!r}, and acknowledged before this read began", (operation,)
+                return f"{written[0]!r} was written after {stuck.result!r} and was acknowledged before this read began", (operation,)
         return None
 
     def _written(self, operation: Operation) -> tuple[object, ...]:
-        """The value that the operation left if it was carried out; none if it certainly left none."""
+        """Returns a tuple with the value that the operation writes if it takes effect, or an empty tuple if it definitely
+        writes nothing.
+        """
         return (operation.argument,) if operation.function == "write" else ()
 
 
 class CasRegister(Register):
-    """Read, write and compare-and-swap."""
+    """A register that also supports compare-and-swap."""
 
     name = "cas"
     summary = "registers: read, write and compare-and-swap"
-    functions = {**Register.functions, "cas": "(expected, new) -> whether it was carried out"}
+    functions = {**Register.functions, "cas": "(expected, new) -> whether the swap succeeded"}
 
     def check(self, operation: Operation) -> None:
         super().check(operation)
         if operation.function == "cas":
             if not isinstance(operation.argument, tuple) or len(operation.argument) != 2:
-                raise ValueError(f"a cas has the argument (expected, new), not {operation.argument!r}")
+                raise ValueError(f"the argument of cas must be (expected, new), got {operation.argument!r}")
             if operation.outcome is Outcome.OK and not isinstance(operation.result, bool):
-                raise ValueError(f"the result of a cas is true or false, not {operation.result!r}")
+                raise ValueError(f"the result of cas must be true or false, got {operation.result!r}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read" or operation.result is False
@@ -117,6 +119,6 @@ class CasRegister(Register):
 
 
 def _pair(operation: Operation) -> tuple[object, object]:
-    """(expected, new) of a cas: `check` has seen to it that there are two."""
+    """Returns the (expected, new) argument of a cas, which `check` has already validated."""
     pair: tuple[object, object] = operation.argument  # type: ignore[assignment]
     return pair

@@ -1,15 +1,16 @@
-"""Semaphores: at most so many permits are taken at a time.
+"""The semaphore model: no more than a fixed number of permits are held at a time.
 
 | function | argument | result |
 |---|---|---|
-| acquire | the owner, None for the process itself | True; False if all were taken |
-| release | the owner, None for the process itself | None or True; False if it had no permit |
+| acquire | the owner, or None for the process itself | True; False if all permits were held |
+| release | the owner, or None for the process itself | None or True; False if the owner had no permit |
 
-Every key is a semaphore of its own, with as many permits as the fact `permits` says, all free at first. An owner may have several.
+Each key is a separate semaphore. The fact `permits` gives the number of permits, all of which are initially free. An owner may hold
+several.
 
-Permits do not end by themselves here: with leases that ended, more may be in than there are permits, and nothing would be left to check. So
-record with leases that outlast every outage. Whoever is no longer certain to have its permit when it releases it records that release as
-unknown.
+Permits do not expire in this model. With expired leases there could be more holders than permits, and nothing would be left to check.
+Record histories with leases that outlast every outage. A client that is no longer sure that it holds its permit must record the release
+with an unknown outcome.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -21,7 +22,7 @@ from quorate.testkit.checkers.models.model import Hint, Key, Model, Step, with_o
 
 
 class Taken(NamedTuple):
-    """Who has a permit, in a fixed order, and how many permits there are."""
+    """The permit holders in a canonical order, and the total number of permits."""
 
     owners: tuple[object, ...]
     permits: int
@@ -31,32 +32,32 @@ class Semaphore(Model):
     name = "semaphore"
     summary = "semaphores: acquire and release, no more owners at a time than permits"
     functions: Mapping[str, str] = {
-        "acquire": "the owner, or none for the process -> true; false if all permits were taken",
-        "release": "the owner, or none for the process -> nothing or true; false if it had no permit",
+        "acquire": "the owner, or none for the process -> true; false if all permits were held",
+        "release": "the owner, or none for the process -> nothing or true; false if the owner had no permit",
     }
 
     def check(self, operation: Operation) -> None:
         if not isinstance(operation.argument, str | bytes | int | None):
-            raise ValueError(f"the owner of a permit is text or a number, not {operation.argument!r:.100}")
+            raise ValueError(f"the owner of a permit must be a string or an integer, got {operation.argument!r:.100}")
         result = operation.result
         if operation.outcome is not Outcome.OK:
             return
         if operation.function == "acquire" and not isinstance(result, bool):
-            raise ValueError(f"the result of acquire is true or false, not {result!r:.100}")
+            raise ValueError(f"the result of acquire must be true or false, got {result!r:.100}")
         if operation.function == "release" and not isinstance(result, bool | None):
-            raise ValueError(f"the result of release is nothing, true or false, not {result!r:.100}")
+            raise ValueError(f"the result of release must be null, true or false, got {result!r:.100}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.result is False
 
     def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
-        """By semaphore, with the owner filled in."""
+        """Partitions the operations by semaphore, and uses the process as the owner where none is given."""
         return super().partition([replace(each, argument=each.process) if each.argument is None else each for each in operations])
 
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         permits = facts.get("permits")
         if not isinstance(permits, int) or isinstance(permits, bool) or permits < 1:
-            raise ValueError(f"the fact `permits` says how many there are, at least 1; it is {permits!r:.100}")
+            raise ValueError(f"the fact `permits` must be an integer of at least 1, got {permits!r:.100}")
         return Taken((), permits)
 
     def step(self, state: Hashable, operation: Operation) -> Step:
@@ -77,7 +78,7 @@ class Semaphore(Model):
     def describe_state(self, state: Hashable) -> str:
         assert isinstance(state, Taken), state
         owners = ", ".join(map(repr, state.owners))
-        return f"has {len(state.owners)} of {state.permits} permits taken" + (f", by {owners}" if owners else "")
+        return f"has {len(state.owners)} of {state.permits} permits taken" + (f" by {owners}" if owners else "")
 
     def describe_operation(self, operation: Operation) -> str:
         owner = "" if operation.argument in (None, operation.process) else f" for {operation.argument!r}"
@@ -88,13 +89,13 @@ class Semaphore(Model):
         return with_outcome(operation, f"acquired a permit{owner}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """So many that had a permit all the while."""
+        """Detects an acquisition during which all permits were held the whole time."""
         assert isinstance(initial, Taken), initial
         if stuck.function != "acquire" or stuck.result is not True or stuck.returned is None:
             return None
         inside: dict[object, Operation] = {}
         doubtful = {each.argument for each in operations if each.function == "release" and each.outcome is Outcome.UNKNOWN}
-        for other in operations:  # in the order of their calls
+        for other in operations:  # The operations are in invocation order.
             if other.called > stuck.returned:
                 break
             if other.function == "release" and other.outcome is not Outcome.FAILED:
@@ -102,4 +103,4 @@ class Semaphore(Model):
             elif other.function == "acquire" and other.result is True and other.returned is not None and other.returned < stuck.called:
                 inside[other.argument] = other
         holders = tuple(inside[owner] for owner in inside if owner not in doubtful)[: initial.permits]
-        return (f"all {initial.permits} permits were taken all the while", holders) if len(holders) == initial.permits else None
+        return (f"all {initial.permits} permits were held the whole time", holders) if len(holders) == initial.permits else None

@@ -1,1 +1,1 @@
-"""The sequential model of the key-value service: `model`, on `operations` (their form) and `state` (keys, values, revisions)."""
+"""The sequential model of the key-value service. `model` builds on `operations` (validation) and `state` (keys, values and revisions)."""

@@ -1,4 +1,4 @@
-"""Single operations that prove that no order explains the answer of a get."""
+"""Finds individual operations that prove that no order can explain the result of a get."""
 
 from collections.abc import Iterator, Sequence
 
@@ -10,7 +10,7 @@ from quorate.testkit.checkers.models.model import Hint
 
 
 def explain_get(get: Operation, operations: Sequence[Operation], initial: Store) -> Hint | None:
-    """Why no order explains this answer, and the operations that show it."""
+    """Returns the reason why no order explains the result and the operations that prove it, or None if there is no simple proof."""
     assert get.key is not None, get
     key = encoded(get.key)
     if get.result is None:
@@ -21,7 +21,7 @@ def explain_get(get: Operation, operations: Sequence[Operation], initial: Store)
         return None
     writers = [operation for operation in operations if value in partitions.values(operation)]
     if not writers:
-        return f"nobody ever wrote {value!r}", ()
+        return f"{value!r} was never written", ()
     if all(writer.outcome is Outcome.FAILED for writer in writers):
         return f"{value!r} was written only by an operation that failed", (writers[0],)
     if any(writer.outcome is Outcome.UNKNOWN for writer in writers):
@@ -29,23 +29,23 @@ def explain_get(get: Operation, operations: Sequence[Operation], initial: Store)
     last = max(writer.returned or 0 for writer in writers)
     for other in _changes(key, operations, get):
         if last < other.called and other not in writers:
-            done = "deleted" if other.function == "delete" else f"put to {other.argument!r}"
-            return f"after {value!r} was written the key was {done}, acknowledged before this read began", (other,)
+            done = "deleted" if other.function == "delete" else f"set to {other.argument!r}"
+            return f"the key was {done} after {value!r} was written, and that change was acknowledged before this read began", (other,)
     return None
 
 
 def _lost(get: Operation, key: bytes, operations: Sequence[Operation]) -> Hint | None:
-    """A put that was acknowledged, and nothing that may have deleted it since."""
+    """Finds an acknowledged put that no operation can have deleted before the get."""
     deleters = [operation for operation in operations if operation.outcome is not Outcome.FAILED and _may_delete(operation)]
     for put in _changes(key, operations, get):
         between = (each for each in deleters if each.called < (get.returned or 0) and (each.returned is None or each.returned > put.called))
         if put.function == "put" and not any(between):
-            return f"{put.argument!r} was put and acknowledged before this read began, and never deleted", (put,)
+            return f"{put.argument!r} was written and acknowledged before this read began, and was never deleted", (put,)
     return None
 
 
 def _changes(key: bytes, operations: Sequence[Operation], get: Operation) -> Iterator[Operation]:
-    """Puts and deletions of the key, without a condition, that had returned when the get began."""
+    """Yields the unconditional puts and deletions of the key that returned before the get began."""
     for operation in operations:
         is_before = operation.outcome is Outcome.OK and operation.returned is not None and operation.returned < get.called
         if is_before and operation.function in ("put", "delete") and operation.key is not None and encoded(operation.key) == key:

@@ -1,32 +1,37 @@
-"""The coordination service: keys and values, ranges, transactions, revisions. Keys and values are text or bytes.
+"""The model of the key-value service, with ranges, transactions and revisions. Keys and values are strings or bytes.
 
 | function | key | argument | result |
 |---|---|---|---|
 | put | key | the value | None, or its revision |
-| get | key | None | None if absent, else the value or (value, revision, version) |
-| delete | key | None | None, or (how many were deleted, revision) |
+| get | key | None | None if absent, otherwise the value or (value, revision, version) |
+| delete | key | None | None, or (number deleted, revision) |
 | cas | key | (expected value or None for absent, new value or None to delete) | succeeded, or (succeeded, revision) |
-| cas_revision | key | (expected revision, 0 for absent, new value or None) | the same |
-| range | None | (start, end, limit): keys of [start, end), an empty end is none, limit 0 too | (items, total, revision) |
+| cas_revision | key | (expected revision or 0 for absent, new value or None) | same as cas |
+| range | None | (start, end, limit) for [start, end); an empty end and limit 0 mean unbounded | (items, total, revision) |
 | prefix | None | (prefix, limit) | (items, total, revision) |
-| delete_range | None | (start, end, limit) | None, or (how many were deleted, revision) |
+| delete_range | None | (start, end, limit) | None, or (number deleted, revision) |
 | txn | None | (comparisons, then, otherwise) | (succeeded, results, revision) |
 
-An item of a range is (key, value) or (key, value, revision, version); `total` counts the keys of the whole range, and
-`revision` is the store's; both may be None. A comparison is (target, key, relation, operand): value, version,
-mod_revision or create_revision; =, !=, < or >. Operations of a transaction are (put, key, value), (get, key), (delete, key),
-(range, start, end, limit), (prefix, prefix, limit), (delete_range, start, end, limit); their results are as above.
+An item of a range is (key, value) or (key, value, revision, version). `total` is the number of keys in the whole range, and `revision` is
+the store's revision. Both may be None. A comparison is (target, key, relation, operand). The target is value, version, mod_revision or
+create_revision, and the relation is =, !=, < or >. The operations of a transaction are (put, key, value), (get, key), (delete, key),
+(range, start, end, limit), (prefix, prefix, limit) and (delete_range, start, end, limit). Their results are as above.
 
-Every write has a revision of its own, higher than all before; one that no answer contains lies between the known ones before
-and after it, with room for the other writes there, and is the same for all keys of its transaction. A read returns it, as does a swap or
-a comparison that found it equal. Versions count the puts of a key since it was created. All this is checked wherever
-results contain it. Keys that no range and no transaction connects are checked apart; across them only pairs of contradictory
-revisions are found. Keys on leases, which expire, are outside this model. The fact `initial` is the pairs
-((key, value), ...) that were there before.
+Every write has its own revision, which is higher than all earlier ones and is shared by all keys of its transaction. If a response does not
+contain the revision, it must lie between the known revisions before and after it, leaving room for the other writes in that interval. A
+read reveals the revision, as does a swap or comparison that found it equal. The version of a key is the number of puts since its creation.
+These rules are checked wherever the results contain revisions or versions.
 
-Not concluded: what a swap or comparison of an unknown revision rules out (it was not equal, was lower or was higher);
-versions of keys from before the history, until a read returns them; what the reads of a transaction return that
-wrote nothing in the end, because it deleted what it had put; the revisions of single puts in a transaction, beside its own.
+Keys that are not connected by a range or transaction are checked separately. Across such partitions, only pairs of contradictory revisions
+are detected. The model does not cover keys attached to leases, because they expire. The fact `initial` holds the pairs ((key, value), ...)
+that existed before the history began.
+
+The model does not infer the following:
+
+- The constraints implied when a swap or comparison finds an unknown revision to be unequal, lower or higher.
+- The versions of pre-existing keys, until a read returns them.
+- The results of reads in a transaction that had no net effect because it deleted what it had put.
+- The revisions of individual puts in a transaction, apart from the transaction's own revision.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -48,7 +53,7 @@ from quorate.testkit.checkers.models.keyvalue.state import Contradiction, Imposs
 from quorate.testkit.checkers.models.model import NEVER, Hint, Key, Model, Step, with_outcome
 
 WORDS_KEYS_MAX = 8
-"""So many keys of a state are shown."""
+"""The maximum number of keys shown in the description of a state."""
 
 
 class KeyValue(Model):
@@ -77,9 +82,9 @@ class KeyValue(Model):
         mine = partitions.membership(operations)
         pairs = facts.get("initial") or ()
         if not isinstance(pairs, tuple) or not all(isinstance(pair, tuple) and len(pair) == 2 for pair in pairs):
-            raise ValueError(f"the fact `initial` of a kv history is pairs ((key, value), ...), not {pairs!r:.100}")
+            raise ValueError(f"the fact `initial` of a kv history must be ((key, value), ...), got {pairs!r:.100}")
         if not all(isinstance(part, str | bytes) for pair in pairs for part in pair):
-            raise ValueError(f"the fact `initial` of a kv history has keys and values of text or bytes, not {pairs!r:.100}")
+            raise ValueError(f"the keys and values in the fact `initial` of a kv history must be strings or bytes, got {pairs!r:.100}")
         present = [(encoded(key), value) for key, value in pairs if mine(encoded(key))]
         return Store.of(present, counts=revisions.are_used(operations))
 
@@ -108,10 +113,10 @@ class KeyValue(Model):
             case "put":
                 return words if operation.result is None else f"{words} at revision {operation.result}"
             case _:
-                return f"{words} and heard {operation.result!r}"
+                return f"{words} and received {operation.result!r}"
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """The value of a get was never written, or written over, or never deleted."""
+        """Detects a get that returned a value that was never written or was overwritten, or that missed a key that was never deleted."""
         assert isinstance(initial, Store), initial
         return hints.explain_get(stuck, operations, initial) if stuck.function == "get" else None
 
@@ -160,7 +165,7 @@ def _cas(store: Store, operation: Operation, result: object, known: bool) -> Sto
     else:
         holds = store.compare("mod_revision", key, "=", expected)
     succeeded, revision = (result if isinstance(result, tuple) else (result, None)) if known else (None, None)
-    if store.decide(holds, succeeded, "a swap of unknown outcome expects a revision that may or may not be the key's"):
+    if store.decide(holds, succeeded, "a swap with an unknown outcome expects a revision that may or may not match the key's revision"):
         if holds is None and succeeded:
             store = store.equal("mod_revision", key, expected)
         write = Write(store, revision)
@@ -179,7 +184,7 @@ def _txn(store: Store, operation: Operation, result: object, known: bool) -> Sto
     for target, key, relation, operand in comparisons:
         one = store.compare(target, encoded(key), relation, operand)
         holds = False if one is False or holds is False else None if one is None or holds is None else True
-    reason = "a transaction of unknown outcome compares a revision or version that the history does not tell"
+    reason = "a transaction with an unknown outcome compares a revision or version that the history does not reveal"
     chosen = then if store.decide(holds, succeeded, reason) else otherwise
     if holds is None and succeeded:
         for target, key, relation, operand in comparisons:

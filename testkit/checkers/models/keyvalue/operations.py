@@ -1,4 +1,4 @@
-"""The form of the key-value model's operations; `check_form` says what is wrong with others."""
+"""Defines and validates the arguments and results of the key-value model's operations."""
 
 from collections.abc import Callable
 from typing import cast
@@ -30,7 +30,7 @@ Tuple = tuple[object, ...]
 
 
 def bounds(function: str, argument: object) -> tuple[bytes, bytes, int]:
-    """(start, end, limit) of a range, also of one given by its prefix."""
+    """Returns the (start, end, limit) of a range or prefix operation."""
     *edges, limit = cast(Tuple, argument)
     assert isinstance(limit, int), argument
     if function == "prefix":
@@ -40,27 +40,27 @@ def bounds(function: str, argument: object) -> tuple[bytes, bytes, int]:
 
 
 def swap_argument(operation: Operation) -> tuple[object, object]:
-    """(expected, new) of a compare-and-swap."""
+    """Returns the (expected, new) argument of a compare-and-swap."""
     return cast(tuple[object, object], operation.argument)
 
 
 def transaction_argument(operation: Operation) -> tuple[tuple[tuple[str, object, str, object], ...], tuple[Tuple, ...], tuple[Tuple, ...]]:
-    """(comparisons, then, otherwise)."""
+    """Returns the (comparisons, then, otherwise) argument of a transaction."""
     return cast(tuple[tuple[tuple[str, object, str, object], ...], tuple[Tuple, ...], tuple[Tuple, ...]], operation.argument)
 
 
 def transaction_result(result: object) -> tuple[bool, Tuple, int | None]:
-    """(succeeded, results, revision) of a transaction that was answered."""
+    """Returns the (succeeded, results, revision) result of a completed transaction."""
     return cast(tuple[bool, Tuple, int | None], result)
 
 
 def range_result(result: object) -> tuple[tuple[Tuple, ...], int | None, int | None]:
-    """(items, total, revision) of a range that was answered."""
+    """Returns the (items, total, revision) result of a completed range read."""
     return cast(tuple[tuple[Tuple, ...], int | None, int | None], result)
 
 
 def readable(key: bytes) -> str | bytes:
-    """The key as text, if it is UTF-8."""
+    """Returns the key as a string if it is valid UTF-8, and otherwise unchanged."""
     try:
         return key.decode()
     except UnicodeDecodeError:
@@ -68,14 +68,14 @@ def readable(key: bytes) -> str | bytes:
 
 
 def check_form(operation: Operation) -> None:
-    """ValueError if its key, argument or result does not fit the function."""
+    """Raises ValueError if the key, argument or result is invalid for the operation's function."""
     function, argument, result = operation.function, operation.argument, operation.result
     if (function in _KEYED) != _is_text(operation.key):
-        raise ValueError(f"{function} has {'a key of text or bytes' if function in _KEYED else 'no key'}, not {operation.key!r}")
+        raise ValueError(f"{function} takes {'a string or bytes key' if function in _KEYED else 'no key'}, got {operation.key!r}")
     if not _ARGUMENTS[function](argument):
-        raise ValueError(f"{function} is {FUNCTIONS[function].partition(' ->')[0]}; its argument is not {argument!r:.100}")
+        raise ValueError(f"{function} takes {FUNCTIONS[function].partition(' ->')[0]}, got the argument {argument!r:.100}")
     if operation.outcome is Outcome.OK and not _fits(operation):
-        raise ValueError(f"the result of {function} is {FUNCTIONS[function].partition('-> ')[2]}, not {result!r:.100}")
+        raise ValueError(f"the result of {function} must be {FUNCTIONS[function].partition('-> ')[2]}, got {result!r:.100}")
 
 
 def _is_text(value: object) -> bool:
@@ -91,7 +91,7 @@ def _is_none_or(test: Callable[[object], bool]) -> Callable[[object], bool]:
 
 
 def _tuple_of(*tests: Callable[[object], bool]) -> Callable[[object], bool]:
-    """A tuple of exactly these."""
+    """Returns a predicate for tuples that have exactly one matching element for each test."""
     return lambda value: isinstance(value, tuple) and len(value) == len(tests) and all(test(part) for test, part in zip(tests, value))
 
 

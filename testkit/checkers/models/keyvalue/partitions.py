@@ -1,7 +1,7 @@
-"""The keys of a key-value history that must be checked together: those that a range or a transaction connects, by union-find.
+"""Partitions a key-value history with union-find. Keys that a range or transaction connects must be checked together.
 
-An operation on several keys sees them at one moment, so they share one order. Keys that are not connected, not even through others, can be
-checked apart: linearizability is local (Herlihy and Wing, theorem 1).
+An operation on several keys sees them all at one instant, so those keys share one order. Keys that are not connected, even indirectly, can
+be checked separately because linearizability is a local property (Herlihy and Wing, theorem 1).
 """
 
 from bisect import bisect_left
@@ -13,15 +13,15 @@ from quorate.testkit.checkers.models.keyvalue.state import encoded
 from quorate.testkit.checkers.models.model import Key
 
 KEYS_NAMED_MAX = 3
-"""A part is named by its first keys."""
+"""The maximum number of keys in the name of a partition."""
 
 Range = tuple[bytes, bytes]
 Node = bytes | Range
-"""A key or a range; a range may contain no key of the history."""
+"""A key or a range. A range need not contain any key that occurs in the history."""
 
 
 def named_keys(operation: Operation) -> tuple[list[bytes], list[Range]]:
-    """The keys and the ranges that an operation names."""
+    """Returns the keys and ranges that an operation refers to."""
     match operation.function:
         case "range" | "prefix" | "delete_range":
             return [], [bounds(operation.function, operation.argument)[:2]]
@@ -39,7 +39,7 @@ def named_keys(operation: Operation) -> tuple[list[bytes], list[Range]]:
 
 
 def values(operation: Operation) -> tuple[object, ...]:
-    """What an operation writes, if it is carried out."""
+    """Returns the values that an operation may write."""
     match operation.function:
         case "put":
             return (operation.argument,)
@@ -52,7 +52,7 @@ def values(operation: Operation) -> tuple[object, ...]:
 
 
 def partition(operations: Sequence[Operation]) -> Iterator[tuple[Key, Sequence[Operation]]]:
-    """The operations of each part, in their order, and its name."""
+    """Yields the name of each partition and its operations in their original order."""
     named = [named_keys(operation) for operation in operations]
     every_key = sorted({key for keys, _ in named for key in keys})
     sets = _DisjointSets()
@@ -63,7 +63,7 @@ def partition(operations: Sequence[Operation]) -> Iterator[tuple[Key, Sequence[O
         start, end = range
         if end and end <= start:
             continue
-        # Two overlapping ranges may share a key from before the history that no operation names.
+        # Two overlapping ranges may share a pre-existing key that no operation refers to.
         if widest is not None and (not widest[1] or start < widest[1]):
             sets.join(range, widest)
         if widest is None or (widest[1] and (not end or end > widest[1])):
@@ -84,7 +84,7 @@ def partition(operations: Sequence[Operation]) -> Iterator[tuple[Key, Sequence[O
 
 
 def membership(operations: Sequence[Operation]) -> Callable[[bytes], bool]:
-    """Whether a key belongs to the part that has these operations."""
+    """Returns a predicate that tests whether a key belongs to the partition with these operations."""
     keys: set[bytes] = set()
     ranges: set[Range] = set()
     for operation in operations:

@@ -1,7 +1,7 @@
-"""Contradictions between revisions across all keys, whichever parts the keys are checked in.
+"""Finds contradictory revisions across all keys, regardless of how the keys are partitioned.
 
-Revisions number the writes of the whole store in their order. So no two writes have the same one, no key was put at
-that of a write to others, and an operation that began after another had returned has no lower revision than that one.
+Revisions number all writes to the store in order. Two writes therefore never share a revision, and a key never has the revision of a write
+to other keys. An operation that began after another one returned never has a lower revision than that operation.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,12 +20,12 @@ from quorate.testkit.checkers.models.model import Hint
 
 
 def are_used(operations: Sequence[Operation]) -> bool:
-    """Whether any result carries a revision or version, or any condition asks for one."""
+    """Returns True if any result contains a revision or version, or if any condition depends on one."""
     return any(_compares_revisions(operation) or any(True for _ in _returned_revisions(operation)) for operation in operations)
 
 
 def contradiction(operations: Sequence[Operation]) -> Hint | None:
-    """Two operations whose revisions cannot both be, if there are any."""
+    """Returns two operations whose revisions contradict each other, or None."""
     events: list[tuple[int, bool, Operation]] = []
     for operation in operations:
         if operation.outcome is Outcome.OK and operation.returned is not None:
@@ -42,13 +42,13 @@ def contradiction(operations: Sequence[Operation]) -> Hint | None:
         at, is_write = _store_revision(operation)
         if at is not None and earlier is not None and (at < earlier[0] or (is_write and at == earlier[0])):
             process, line = earlier[1].process, f" (line {earlier[1].line})" if earlier[1].line else ""
-            return f"it has revision {at}, though process {process}{line} had returned before it began, with {earlier[0]}", (
+            return f"it has revision {at}, although process {process}{line} had received revision {earlier[0]} before it began", (
                 earlier[1],
                 operation,
             )
         if is_write and at is not None:
             if at in writers:
-                return f"it has revision {at}, which another write has", (writers[at], operation)
+                return f"it has revision {at}, the same as another write", (writers[at], operation)
             writers[at] = operation
         for revision in _returned_revisions(operation):
             if highest is None or revision > highest[0]:
@@ -57,17 +57,17 @@ def contradiction(operations: Sequence[Operation]) -> Hint | None:
 
 
 def _wrong_key(operations: Sequence[Operation], writers: Mapping[int, Operation]) -> Hint | None:
-    """A key that was seen with the revision of a write to other keys."""
+    """Finds a key that was observed with the revision of a write to other keys."""
     for operation in operations:
         for key, revision in _revisions_of_keys(operation):
             writer = writers.get(revision)
             if writer is not None and encoded(key) not in named_keys(writer)[0]:
-                return f"it saw {key!r} with revision {revision}, which another write has, to other keys", (writer, operation)
+                return f"it saw {key!r} at revision {revision}, but that revision belongs to a write to other keys", (writer, operation)
     return None
 
 
 def _store_revision(operation: Operation) -> tuple[int | None, bool]:
-    """The store's revision when the operation was carried out, as its client was answered, and whether it certainly wrote."""
+    """Returns the store's revision as reported in the response, and whether the operation definitely wrote."""
     function, result = operation.function, operation.result
     if function == "put":
         return (result if isinstance(result, int) else None), True
@@ -87,7 +87,7 @@ def _store_revision(operation: Operation) -> tuple[int | None, bool]:
 
 
 def _certainly_writes(operation: Operation) -> bool:
-    """Whether its branch puts a key that it does not delete again."""
+    """Returns True if the executed branch puts a key and does not delete it afterwards."""
     _, then, otherwise = transaction_argument(operation)
     put: set[bytes] = set()
     for kind, *arguments in then if transaction_result(operation.result)[0] else otherwise:
@@ -103,7 +103,7 @@ def _certainly_writes(operation: Operation) -> bool:
 
 
 def _returned_revisions(operation: Operation) -> Iterator[int]:
-    """Every revision in the answer."""
+    """Yields every revision in the response."""
     if operation.outcome is not Outcome.OK:
         return
     own, _ = _store_revision(operation)
@@ -114,7 +114,7 @@ def _returned_revisions(operation: Operation) -> Iterator[int]:
 
 
 def _revisions_of_keys(operation: Operation) -> Iterator[tuple[object, int]]:
-    """Every key in the answer with its revision."""
+    """Yields every key in the response with its revision."""
     if operation.outcome is not Outcome.OK:
         return
     result = operation.result
@@ -144,7 +144,7 @@ def _of_items(answer: object) -> Iterator[tuple[object, int]]:
 
 
 def _compares_revisions(operation: Operation) -> bool:
-    """Whether a condition looks at more than values and existence."""
+    """Returns True if a condition depends on more than the values and existence of keys."""
     if operation.function == "cas_revision":
         return True
     if operation.function != "txn":

@@ -1,11 +1,14 @@
-"""The state of the key-value model: the keys with their values, and what is known of the revisions.
+"""The state of the key-value model: the keys, their values, and what is known about their revisions.
 
-Where no answer of a history contains revisions or versions, the state has none either, so that states that differ only in them are equal.
-Otherwise each write of unknown revision keeps its place in the order and is represented by the least revision that it may have, as the
-negative number -least, at every key that it put. Between two known revisions such writes can move up by the revisions that are to spare
-there, each by at least as much as the one before it; `ceilings` holds how many these are. A revision that becomes known limits the unknown
-ones before and after it, and one without any to spare is known. Keys from before the history have the revision None, which may differ
-from key to key; the version is None where the creation of the key was not seen.
+If no response in a history contains revisions or versions, the state omits them too, so that states that differ only in them are equal.
+
+Otherwise, a write with an unknown revision keeps its position in the order. Every key that it put stores the lower bound of that revision
+as a negative number. Between two known revisions, such writes can move up by the number of unused revisions in that interval (the slack),
+each by at least as much as the write before it. `ceilings` records the slack. When a revision becomes known, it bounds the unknown
+revisions before and after it. An unknown revision with no slack becomes known.
+
+Pre-existing keys have the revision None, which may stand for a different revision for each key. The version is None if the creation of the
+key was not observed.
 """
 
 import operator
@@ -17,17 +20,17 @@ from quorate.testkit.checkers.models.model import Undecided
 
 
 class Contradiction(Exception):
-    """The result cannot be had in this state."""
+    """The result is impossible in this state."""
 
 
 class Impossible(Contradiction):
-    """Nor in any state that may follow: the store's revision only grows."""
+    """The result is impossible in this state and in all later states, because the store's revision only increases."""
 
 
 Revision = int | None
-"""Known; below zero the least that it may be; None for one from before the history."""
+"""A known revision, the negated lower bound of an unknown revision, or None for a revision from before the history."""
 Item = tuple[bytes, object, Revision, int | None, Revision]
-"""Key, value, revision of the last put, version, revision of the put that created it."""
+"""The key, value, modification revision, version and creation revision of an entry."""
 
 _RELATIONS: dict[str, Callable[[object, object], bool]] = {
     "=": operator.eq,
@@ -38,25 +41,25 @@ _RELATIONS: dict[str, Callable[[object, object], bool]] = {
 
 
 _COUNTED = {"mod_revision": 2, "version": 3, "create_revision": 4}
-"""Where an item has what a comparison asks for."""
+"""The index in an Item of each comparison target."""
 
 
 class Store(NamedTuple):
     items: tuple[Item, ...]
-    """In the order of their keys."""
+    """The entries, sorted by key."""
     floor: int
-    """The store's revision is at least this."""
+    """A lower bound on the store's revision."""
     counts: bool
-    """Whether revisions and versions are kept."""
+    """True if revisions and versions are tracked."""
 
     ceilings: tuple[tuple[int, int], ...] = ()
-    """For unknown revisions in their order: (the highest least that this is about, by how much they may move up)."""
+    """For each run of unknown revisions, in order: the highest lower bound in the run, and the slack by which the run may move up."""
     start: int = 0
-    """The store's revision before the history is at least this."""
+    """A lower bound on the store's revision before the history began."""
 
     @classmethod
     def of(cls, present: Iterable[tuple[bytes, object]], *, counts: bool) -> "Store":
-        """What was there before the history: at an unknown revision and version."""
+        """Returns the state that holds the pre-existing entries, whose revisions and versions are unknown."""
         revision, version = (None, None) if counts else (0, 0)
         return cls(tuple(sorted((key, value, revision, version, revision) for key, value in present)), 0, counts)
 
@@ -67,7 +70,7 @@ class Store(NamedTuple):
         return None
 
     def observed(self, key: bytes, answer: object) -> "Store":
-        """A client was answered for this key: None, its value, or (value, revision, version)."""
+        """Returns the state after a read of `key` returned None, a value, or (value, revision, version)."""
         found = self.find(key)
         if found is None or answer is None:
             if found is not None or answer is not None:
@@ -81,7 +84,7 @@ class Store(NamedTuple):
         return self._learned(found, value, revision, version)
 
     def observed_range(self, start: bytes, end: bytes, limit: int, answer: tuple[tuple[object, ...], ...], total: int | None) -> "Store":
-        """A client was answered these items of a range, and how many there are. Fewer than requested: the reply was full."""
+        """Returns the state after a range read. A response with fewer items than requested is assumed to have reached its size limit."""
         low = bisect_left(self.items, (start,))
         high = bisect_left(self.items, (end,)) if end else len(self.items)
         count = max(0, high - low)
@@ -97,13 +100,13 @@ class Store(NamedTuple):
         return store
 
     def at_least(self, revision: int | None) -> "Store":
-        """A client was answered the store's revision."""
+        """Returns the state after a response reported the store's revision."""
         if revision is None or not self.counts:
             return self
         return self.closed(revision, revision - self.floor)
 
     def closed(self, revision: int, spare: int) -> "Store":
-        """The store's revision is known: the writes before it have `spare` revisions more than they need."""
+        """Returns the state once the store's revision is known. The writes before it have a slack of `spare` revisions."""
         if spare < 0:
             raise Impossible
         if self._is_open():
@@ -111,7 +114,7 @@ class Store(NamedTuple):
         return self if revision == self.floor else Store(self.items, revision, True, self.ceilings, self.start)
 
     def _is_open(self) -> bool:
-        """Whether an unknown revision has no ceiling yet."""
+        """Returns True if some unknown revision has no ceiling yet."""
         end = self.ceilings[-1][0] if self.ceilings else None
         for _, _, put, _, made in self.items:
             for one in (put, made):
@@ -120,7 +123,7 @@ class Store(NamedTuple):
         return False
 
     def tidied(self) -> "Store":
-        """With what has nothing to spare filled in, and without ceilings of items that are gone."""
+        """Resolves the revisions that have no slack, and drops the ceilings that no item uses."""
         if not self.ceilings:
             return self
         items = _renumbered(self.items, lambda least: least if self._spare(least) == 0 else -least)
@@ -133,12 +136,12 @@ class Store(NamedTuple):
         return bisect_left(self.ceilings, (least,))
 
     def _spare(self, least: int) -> int | None:
-        """By how much it may move up; None if nothing says so."""
+        """Returns the slack of the unknown revision with the lower bound `least`, or None if it is unbounded."""
         position = self._position(least)
         return self.ceilings[position][1] if position < len(self.ceilings) else None
 
     def _span(self, held: Revision) -> tuple[int, int | None]:
-        """The least and the most that it may be."""
+        """Returns the lower and upper bounds of a revision."""
         if held is not None and held >= 0:
             return held, held
         least = self.start if held is None else -held
@@ -146,7 +149,7 @@ class Store(NamedTuple):
         return (1 if held is None else least), None if spare is None else least + spare
 
     def numbered(self, key: bytes, place: int, revision: int) -> "Store":
-        """It became known that the revision at this place of the item of `key` is this one, which it may be."""
+        """Returns the state in which field `place` of the key's item is known to be `revision`, which must be within its bounds."""
         found = self.find(key)
         assert found is not None and place in (2, 4), (self, key, place)
         held = found[place]
@@ -158,7 +161,7 @@ class Store(NamedTuple):
         return store.with_item((key, value, revision if place == 2 else put, version, revision if place == 4 else made)).tidied()
 
     def _moved(self, least: int, by: int, *, is_known: bool) -> "Store":
-        """Revisions from `least` on move up, the first to its revision if that is known, the later ones at least as far."""
+        """Moves the unknown revisions from `least` onward up by `by`. If `is_known` is true, the first one becomes exact."""
         position = self._position(least)
         is_open = position == len(self.ceilings)
         end, spare = (self.floor, 0) if is_open else self.ceilings[position]
@@ -172,7 +175,7 @@ class Store(NamedTuple):
         return Store(_renumbered(self.items, change), self.floor + by * is_open, True, ceilings, start).tidied()
 
     def compare(self, target: str, key: bytes, relation: str, operand: object) -> bool | None:
-        """Whether a comparison holds; None if the history does not tell."""
+        """Evaluates a comparison. Returns None if the history does not determine the result."""
         found = self.find(key)
         if target == "value":
             if found is None or type(found[1]) is not type(operand):
@@ -193,7 +196,7 @@ class Store(NamedTuple):
         return (relation == "!=") if is_below or is_above else None
 
     def _counted(self, found: Item, target: str) -> tuple[int, int | None]:
-        """The least and the most that a version or revision may be."""
+        """Returns the lower and upper bounds of an item's version or revision."""
         held = found[_COUNTED[target]]
         assert isinstance(held, int | None), found
         if not self.counts:
@@ -203,13 +206,13 @@ class Store(NamedTuple):
         return self._span(held)
 
     def equal(self, target: str, key: bytes, operand: object) -> "Store":
-        """A comparison that the state leaves open was equal, as the client was answered."""
+        """Returns the state after a response showed that an undetermined equality comparison was true."""
         assert isinstance(operand, int), operand
         return self if target == "version" or not self.counts else self.numbered(key, _COUNTED[target], operand)
 
     @staticmethod
     def decide(holds: bool | None, answer: bool | None, reason: str) -> bool:
-        """Which way a conditional operation went, as far as the state and the client's answer tell. Undecided if neither does."""
+        """Returns whether a condition held, based on the state and the response. Raises Undecided if neither determines it."""
         if holds is None:
             if answer is None:
                 raise Undecided(reason)
@@ -227,7 +230,7 @@ class Store(NamedTuple):
         return Store(tuple(item for item in self.items if item[0] != key), self.floor, self.counts, self.ceilings, self.start)
 
     def _contradiction(self, answer: object) -> Contradiction:
-        """The answer does not fit; it never will if its revision is one that has passed."""
+        """Returns the exception for a mismatched response, which is Impossible if the store has already passed its revision."""
         return Impossible() if isinstance(answer, tuple) and answer[1] <= self.floor else Contradiction()
 
     def _learned(self, found: Item, value: object, revision: int, version: int) -> "Store":
@@ -244,7 +247,7 @@ class Store(NamedTuple):
 
 
 def _renumbered(items: tuple[Item, ...], change: Callable[[int], int]) -> tuple[Item, ...]:
-    """With each unknown revision as `change` makes it of its least."""
+    """Returns the items with each unknown revision replaced by the result of calling `change` on its lower bound."""
 
     def changed(revision: Revision) -> Revision:
         return change(-revision) if revision is not None and revision < 0 else revision
@@ -253,15 +256,15 @@ def _renumbered(items: tuple[Item, ...], change: Callable[[int], int]) -> tuple[
 
 
 class Write:
-    """One write under way: its changes, which share one revision."""
+    """A write in progress. All of its changes share one revision."""
 
     def __init__(self, base: Store, revision: object) -> None:
-        """`revision`: from the client's answer, or None."""
+        """Starts a write. `revision` is the revision in the response, or None."""
         self.store = self._base = base
         self._returned_revisions = revision if isinstance(revision, int) else None
         self._has_begun = False
         self._touched: dict[bytes, bool] = {}
-        """Whether it was there before."""
+        """Maps each modified key to whether it existed before the write."""
 
     def put(self, key: bytes, value: object) -> None:
         self._begin(key)
@@ -274,7 +277,7 @@ class Write:
         self.store = self.store.with_item((key, value, revision, version, revision if found is None else found[4]))
 
     def delete(self, key: bytes) -> bool:
-        """True if it was there."""
+        """Deletes a key and returns True if it existed."""
         if self.store.find(key) is None:
             return False
         self._begin(key)
@@ -282,14 +285,14 @@ class Write:
         return True
 
     def observe(self, read: Callable[[Store], Store]) -> None:
-        """A read in between. Once the floor is this write's own, what does not fit below it may yet fit in another state."""
+        """Applies a read within the write. Once the write has raised the floor, a read that fails here may succeed in another state."""
         try:
             self.store = read(self.store)
         except Impossible:
             raise Contradiction if self._has_begun else Impossible from None
 
     def _begin(self, key: bytes) -> None:
-        """Before the first change: the floor is the new revision, or the least that it may be."""
+        """Notes that `key` is modified. Before the first change, raises the floor to the new revision or its lower bound."""
         store = self.store
         self._touched.setdefault(key, store.find(key) is not None)
         if self._has_begun or not store.counts:
@@ -301,7 +304,7 @@ class Write:
             self.store = store.closed(self._returned_revisions, self._returned_revisions - store.floor - 1)
 
     def _revision(self) -> int:
-        """That of this write, exact if one of its own reads returned it."""
+        """Returns the revision of this write. It is exact if the response or one of the write's own reads contained it."""
         floor = self.store.floor
         is_known = self._returned_revisions is not None or any(
             (found := self.store.find(key)) is not None and found[2] == floor for key in self._touched
@@ -309,7 +312,7 @@ class Write:
         return floor if is_known else -floor
 
     def delete_range(self, start: bytes, end: bytes, limit: int) -> int:
-        """How many there were, at most `limit` unless that is 0."""
+        """Deletes at most `limit` keys, or all keys in the range if `limit` is 0, and returns the number deleted."""
         keys = [item[0] for item in self.store.items if item[0] >= start and (not end or item[0] < end)]
         keys = keys[:limit] if limit else keys
         for key in keys:
@@ -317,10 +320,10 @@ class Write:
         return len(keys)
 
     def done(self) -> Store:
-        """The store after it. Contradiction if it cannot have the revision that the client was answered."""
+        """Returns the state after the write. Raises Contradiction if the write cannot have the revision in the response."""
         store = self.store
         if not any(was or store.find(key) is not None for key, was in self._touched.items()):
-            # Put and deleted again: no revision is used, and that of the store may be below the one that was begun.
+            # The write has no net effect and uses no revision, so the store's revision may be below the one that `_begin` reserved.
             return (self._base if self._has_begun else store).at_least(self._returned_revisions)
         if store.counts and self._returned_revisions is not None and self._returned_revisions <= self._base.floor:
             raise Impossible
@@ -328,6 +331,6 @@ class Write:
 
 
 def encoded(key: object) -> bytes:
-    """A key as the service has it; keys are ordered as bytes."""
+    """Encodes a key as bytes, which is how the service stores and orders keys."""
     assert isinstance(key, str | bytes), key
     return key.encode("utf-8", "surrogatepass") if isinstance(key, str) else key
