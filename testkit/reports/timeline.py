@@ -275,7 +275,7 @@ def _frontier(finding: Finding, layout: Layout, bottom: float) -> Markup:
     if layout.frontier is None:
         return Markup("")
     state = finding.states[len(finding.order) - 1] if finding.order and len(finding.states) >= len(finding.order) else ""
-    subject = formatting.key(finding.key) or "it"
+    subject = formatting.key(finding.key) or "the object"
     said = formatting.shorten(f"{subject} {visible(state)}; no legal next step" if state else "no legal next step", 2 * LABEL_COLUMNS)
     half = text_width(said) / 2
     x = min(max(layout.frontier, half + 4), layout.width - half - 4)

@@ -98,7 +98,7 @@ class _Translator:
         if self._keyed is None:
             self._keyed, self._key_line = is_keyed, line
         if is_keyed != self._keyed:
-            words = ("has no key", "has") if self._keyed else ("has a key", "has none")
+            words = ("has no key", "has one") if self._keyed else ("has a key", "has none")
             raise BadHistory(
                 self._source, line, f"the {function} {words[0]}, but the operation on line {self._key_line} {words[1]}: {value!r:.60}"
             )

@@ -1,6 +1,6 @@
 "use strict";
 
-// All that stands for one operation (its bar, its rows) lights up together.
+// Highlights the bar and the table rows of an operation together.
 function light(event) {
   const chosen = event.target.closest?.("[data-operation]")?.dataset.operation;
   for (const each of document.querySelectorAll("[data-operation]")) {
@@ -10,7 +10,7 @@ function light(event) {
 document.addEventListener("mouseover", light);
 document.addEventListener("focusin", light);
 
-// A link to a row opens the table that it stands in.
+// Following a link to a row expands the table that contains the row.
 function open() {
   const target = location.hash && document.getElementById(decodeURIComponent(location.hash.slice(1)));
   const table = target && target.closest("details");
@@ -22,7 +22,7 @@ function open() {
 addEventListener("hashchange", open);
 open();
 
-// Paper cannot be clicked.
+// Expand all tables before printing, because they cannot be expanded on paper.
 addEventListener("beforeprint", () => {
   for (const each of document.querySelectorAll("details")) each.open = true;
 });
