@@ -1,4 +1,4 @@
-"""`quorate bench`: a small load, for a first impression of a cluster's speed. For comparisons use scripts/bench."""
+"""`quorate bench`: runs a small load test to estimate a cluster's performance. Use scripts/bench for comparisons."""
 
 from collections.abc import Awaitable
 from itertools import islice
@@ -29,7 +29,7 @@ KEYS_MAX = 10_000_000
 VALUE_BYTES_MAX = 1 << 20
 IN_FLIGHT_MAX = 4096
 OPERATIONS_MAX = 50_000_000
-"""Bounds the memory of a run, which keeps the times of every operation."""
+"""The maximum number of operations in a run. It bounds memory use, because the timing of every operation is kept."""
 PREFIX = "bench/"
 MIXED_WRITES = 0.5
 ERRORS_SHOWN = 3
@@ -39,20 +39,22 @@ ERRORS_SHOWN = 3
 def bench(
     invocation: Invocation,
     kind: Annotated[str, typer.Argument(metavar="put|get|mixed")] = "put",
-    ops: Annotated[int, typer.Option("--ops", "-n", min=0, max=OPERATIONS_MAX, help="Stop after so many; 0: after --secs.")] = 0,
+    ops: Annotated[
+        int, typer.Option("--ops", "-n", min=0, max=OPERATIONS_MAX, help="Stop after this many operations. 0 runs for --secs instead.")
+    ] = 0,
     secs: Annotated[
-        float, typer.Option("--secs", "-s", metavar="SECONDS", min=0.1, max=3600, help="How long, where --ops is not given.")
+        float, typer.Option("--secs", "-s", metavar="SECONDS", min=0.1, max=3600, help="The duration of the run, unless --ops is given.")
     ] = SECONDS_DEFAULT,
-    in_flight: Annotated[
-        int, typer.Option("--in-flight", "-f", min=1, max=IN_FLIGHT_MAX, help="Requests that wait for their answer at once.")
-    ] = 64,
-    keys: Annotated[int, typer.Option("--keys", min=1, max=KEYS_MAX, help=f"Random keys among so many, all under {PREFIX}.")] = 10_000,
-    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=VALUE_BYTES_MAX, help="Bytes of a value.")] = 100,
+    in_flight: Annotated[int, typer.Option("--in-flight", "-f", min=1, max=IN_FLIGHT_MAX, help="The number of concurrent requests.")] = 64,
+    keys: Annotated[
+        int, typer.Option("--keys", min=1, max=KEYS_MAX, help=f"The number of keys to choose from at random, all under {PREFIX}.")
+    ] = 10_000,
+    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=VALUE_BYTES_MAX, help="The size of each value.")] = 100,
     level: ConsistencyOption = "linearizable",
 ) -> None:
-    """Put some load on the cluster; print operations per second and latencies.
+    """Run a load test against the cluster, and print the throughput and latencies.
 
-    It writes keys under `bench/`, and keeps so many requests going at once: each that is answered is followed by the next.
+    The test writes keys under `bench/`. It keeps --in-flight requests outstanding, and sends a new request whenever one completes.
 
     Examples:
 
@@ -61,7 +63,7 @@ def bench(
     - `quorate bench put --ops 10000 --json`
     """
     if kind not in KINDS:
-        raise UsageError(f"bench takes one of {', '.join(KINDS)}, not {kind!r}")
+        raise UsageError(f"the workload must be one of {', '.join(KINDS)}, got {kind!r}")
     wanted = consistency(level)
     value, rng = b"x" * size, Random(0)
 
@@ -77,7 +79,7 @@ def bench(
         def either() -> Awaitable[object]:
             return write() if rng.random() < MIXED_WRITES else read()
 
-        await write()  # connects, opens the session and finds the leader before the measurement starts
+        await write()  # This connects, opens the session and finds the leader before the measurement starts.
         requests = islice(iter({"put": write, "get": read, "mixed": either}[kind], None), ops or OPERATIONS_MAX)
         driver = Driver(QuorateError, error_pause_s=0)
         await driver.measure((driver.repeat(requests) for _ in range(in_flight)), None if ops else secs, drain=True)

@@ -1,7 +1,8 @@
-"""`quorate chaos`: inject faults into the local cluster, show them, and heal it.
+"""`quorate chaos`: injects faults into the local cluster, shows them, and heals them.
 
-No fault stays by accident. Every fault has a time to live; one that needs an action at its end keeps its command in the foreground, which
-ends the fault when it exits, for whatever reason."""
+Every fault has a time to live, so no fault is left active by accident. If a fault must be ended explicitly, its command stays in the
+foreground and ends the fault when it exits for any reason.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -21,10 +22,11 @@ if TYPE_CHECKING:
 
     from quorate.cluster.local import LocalCluster
 
-HELP = """Break a cluster on purpose, and check what its clients were told.
+HELP = """Inject faults into a cluster, and check the responses that its clients received.
 
-A run breaks a cluster under load and ends in a verdict. By hand: links fail in the fault proxy (`quorate up --proxy`), disks and clocks
-in the nodes (`quorate up --faults`); every fault has a time to live, 30 s or `--for`. docs/testing/chaos-runs.md has all of it.
+A chaos run injects faults into a cluster under load and ends with a verdict. You can also inject faults manually. Link faults require
+the fault proxy (`quorate up --proxy`), and disk and clock faults require `quorate up --faults`. Every fault expires after 30 s, or after
+the time given with `--for`. See docs/testing/chaos-runs.md for details.
 
 Examples:
 
@@ -42,7 +44,7 @@ Examples:
 
 
 class FaultGroup(TyperGroup):
-    """Adds a command for each fault to those below; the vocabulary of faults is loaded only when needed."""
+    """A command group that adds one command for each fault to the commands below. It loads the fault vocabulary only when needed."""
 
     def list_commands(self, ctx: "Context") -> list[str]:
         from quorate.testkit.chaos.faults.vocabulary import VERBS
@@ -56,7 +58,7 @@ class FaultGroup(TyperGroup):
 
             found = command(cmd_name)
         if found is None:
-            raise UsageError(f"no fault {cmd_name!r}; there are {', '.join(self.list_commands(ctx))}")
+            raise UsageError(f"unknown fault {cmd_name!r}; the commands are {', '.join(self.list_commands(ctx))}")
         return found
 
 
@@ -69,16 +71,18 @@ chaos_report.add_to(chaos_app)
 @common_options(endpoints=False, timeout=None)
 def heal(
     invocation: Invocation,
-    id: Annotated[str | None, typer.Argument(metavar="[ID]", show_default=False, help="One fault of links. Default: everything.")] = None,
+    id: Annotated[
+        str | None, typer.Argument(metavar="[ID]", show_default=False, help="The id of one link fault. Default: all faults.")
+    ] = None,
 ) -> None:
-    """Put everything right, whoever broke it, and look whether it worked.
+    """Heal all faults, no matter who injected them, and verify that the cluster has recovered.
 
-    Links are freed and probed, paused nodes go on, dead ones are started, disks and clocks are sound again. A node that refuses its
-    damaged disk gets an empty one, and the member is replaced; the damaged one is set aside. May be repeated.
+    Links are restored and probed, paused nodes are resumed, dead nodes are restarted, and disk and clock faults are cleared. If a node
+    rejects its damaged disk, that disk is set aside and the member is replaced with an empty one. It is safe to run this command again.
 
-    With ID only that fault of links ends. One that has ended already is no error: it says how it ended.
+    With ID, only that link fault is healed. If the fault has already ended, the command succeeds and reports how it ended.
 
-    Exit code 1 if not all is well afterwards.
+    Exits with code 1 if the cluster is not healthy afterwards.
 
     Examples:
 
@@ -117,14 +121,14 @@ async def _heal_one(cluster: "LocalCluster", id: str, *, json: bool) -> bool:
     if json:
         output.document({"id": id, "ended": how})
     else:
-        output.line(f"{id} is healed." if how == "healed" else f"{id} had {how} already.")
+        output.line(f"{id} is healed." if how == "healed" else f"{id} had already {how}.")
     return True
 
 
 @chaos_app.command("status")
 @common_options(endpoints=False, timeout=None)
 def status(invocation: Invocation) -> None:
-    """Show what each link does, and each node's process, disk and clock.
+    """Show the state of each link, and of each node's process, disk and clock.
 
     Examples:
 
@@ -152,10 +156,12 @@ def status(invocation: Invocation) -> None:
 @common_options(endpoints=False, timeout=None)
 def events(
     invocation: Invocation,
-    since: Annotated[int | None, typer.Option("--since", metavar="N", min=0, help="After event N; 0: all that are kept.")] = None,
-    frames: Annotated[bool, typer.Option("--frames", help="Also what becomes of each frame of a faulty link.")] = False,
+    since: Annotated[
+        int | None, typer.Option("--since", metavar="N", min=0, help="Start after event N. 0 shows all retained events.")
+    ] = None,
+    frames: Annotated[bool, typer.Option("--frames", help="Also show what happens to each frame on a faulty link.")] = False,
 ) -> None:
-    """Follow what the fault proxy does, until Ctrl-C.
+    """Stream the events of the fault proxy until Ctrl-C.
 
     Examples:
 
@@ -173,7 +179,7 @@ def events(
                 if frames or event.get("event") != "frame":
                     output.line(event_line(event, json=invocation.json))
 
-    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal end
+    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
         asyncio.run(follow())
 
 

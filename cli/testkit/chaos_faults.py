@@ -1,6 +1,7 @@
-"""A command for each fault of the vocabulary: `quorate chaos VERB ...`.
+"""`quorate chaos VERB ...`: defines one command for each fault in the fault vocabulary.
 
-The vocabulary parses everything after the verb, so that commands, scenarios and errors use the same syntax."""
+The vocabulary parses everything after the verb, so that commands, scenarios and error messages use the same syntax.
+"""
 
 import asyncio
 import signal
@@ -33,12 +34,12 @@ if TYPE_CHECKING:
 
 TTL = "30s"
 ENDING = (signal.SIGTERM, signal.SIGHUP)
-"""With Ctrl-C, the signals that first end a fault in the foreground."""
+"""The signals that, like Ctrl-C, make a foreground command end its fault before it exits."""
 
 
 @cache
 def command(word: str) -> "Command | None":
-    """The command of a verb, or of another word for it; None if it is none."""
+    """Returns the command for a fault verb or one of its synonyms, or None if the word is neither."""
     verb = SYNONYMS.get(folded(word), folded(word))
     if verb not in VERBS:
         return None
@@ -46,15 +47,19 @@ def command(word: str) -> "Command | None":
     @common_options(endpoints=False, timeout=None)
     def fault(
         invocation: Invocation,
-        words: Annotated[list[str] | None, typer.Argument(metavar="WORD", help=f"Written: {usage(verb)}", show_default=False)] = None,
-        ttl: Annotated[str, typer.Option("--for", metavar="TIME", help="How long: 500ms, 10s, 5m; at most 1h.")] = TTL,
-        seed: Annotated[int, typer.Option("--seed", min=0, help="Of its dice: which frames, who is `random`.")] = 0,
-        hold: Annotated[bool, typer.Option("--hold", help="Stay until it ends, and say what it touched.")] = False,
+        words: Annotated[list[str] | None, typer.Argument(metavar="WORD", help=f"Syntax: {usage(verb)}", show_default=False)] = None,
+        ttl: Annotated[
+            str, typer.Option("--for", metavar="TIME", help="The duration of the fault, such as 500ms, 10s or 5m. At most 1h.")
+        ] = TTL,
+        seed: Annotated[
+            int, typer.Option("--seed", min=0, help="The random seed, which selects the affected frames and the `random` node.")
+        ] = 0,
+        hold: Annotated[bool, typer.Option("--hold", help="Wait until the fault ends, and report what it affected.")] = False,
     ) -> None:
         ttl_s, said = units.ttl_s("--for", ttl), parse([verb, *(words or [])])
         asyncio.run(_inject(invocation.local_cluster(), said, ttl_s, seed, hold=hold, json=invocation.json))
 
-    # -h is no option here: clock n3 -1h.
+    # -h is not an option here, because it could be confused with an argument, as in `clock n3 -1h`.
     settings = {"ignore_unknown_options": True, "help_option_names": ["--help"], "max_content_width": 120}
     short = _doc(verb).partition(". ")[0].rstrip(".")
     info = CommandInfo(verb, callback=fault, help=_help(verb), short_help=f"{short}.", context_settings=settings)
@@ -70,16 +75,18 @@ def _help(verb: str) -> str:
     fault = parse(VERBS[verb].example)
     words = [_doc(verb), f"Written: `{usage(verb)}`"]
     if isinstance(fault, LinkFault):
-        words.append("Needs the fault proxy: `quorate up --proxy`. Several faults of the same links at once: with + in between.")
+        words.append(
+            "Requires the fault proxy (`quorate up --proxy`). To apply several faults to the same links at once, join them with +."
+        )
     elif isinstance(fault, NodeFault) and not fault.ends_itself:
-        words.append("Stays in the foreground until its time is over and ends it then; Ctrl-C ends it at once.")
+        words.append("The command stays in the foreground and ends the fault when it expires. Ctrl-C ends the fault immediately.")
     quoted = VERBS[verb].example.replace(">", ":")
     words.append(f"Examples:\n\n- `quorate chaos {quoted}`\n- `quorate chaos {quoted} --for 5s`")
     return "\n\n".join(words)
 
 
 async def _inject(cluster: "LocalCluster", fault: Fault, ttl_s: float, seed: int, *, hold: bool, json: bool) -> None:
-    """If this process is killed, a watchdog ends faults that do not end by themselves."""
+    """Injects a fault and reports it. If this process is killed, a watchdog ends any fault that does not expire by itself."""
     from quorate.testkit.chaos.faults.fault_watchdog import FaultWatchdog
     from quorate.testkit.chaos.faults.injector import FaultInjector
 
@@ -104,20 +111,20 @@ async def _inject(cluster: "LocalCluster", fault: Fault, ttl_s: float, seed: int
 
 
 async def _hold(injector: "FaultInjector", injection: "Injection", *, json: bool) -> None:
-    """Wait until its time is over or the command is interrupted."""
+    """Waits until the fault expires or the command is interrupted, and then ends the fault."""
     try:
         if not json:
-            output.line(f"{injection.text}: for {format_duration(injection.ttl_s * 1000, 'parseable')}; Ctrl-C ends it at once.")
+            output.line(f"{injection.text}: active for {format_duration(injection.ttl_s * 1000, 'parseable')}; press Ctrl-C to end it now.")
         await asyncio.sleep(injection.ttl_s)
     except asyncio.CancelledError:
-        pass  # an early end is no error
+        pass  # Ending the fault early is not an error.
     finally:
         await injector.end(injection)
 
 
 @asynccontextmanager
 async def _signals_cancel() -> AsyncIterator[None]:
-    """A closed terminal, and `kill`, end the command as Ctrl-C does."""
+    """Makes SIGTERM and SIGHUP cancel the command in the same way as Ctrl-C."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
     for number in ENDING:
@@ -130,18 +137,18 @@ async def _signals_cancel() -> AsyncIterator[None]:
 
 
 def _began(injection: "Injection") -> str:
-    words = f"{injection.text}: for {format_duration(injection.ttl_s * 1000, 'parseable')}"
+    words = f"{injection.text}: active for {format_duration(injection.ttl_s * 1000, 'parseable')}"
     if isinstance(injection.fault, LinkFault):
-        words += f", on {', '.join(injection.links)}. `quorate chaos heal {injection.id}` ends it."
+        words += f" on {', '.join(injection.links)}. Run `quorate chaos heal {injection.id}` to end it."
         for id, links in injection.took_over.items():
-            words += f" On {', '.join(links)} it rules in place of {id}, which rules again afterwards if it still lives."
+            words += f" On {', '.join(links)} it overrides {id}, which applies again afterwards unless it has expired."
         return words
-    return f"{words}; the node ends it itself, and `quorate chaos heal` everything."
+    return f"{words}. The node ends the fault automatically. Run `quorate chaos heal` to end all faults now."
 
 
 def _told(injection: "Injection") -> list[str]:
     touched = ", ".join(f"{what} {count:,}" for what, count in injection.touched.items()) or "nothing"
-    return [f"{injection.text}: over. Touched: {touched}.", *injection.notes]
+    return [f"{injection.text}: ended. Affected: {touched}.", *injection.notes]
 
 
 def _as_json(injection: "Injection") -> dict[str, Json]:

@@ -1,7 +1,7 @@
-"""`quorate chaos report`: the page about a run, from its record.
+"""`quorate chaos report`: generates the HTML report of a chaos run from its record.
 
-Its exit codes: 0 the page is written, whatever the run's verdict was; 64 it cannot be written, or the command cannot be understood; 65
-the record cannot be read.
+The exit code is 0 if the report was written, regardless of the run's verdict. It is 64 for a usage error or if the report cannot be
+written, and 65 if the record cannot be read.
 """
 
 from pathlib import Path
@@ -16,19 +16,26 @@ from quorate.cli.testkit.verification import VerifyCommand
 
 
 def report(
-    record: Annotated[Path, typer.Argument(metavar="RECORD.json", help="What `quorate chaos run` wrote.", show_default=False)],
+    record: Annotated[Path, typer.Argument(metavar="RECORD.json", help="The record that `quorate chaos run` wrote.", show_default=False)],
     to: Annotated[
         Path | None,
-        typer.Option("--output", "-o", metavar="FILE.html", help="Default: beside the record, with .html.", show_default=False),
+        typer.Option(
+            "--output",
+            "-o",
+            metavar="FILE.html",
+            help="The report file. Default: the path of the record, with the suffix .html.",
+            show_default=False,
+        ),
     ] = None,
     json: JsonOption = False,
 ) -> None:
-    """Write the page about a chaos run: one HTML file that needs nothing but a browser.
+    """Write the report of a chaos run as a self-contained HTML file.
 
-    Verdict and replay command; faults, leaders, operations and latencies on one axis of time; who reached whom at any moment;
-    the failing key; what the nodes said to one another around the first violation.
+    The report shows the verdict, the replay command, and a timeline of faults, leaders, operations and latencies. It also shows which nodes
+    could reach each other at any moment, the failing key, and the messages between the nodes around the first violation.
 
-    Exit code 0: the page is written, whatever the verdict. 64: it cannot be written. 65: the file cannot be read, or is no record.
+    Exit codes: 0 the report was written (regardless of the verdict), 64 the report cannot be written, 65 the file cannot be read or is not
+    a record.
 
     Examples:
 
@@ -40,7 +47,7 @@ def report(
 
     page = to or record.with_suffix(".html")
     if page == record:
-        raise Misused(f"{page} is the record itself; name another file with --output")
+        raise Misused(f"{page} is the record itself; specify another file with --output")
     try:
         run = read(record)
     except (BadRecord, OSError) as error:
@@ -59,5 +66,5 @@ def report(
 
 
 def add_to(chaos: typer.Typer) -> None:
-    """`chaos` is the group of commands `quorate chaos ...`."""
+    """Adds `report` to the `quorate chaos` command group."""
     chaos.command("report", cls=VerifyCommand)(report)

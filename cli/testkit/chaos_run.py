@@ -1,7 +1,8 @@
-"""`quorate chaos run`: a whole run with a verdict, and `quorate chaos scenarios`: the built-in scenarios.
+"""`quorate chaos run` runs a scenario and reports a verdict. `quorate chaos scenarios` lists the built-in scenarios.
 
-The exit code is the verdict: 0 passed, 1 violated, 2 unknown or inconclusive. Failures before a verdict have other codes: 64 for an invalid
-command or scenario, and the common ones for a cluster that is not available."""
+The exit code reflects the verdict: 0 passed, 1 violated, 2 unknown or inconclusive. An invalid command or scenario exits with code 64, and
+an unavailable cluster with the same codes as in other commands.
+"""
 
 import asyncio
 import os
@@ -39,34 +40,49 @@ def run(
         typer.Argument(
             metavar="[SCENARIO]",
             show_default=False,
-            help="A name of `quorate chaos scenarios`, or a file *.yaml. Some workloads have their own.",
+            help="A name from `quorate chaos scenarios`, or a .yaml file. Some workloads have a default scenario.",
         ),
     ] = None,
     engine: Annotated[
-        str | None, typer.Option("--engine", case_sensitive=False, metavar="NAME", help="Of the cluster that is started. Default: raft.")
+        str | None,
+        typer.Option("--engine", case_sensitive=False, metavar="NAME", help="The consensus engine of the cluster to start. Default: raft."),
     ] = None,
-    seed: Annotated[int | None, typer.Option("--seed", metavar="N", min=0, help="Of the faults and clients. Default: a new one.")] = None,
+    seed: Annotated[
+        int | None, typer.Option("--seed", metavar="N", min=0, help="The random seed for the faults and clients. Default: a new seed.")
+    ] = None,
     workload: Annotated[
         str | None,
         typer.Option(
-            "--workload", case_sensitive=False, metavar="NAME", help="What the clients do: that of an installed service. Default: keys."
+            "--workload",
+            case_sensitive=False,
+            metavar="NAME",
+            help="The client workload, as provided by an installed service. Default: keys.",
         ),
     ] = None,
-    duration: Annotated[str | None, typer.Option("--duration", metavar="TIME", help="Of the faults, as 30s or 10m.")] = None,
-    out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="For history, record and report. Default: a new one.")] = None,
-    data: Annotated[
-        Path | None, typer.Option("--data", "-d", metavar="DIR", help="Use the local cluster of that directory, which runs, instead.")
+    duration: Annotated[
+        str | None, typer.Option("--duration", metavar="TIME", help="How long to inject faults, such as 30s or 10m.")
     ] = None,
-    check_limit: Annotated[float, typer.Option("--check-limit", metavar="SECONDS", min=1, help="For each checker.")] = CHECK_S,
+    out: Annotated[
+        Path | None,
+        typer.Option("--out", metavar="DIR", help="The directory for the history, record and report. Default: a new temporary directory."),
+    ] = None,
+    data: Annotated[
+        Path | None,
+        typer.Option("--data", "-d", metavar="DIR", help="Use the running local cluster in this directory instead of starting one."),
+    ] = None,
+    check_limit: Annotated[
+        float, typer.Option("--check-limit", metavar="SECONDS", min=1, help="The time limit of each checker.")
+    ] = CHECK_S,
     json: JsonOption = False,
 ) -> None:
-    """Break a cluster under load, heal it, and judge what its clients were told.
+    """Inject faults into a cluster under load, heal it, and check the responses that its clients received.
 
-    Starts a cluster behind a fault proxy (or takes a local one that runs), and then: load, faults by the scenario and the seed, healing,
-    convergence, final reads of every key at every node, checkers. Everything that was seen goes into DIR.
+    The command starts a cluster behind a fault proxy, or uses a running local cluster. It applies load and injects the faults that the
+    scenario and the seed determine. It then heals the cluster, waits for convergence, reads every key from every node, and runs the
+    checkers. All observations are written to the --out directory.
 
-    Exit code 0: passed. 1: violated. 2: unknown or inconclusive, which is no pass. 64: the command or the scenario cannot be understood;
-    nothing was started. Ctrl-C, SIGTERM and a closed terminal heal first.
+    Exit codes: 0 passed, 1 violated, 2 unknown or inconclusive (not a pass), 64 invalid command or scenario (nothing was started). On
+    Ctrl-C, SIGTERM or a closed terminal, the cluster is healed before the command exits.
 
     Examples:
 
@@ -80,7 +96,7 @@ def run(
 
     kind = _workload(workload)
     if scenario is None and not kind.scenario:
-        raise Misused("name a SCENARIO: one of `quorate chaos scenarios`, or a file *.yaml")
+        raise Misused("SCENARIO is required: specify a name from `quorate chaos scenarios`, or a .yaml file")
     try:
         found = scenario_files.find(scenario or kind.scenario)
         duration_s = _seconds(duration) if duration else found.duration_s
@@ -118,9 +134,9 @@ def _engine(scenario: "Scenario", engine: str | None, data: Path | None) -> str:
     from quorate.protocols.engines import ENGINES
 
     if engine is not None and engine not in ENGINES:
-        raise Misused(f"--engine is one of {', '.join(ENGINES)}, not {engine!r}")
+        raise Misused(f"--engine must be one of {', '.join(ENGINES)}, got {engine!r}")
     if engine and scenario.engine and engine != scenario.engine:
-        raise Misused(f"{scenario.name} is about {scenario.engine}; leave out --engine {engine}")
+        raise Misused(f"scenario {scenario.name} requires the {scenario.engine} engine; omit --engine {engine}")
     if data is not None:
         return engine or scenario.engine
     return engine or scenario.engine or ENGINE_DEFAULT
@@ -150,9 +166,9 @@ def _run_options(
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise Misused(f"cannot make {directory}: {error.strerror}") from None
+        raise Misused(f"cannot create {directory}: {error.strerror}") from None
     if (directory / HISTORY).exists():
-        raise Misused(f"{directory} holds the history of another run; give --out a new directory")
+        raise Misused(f"{directory} contains the history of another run; specify a new directory with --out")
     budget = Budget(check_limit, STATES_MAX)
     return RunOptions(scenario, engine, chosen, duration_s, directory.absolute(), word, budget, workload or KEYS)
 
@@ -162,15 +178,15 @@ def _run(options: "RunOptions", data: Path | None, *, quiet: bool) -> "RunRecord
     from quorate.cluster.security.tls.credentials import VARIABLES
     from quorate.testkit.chaos.execution import execute
 
-    # Workloads make their own clients, some in other processes. The caller's credentials are for another cluster or user.
+    # Workloads create their own clients, some in other processes. The caller's credentials are meant for another cluster or user.
     for variable in VARIABLES.values():
         os.environ.pop(variable, None)
     if data is not None:
-        with suppress(QuorateError):  # the run says what is wrong with the cluster
+        with suppress(QuorateError):  # The run itself reports any problem with the cluster.
             os.environ.update(LocalCluster.open(data).credentials.as_environment())
 
     def report_progress(words: str) -> None:
-        # Closing the terminal ends the run; a failed write must not end the healing.
+        # Closing the terminal ends the run, but a failed write must not interrupt the healing.
         with suppress(OSError):
             if not quiet:
                 print(words, file=sys.stderr, flush=True)  # noqa: T201
@@ -202,11 +218,11 @@ def _show(record: "RunRecord", directory: Path) -> None:
         touched = ", ".join(f"{count:,} {what}" for what, count in band.touched.items() if count)
         times = [_ms(time) for time in (gap.first_error_ms, gap.election_ms, gap.unavailable_ms, gap.heal_to_first_success_ms)]
         rows.append([f"{band.start_ms / 1_000:.1f} s", band.text, touched or "nothing", *times])
-    titles = ("AT", "FAULT", "TOUCHED", "FIRST ERROR", "ELECTION", "AWAY", "HEALED TO ANSWER")
+    titles = ("AT", "FAULT", "TOUCHED", "FIRST ERROR", "ELECTION", "AWAY", "RECOVERY AFTER HEAL")
     output.table([Column(title) for title in titles], rows)
     output.line()
-    output.line(f"Again: {record.command}")
-    output.line(f"Report, record, history and the nodes' logs: {directory}")
+    output.line(f"Replay: {record.command}")
+    output.line(f"Report, record, history and node logs: {directory}")
 
 
 def _ms(time: float | None) -> str:
@@ -214,9 +230,9 @@ def _ms(time: float | None) -> str:
 
 
 def scenarios(json: JsonOption = False) -> None:
-    """List the scenarios that `quorate chaos run` knows by name.
+    """List the built-in scenarios of `quorate chaos run`.
 
-    Those marked as controls must end VIOLATED: they show that the checkers see.
+    Scenarios that are marked as controls must end with the verdict VIOLATED. They show that the checkers can detect violations.
 
     Examples:
 
@@ -239,6 +255,6 @@ def scenarios(json: JsonOption = False) -> None:
 
 
 def add_to(app: typer.Typer) -> None:
-    """To the `quorate chaos` commands."""
+    """Adds `run` and `scenarios` to the `quorate chaos` command group."""
     app.command("run", cls=VerifyCommand)(run)
     app.command("scenarios")(scenarios)

@@ -1,4 +1,4 @@
-"""How `quorate chaos status` and `events` show the state of the proxy and the nodes."""
+"""Formats the state of the fault proxy and the nodes for `quorate chaos status` and `quorate chaos events`."""
 
 import json as json_module
 from collections.abc import Mapping
@@ -34,7 +34,7 @@ NODE_COLUMNS = (Column("NODE"), Column("PROCESS"), Column("ROLE"), Column("TERM"
 
 
 def link_words(link: "LinkView") -> str:
-    """What a link does, in a few words: "open", "cut", "50ms±30ms pareto, drop 10%"."""
+    """Returns a short description of a link's behaviour, such as "open", "cut" or "50ms±30ms pareto, drop 10%"."""
     if link.state == "toxic":
         return "toxics"
     said = [words for name, words in WORDS.items() if link.fault.get(name)]
@@ -63,20 +63,20 @@ def show(view: "ClusterView") -> None:
     output.table(NODE_COLUMNS, cells)
     output.line()
     if not view.has_proxy:
-        output.line("No fault proxy stands between the nodes: begin with `quorate up --proxy` to break links.")
+        output.line("There is no fault proxy between the nodes. To inject link faults, create the cluster with `quorate up --proxy`.")
         return
     if view.proxy_error:
-        output.line(f"Nothing is known of the links: {view.proxy_error}.")
+        output.line(f"The state of the links is unknown: {view.proxy_error}.")
         return
     ends = [*view.nodes, *([CLIENT] if any(_is_faulty_for_clients(link) for link in view.links.values()) else [])]
     rows = [[f"{source} >", *("" if source == other else _cell(view.links, source, other) for other in ends)] for source in ends]
     output.table([Column("FROM \\ TO"), *map(Column, ends)], rows)
     for id, left_s in view.transactions.items():
         links = [name for name, link in view.links.items() if link.by == id]
-        rules = f"rules {', '.join(links)}" if links else "rules no link now"
-        output.line(f"{id}: {rules}, for another {format_duration(round(left_s * 1000))}; `quorate chaos heal {id}` ends it.")
+        rules = f"applies to {', '.join(links)}" if links else "currently applies to no link"
+        output.line(f"{id}: {rules}, expires in {format_duration(round(left_s * 1000))}; run `quorate chaos heal {id}` to end it.")
     if not view.transactions:
-        output.line("No fault of links lives.")
+        output.line("No link faults are active.")
 
 
 def _cell(links: Mapping[str, "LinkView"], source: str, destination: str) -> str:
@@ -148,7 +148,7 @@ def as_json(view: "ClusterView") -> dict[str, Json]:
 
 
 def event_line(event: Mapping[str, object], *, json: bool) -> str:
-    """One event of the proxy."""
+    """Formats one event of the fault proxy as a line of text or JSON."""
     if json:
         return json_module.dumps(event, ensure_ascii=False)
     time_ns, rest = event.get("time_ns"), {name: value for name, value in event.items() if name not in ("event", "number", "time_ns")}

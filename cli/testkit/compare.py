@@ -1,4 +1,4 @@
-"""`quorate compare`: the engines under the same load and faults, in the simulator and on live nodes."""
+"""`quorate compare`: compares the engines under the same load and faults, in the simulator and on live nodes."""
 
 import json as jsons
 import shutil
@@ -22,7 +22,7 @@ SEEDS_QUICK = 15
 SEEDS_MAX = 100_000
 SECONDS = 0.7
 ROUNDS = 6
-"""The fewest that give a confidence interval (testkit/comparison/measurements.py)."""
+"""The default number of rounds, which is the minimum for a confidence interval (see testkit/comparison/measurements.py)."""
 TRIALS = 6
 WORKERS_MAX = 256
 LAGS_QUICK = (0, 1_000)
@@ -31,7 +31,11 @@ WIDTH_MIN, WIDTH_MAX = 100, 170
 Engines = Annotated[
     str | None,
     typer.Option(
-        "--engines", case_sensitive=False, metavar="LIST", help="Which, as raft,zab. Default: all that there are.", show_default=False
+        "--engines",
+        case_sensitive=False,
+        metavar="LIST",
+        help="The engines to compare, such as raft,zab. Default: all engines.",
+        show_default=False,
     ),
 ]
 Seeds = Annotated[
@@ -41,45 +45,54 @@ Seeds = Annotated[
         "-n",
         min=1,
         max=SEEDS_MAX,
-        help=f"Crashes simulated for each kind of election; what costs more gets fewer. Default: {SEEDS}.",
+        help=f"The number of simulated crashes for each kind of election. More expensive measurements use fewer. Default: {SEEDS}.",
         show_default=False,
     ),
 ]
-SimulatedOnly = Annotated[bool, typer.Option("--simulated-only", help="No live nodes.")]
-LiveOnly = Annotated[bool, typer.Option("--live-only", help="No simulator.")]
-Quick = Annotated[bool, typer.Option("--quick", help="A first look: simulated only, few seeds, no lag of 100,000 writes.")]
+SimulatedOnly = Annotated[bool, typer.Option("--simulated-only", help="Skip the measurements on live nodes.")]
+LiveOnly = Annotated[bool, typer.Option("--live-only", help="Skip the simulator.")]
+Quick = Annotated[bool, typer.Option("--quick", help="Run only the simulator, with few seeds and without the lag of 100,000 writes.")]
 Elections = Annotated[
     bool,
     typer.Option(
-        "--elections", help="Only how leaders are elected: the engines beside bully, Chang-Roberts and Hirschberg-Sinclair. Simulated."
+        "--elections", help="Compare only leader election, in the simulator: the engines, bully, Chang-Roberts and Hirschberg-Sinclair."
     ),
 ]
 Transactions = Annotated[
     bool,
     typer.Option(
         "--transactions",
-        help="Only transactions: the same transfer between two databases by every kind, on a PostgreSQL server that is started for it.",
+        help="Compare only the transaction modes. Each mode runs the same transfer between two databases on a temporary PostgreSQL server.",
     ),
 ]
-Seconds = Annotated[float, typer.Option("--seconds", "-s", metavar="SECONDS", min=0.1, max=600, help="Of each cell on live nodes.")]
-Rounds = Annotated[int, typer.Option("--rounds", min=1, max=1_000, help="Rounds on live nodes; each takes every cell on every engine.")]
-Trials = Annotated[int, typer.Option("--trials", min=0, max=1_000, help="How often the leader of each engine is killed on live nodes.")]
+Seconds = Annotated[
+    float, typer.Option("--seconds", "-s", metavar="SECONDS", min=0.1, max=600, help="The duration of each measurement on live nodes.")
+]
+Rounds = Annotated[
+    int,
+    typer.Option(
+        "--rounds", min=1, max=1_000, help="The number of rounds on live nodes. Each round runs every measurement on every engine."
+    ),
+]
+Trials = Annotated[
+    int, typer.Option("--trials", min=0, max=1_000, help="The number of times that each engine's leader is killed on live nodes.")
+]
 Workload = Annotated[
     str | None,
     typer.Option(
         "--workload",
         case_sensitive=False,
         metavar="NAME",
-        help="What clients do on live nodes: that of an installed service. Default: writes.",
+        help="The client workload on live nodes, as provided by an installed service. Default: writes.",
         show_default=False,
     ),
 ]
 Workers = Annotated[
-    int | None, typer.Option("--workers", "-w", min=1, max=WORKERS_MAX, help="Processes that simulate. Default: one per core.")
+    int | None, typer.Option("--workers", "-w", min=1, max=WORKERS_MAX, help="The number of simulator processes. Default: one per core.")
 ]
-Json = Annotated[Path | None, typer.Option("--json", metavar="FILE", help="Write all figures there.", show_default=False)]
+Json = Annotated[Path | None, typer.Option("--json", metavar="FILE", help="Write all results to this file as JSON.", show_default=False)]
 Html = Annotated[
-    Path | None, typer.Option("--html", metavar="FILE", help="Write the page there: one file that needs no network.", show_default=False)
+    Path | None, typer.Option("--html", metavar="FILE", help="Write a self-contained HTML report to this file.", show_default=False)
 ]
 
 
@@ -99,12 +112,13 @@ def compare(
     json: Json = None,
     html: Html = None,
 ) -> None:
-    """Run the engines through the same load and faults; print one table, and the claims that it confirms or refutes.
+    """Run the engines under the same load and faults, and print a table of results with the claims that they confirm or refute.
 
-    The simulator counts: messages, bytes, delays and fsyncs of a write, elections after crashes, followers that lag, partitions. The same
-    seeds give the same table, anywhere. Live nodes give times: throughput, latency, failover; they want a quiet machine.
+    The simulator counts the messages, bytes, delays and fsyncs of a write, and measures elections after crashes, lagging followers and
+    partitions. The same seeds produce the same table on any machine. Live nodes measure throughput, latency and failover time, and need an
+    otherwise idle machine.
 
-    Exit codes: 0 done, 1 done but something could not be measured (the table says what and why), 2 usage, 130 interrupted.
+    Exit codes: 0 success, 1 some measurements failed (the table says which and why), 2 usage error, 130 interrupted.
 
     Examples:
 
@@ -125,13 +139,15 @@ def compare(
     from quorate.testkit.machine import facts
 
     if live_only and (simulated_only or quick):
-        raise UsageError("--live-only leaves the simulator out, --simulated-only and --quick the live nodes: give one of them")
+        raise UsageError("--live-only cannot be combined with --simulated-only or --quick, which skip the live nodes")
     if workload is not None and (simulated_only or quick):
-        raise UsageError("--workload is for live nodes, which --simulated-only and --quick leave out: give one of them")
+        raise UsageError("--workload applies to live nodes and cannot be combined with --simulated-only or --quick")
     if elections and (live_only or workload is not None):
-        raise UsageError("--elections is simulated, --live-only and --workload are for live nodes: give one of them")
+        raise UsageError("--elections runs in the simulator and cannot be combined with --live-only or --workload")
     if transactions and (elections or simulated_only or quick or engines or workload is not None):
-        raise UsageError("--transactions compares no engines and has nothing simulated: give it --seconds, --rounds and --trials alone")
+        raise UsageError(
+            "--transactions does not compare engines or use the simulator; configure it only with --seconds, --rounds and --trials"
+        )
     for file in (json, html):
         _check(file)
     if transactions:
@@ -142,7 +158,7 @@ def compare(
     except known_engines.UnknownEngine as error:
         raise UsageError(error.message) from None
     if not names:
-        raise UsageError(f"--engines names no engine; there are {', '.join(ENGINES)}")
+        raise UsageError(f"--engines must list at least one of {', '.join(ENGINES)}")
     if elections:
         results = _elections(names, seeds or (SEEDS_QUICK if quick else SEEDS), workers)
         _finish(results, [(name, "an operator promotes its next leader") for name in names if name not in results.engines], json, html)
@@ -155,20 +171,20 @@ def compare(
     if workload is not None:
         results.facts["workload"] = workload
     if not live_only:
-        results.facts["simulated"] = f"seeds 0 to {effort.seeds - 1} for elections, fewer where a seed costs more"
+        results.facts["simulated"] = f"seeds 0 to {effort.seeds - 1} for elections, fewer for more expensive measurements"
         _simulate(steps(names, effort), workers, results)
     _live(plan, results)
     _finish(results, _left_out(effort, plan, results, live_only=live_only), json, html)
 
 
 def _check(file: Path | None) -> None:
-    """Report a file that cannot be written before minutes of measuring, not after."""
+    """Checks that an output file can be created, so that an error is reported before the measurements, which take minutes."""
     if file is not None and (file.is_dir() or not file.absolute().parent.is_dir()):
-        raise UsageError(f"{file} cannot be written: give a file in an existing folder")
+        raise UsageError(f"cannot write {file}: specify a file in an existing directory")
 
 
 def _elections(engines: tuple[str, ...], seeds: int, workers: int | None) -> "Results":
-    """The algorithms that elect without a log beside those engines that elect."""
+    """Compares the standalone election algorithms, which use no log, with the engines that elect a leader."""
     from quorate.testkit.comparison.engines import elects, timing
     from quorate.testkit.comparison.results import ELECTIONS, Results
     from quorate.testkit.comparison.simulated import Effort, election_steps
@@ -176,13 +192,13 @@ def _elections(engines: tuple[str, ...], seeds: int, workers: int | None) -> "Re
     from quorate.testkit.machine import facts
 
     results = Results((*ALGORITHMS, *filter(elects, engines)), facts=facts() | {"timing": timing()}, about=ELECTIONS)
-    results.facts["simulated"] = f"seeds 0 to {seeds - 1}, fewer where a seed costs more"
+    results.facts["simulated"] = f"seeds 0 to {seeds - 1}, fewer for more expensive measurements"
     _simulate(election_steps(results.engines, Effort(seeds, ())), workers, results)
     return results
 
 
 def _transactions(plan: "Plan") -> "Results":
-    """Measured by a package that stands above this one."""
+    """Compares the transaction modes. The code is loaded through an entry point, because it belongs to a higher layer."""
     from importlib.metadata import entry_points
 
     [measure] = [point.load() for point in entry_points(group="quorate.comparisons", name="transactions")]
@@ -203,23 +219,23 @@ def _live(plan: "Plan | None", results: "Results") -> None:
         return
     from quorate.testkit.comparison.live import measure
 
-    results.facts["live"] = f"{plan.rounds} rounds of {plan.seconds:g} s a cell, {plan.trials} failovers an engine"
+    results.facts["live"] = f"{plan.rounds} rounds of {plan.seconds:g} s per measurement, {plan.trials} failovers per engine"
     with progress(plan.takes_s(len(results.engines)), silent=False) as show:
         measure(results.engines, plan, results, show)
 
 
 def _left_out(effort: "Effort", plan: "Plan | None", results: "Results", *, live_only: bool) -> list[tuple[str, str]]:
-    """What the options leave out, in words."""
+    """Returns a description of each measurement that the options exclude, with the reason."""
     from quorate.testkit.comparison.results import LAGS, TEXTBOOK, TEXTBOOK_LAG_MAX
 
     missing = []
     if live_only:
-        missing.append(("everything that the simulator counts", "--live-only"))
+        missing.append(("all simulator measurements", "--live-only"))
     else:
         missing += [(f"a follower {lag:,} writes behind", "--quick") for lag in LAGS if lag not in effort.lags]
         if TEXTBOOK in results.columns():
             slow = [lag for lag in effort.lags if lag > TEXTBOOK_LAG_MAX]
-            missing += [(f"{TEXTBOOK} with a follower {lag:,} writes behind", "it goes back by one entry a round trip") for lag in slow]
+            missing += [(f"{TEXTBOOK} with a follower {lag:,} writes behind", "it backtracks by one entry per round trip") for lag in slow]
     if plan is None:
         missing.append(("throughput, latency and failover on live nodes", "--simulated-only or --quick"))
     elif plan.workload is not None:

@@ -1,4 +1,4 @@
-"""`quorate proxy`: the fault proxy between the nodes of a cluster."""
+"""`quorate proxy`: runs the fault proxy between the nodes of a cluster."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -20,17 +20,17 @@ def add_to(app: typer.Typer) -> None:
 
 @surviving_hangup()
 def proxy(
-    config: Annotated[Path, typer.Argument(metavar="FILE", help="TOML: the nodes, and where they listen.")],
+    config: Annotated[Path, typer.Argument(metavar="FILE", help="A TOML file that lists the nodes and their listening addresses.")],
     json: JsonOption = False,
     until_stdin_closes: Annotated[bool, typer.Option("--until-stdin-closes", hidden=True)] = False,
 ) -> None:
-    """Stand between nodes, and delay, lose, double, reorder, damage or cut what they say.
+    """Run a proxy between nodes that can delay, drop, duplicate, reorder, corrupt or block their messages.
 
-    Prints one port for each ordered pair of nodes: source reaches destination there, and nowhere else. Without a fault it only relays.
-    Faults are set over HTTP, each for a limited time; docs/testing/fault-proxy.md has them all. When the proxy stops, nodes see closed
-    connections.
+    The command prints one port for each ordered pair of nodes. The source node must connect to the destination only through that port.
+    Without a fault, the proxy only relays traffic. Faults are set over HTTP, each for a limited time, and are listed in
+    docs/testing/fault-proxy.md. When the proxy stops, the nodes see their connections close.
 
-    A file:
+    A sample file:
 
         control = "127.0.0.1:8474"
         [nodes.n1]

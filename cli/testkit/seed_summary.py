@@ -1,6 +1,7 @@
-"""A summary of many seeds of the simulator, as text and as JSON.
+"""Summarizes the simulator's results for many seeds, as text and as JSON.
 
-It does not depend on the order in which the seeds were run, so neither on the number of workers."""
+The summary does not depend on the order in which the seeds were run, and therefore not on the number of workers.
+"""
 
 from dataclasses import dataclass, field, replace
 from textwrap import wrap
@@ -13,14 +14,14 @@ from quorate.testkit.fault_names import ENGINE_FAULTS, recorded
 from quorate.text import counted
 
 FAILURES_SHOWN = 20
-"""Of more failures only the count is shown, and --json has them all: a broken engine fails on nearly every seed."""
+"""The maximum number of failures to print, because a broken engine fails on nearly every seed. --json includes all of them."""
 
 LINE_WIDTH = 120
 
 
 @dataclass(slots=True)
 class Tally:
-    """All outcomes so far."""
+    """The accumulated results of the seeds that have been run."""
 
     job: Job
     seeds: int = 0
@@ -40,7 +41,7 @@ class Tally:
             self.counts[name] = self.counts.get(name, 0) + count
 
     def failed(self) -> list[tuple[int, int, str, str, str]]:
-        """(seed, events, invariant, detail, replaying command) by seed."""
+        """Returns (seed, events, invariant, detail, replay command) for each failure, sorted by seed."""
         found = []
         for outcome in sorted(self.failures, key=lambda one: one.seed):
             assert outcome.violation is not None
@@ -48,11 +49,11 @@ class Tally:
         return found
 
 
-# --- for people ---
+# --- Text output ---
 
 
 def marks() -> dict[str, str]:
-    """A letter for each phase: the first of its own that is not taken."""
+    """Assigns each phase the first letter of its name that no earlier phase uses."""
     taken: dict[str, str] = {}
     for phase in PHASES:
         taken[next(letter for letter in phase.upper() if letter.isalpha() and letter not in taken)] = phase
@@ -60,7 +61,9 @@ def marks() -> dict[str, str]:
 
 
 def coverage_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
-    """A row per fault and a column per role; in each cell the phases that were reached, a dot for each that was not."""
+    """Returns a table with a row per fault and a column per role. Each cell shows a letter for each phase reached, and a dot for the
+    others.
+    """
     letters = marks()
     rows = []
     for fault in ENGINE_FAULTS:
@@ -70,19 +73,21 @@ def coverage_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
     columns = [Column("fault"), Column("hits", number=True), *(Column(role) for role in ROLES)]
     legend = ", ".join(f"{letter} {phase}" for phase, letter in letters.items())
     return [
-        f"Faults by the role of whom they hit, and the phase of the cluster: {legend}.",
+        f"Faults by the role of the affected node and the phase of the cluster: {legend}.",
         *output.plain_table(columns, rows).splitlines(),
     ]
 
 
 def never_lines(coverage: dict[tuple[str, str, str], int]) -> list[str]:
-    """What was not reached. Some combinations are impossible: only a leader gets a transfer request."""
+    """Summarizes the combinations that were never reached. Some are impossible, such as a transfer request to a node that is not the
+    leader.
+    """
     every = [(fault, role, phase) for fault in ENGINE_FAULTS for role in ROLES for phase in PHASES]
     missing = sum(place not in coverage for place in every)
     lines = [f"Never reached: {missing:,} of {len(every):,} combinations."]
     struck = {fault for fault, _, _ in coverage}
     if quiet := [fault for fault in ENGINE_FAULTS if fault not in struck]:
-        lines += wrapped(f"Never struck: {', '.join(quiet)}.")
+        lines += wrapped(f"Never injected: {', '.join(quiet)}.")
     return lines
 
 
@@ -98,9 +103,9 @@ def failure_lines(tally: Tally) -> list[str]:
     failed = tally.failed()
     lines = []
     for seed, events, invariant, detail, command in failed[:FAILURES_SHOWN]:
-        lines += [f"seed {seed} broke after {events:,} events: {invariant}", f"  {detail}", f"  replay: {command}"]
+        lines += [f"seed {seed} failed after {events:,} events: {invariant}", f"  {detail}", f"  replay: {command}"]
     if len(failed) > FAILURES_SHOWN:
-        lines.append(f"... and {counted(len(failed) - FAILURES_SHOWN, 'seed')} more; --json lists all")
+        lines.append(f"... and {counted(len(failed) - FAILURES_SHOWN, 'more seed')}; --json lists all of them")
     return lines
 
 

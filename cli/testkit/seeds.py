@@ -1,4 +1,4 @@
-"""Runs seeds of the simulator, in this process or in the workers of testkit/worker_pool.py."""
+"""Runs simulator seeds, either in this process or in the workers of testkit/worker_pool.py."""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -13,13 +13,13 @@ from quorate.testkit.engine_simulator.engines import load
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What to run seeds of, as text and numbers that can be sent to another process."""
+    """Describes what to simulate, using only strings and numbers so that it can be sent to another process."""
 
     engine: str
     case: Case
-    """Its seed is replaced by each that is run."""
+    """The template for each run, in which only the seed is replaced."""
     ablation: str | None = None
-    """The name of the safeguard that the engine, the driver or the disk lacks."""
+    """The name of the safeguard that is removed from the engine, the driver or the disk."""
 
     def subject(self) -> Subject:
         if self.ablation is None:
@@ -37,7 +37,7 @@ class Job:
         return self.engine if self.ablation is None else f"{self.engine} without {self.ablation}"
 
     def command(self, case: Case) -> str:
-        """The command that replays that case."""
+        """Returns the command that replays `case`."""
         less = "" if self.ablation is None else f" --ablation {self.ablation}"
         return f"quorate sim --engine {self.engine}{less} {case.options()} --trace"
 
@@ -49,7 +49,7 @@ class Outcome:
     seed: int
     events: int
     violation: tuple[str, str] | None
-    """The invariant and the detail."""
+    """The name of the violated invariant and a description of the violation, or None if the seed passed."""
     coverage: dict[tuple[str, str, str], int]
     counts: dict[str, int]
 
@@ -64,12 +64,12 @@ def run_seed(job: Job, subject: Subject, seed: int) -> Outcome:
 
 
 def run_here(job: Job, seeds: Iterable[int]) -> Iterator[Outcome]:
-    """One after the other, in this process."""
+    """Runs the seeds sequentially in this process."""
     return map(job.begin(), seeds)
 
 
 def until(seconds: float, seeds: Iterable[int]) -> Iterator[int]:
-    """The seeds that are asked for before so much time has passed."""
+    """Yields the seeds until `seconds` have elapsed."""
     end = monotonic() + seconds
     for seed in seeds:
         if monotonic() >= end:

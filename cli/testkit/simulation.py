@@ -1,4 +1,4 @@
-"""`quorate sim`: seeds of the simulator, one seed told line by line, and a failing one made small."""
+"""`quorate sim`: runs many simulator seeds, traces a single seed, or shrinks a failing seed."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,58 +12,86 @@ from quorate.cli.options import JsonOption
 
 SEEDS = 100
 STEPS = 10_000
-"""Events of the safety phase, as the simulator's own default; a test compares them."""
+"""The default number of events in the safety phase. A test checks that it equals the simulator's own default."""
 STEPS_MAX = 10_000_000
 SEED_MAX = 1 << 62
 NODES_MAX = 9
 CLIENTS_MAX = 1_000
 WORKERS_MAX = 256
 
-MANY, ONE, WORLD = "Many seeds", "One seed", "Which world"
+MANY, ONE, WORLD = "Many seeds", "One seed", "Simulated system"
 
 Engine = Annotated[
-    str, typer.Option("--engine", case_sensitive=False, metavar="NAME", help="Which consensus engine.", rich_help_panel=WORLD)
+    str, typer.Option("--engine", case_sensitive=False, metavar="NAME", help="The consensus engine to test.", rich_help_panel=WORLD)
 ]
 Nodes = Annotated[
-    int | None, typer.Option("--nodes", min=1, max=NODES_MAX, help="Nodes to begin with; else the seed chooses.", rich_help_panel=WORLD)
+    int | None,
+    typer.Option("--nodes", min=1, max=NODES_MAX, help="The initial number of nodes. Default: chosen by the seed.", rich_help_panel=WORLD),
 ]
-Clients = Annotated[int | None, typer.Option("--clients", min=1, max=CLIENTS_MAX, help="Else the seed chooses.", rich_help_panel=WORLD)]
+Clients = Annotated[
+    int | None,
+    typer.Option("--clients", min=1, max=CLIENTS_MAX, help="The number of clients. Default: chosen by the seed.", rich_help_panel=WORLD),
+]
 Steps = Annotated[
     int,
-    typer.Option("--steps", min=0, max=STEPS_MAX, help="Events in which all may fail; then it must go on.", rich_help_panel=WORLD),
+    typer.Option(
+        "--steps",
+        min=0,
+        max=STEPS_MAX,
+        help="The number of events during which faults may occur. Afterwards, the cluster must make progress.",
+        rich_help_panel=WORLD,
+    ),
 ]
 Ablation = Annotated[
     str | None,
-    typer.Option("--ablation", metavar="NAME", help="Without this safeguard: a way to see a failing run.", rich_help_panel=WORLD),
+    typer.Option("--ablation", metavar="NAME", help="Remove this safeguard, for example to see a failing run.", rich_help_panel=WORLD),
 ]
 Ablations = Annotated[
     bool,
-    typer.Option("--ablations", help="Take each safeguard out in turn; print which seed and invariant miss it.", rich_help_panel=MANY),
+    typer.Option(
+        "--ablations", help="Remove each safeguard in turn, and print the seed and the invariant that detect it.", rich_help_panel=MANY
+    ),
 ]
 Seeds = Annotated[
     int | None,
-    typer.Option("--seeds", "-n", min=1, max=SEED_MAX, help=f"How many. Default: {SEEDS}, or as many as fit.", rich_help_panel=MANY),
+    typer.Option(
+        "--seeds",
+        "-n",
+        min=1,
+        max=SEED_MAX,
+        help=f"The number of seeds to run. Default: {SEEDS}, or as many as --for allows.",
+        rich_help_panel=MANY,
+    ),
 ]
-FirstSeed = Annotated[int | None, typer.Option("--first-seed", min=0, max=SEED_MAX, help="The first. Default: 0.", rich_help_panel=MANY)]
-Fresh = Annotated[bool, typer.Option("--fresh", help="Begin at a seed of the clock's, which nobody has run yet.", rich_help_panel=MANY)]
+FirstSeed = Annotated[
+    int | None, typer.Option("--first-seed", min=0, max=SEED_MAX, help="The first seed. Default: 0.", rich_help_panel=MANY)
+]
+Fresh = Annotated[
+    bool, typer.Option("--fresh", help="Derive the first seed from the current time, so that the seeds are new.", rich_help_panel=MANY)
+]
 For = Annotated[
-    float | None, typer.Option("--for", metavar="SECONDS", min=0.1, max=1e7, help="After this long begin no more.", rich_help_panel=MANY)
+    float | None,
+    typer.Option("--for", metavar="SECONDS", min=0.1, max=1e7, help="Start no new seeds after this long.", rich_help_panel=MANY),
 ]
 Workers = Annotated[
     int | None,
-    typer.Option("--workers", "-w", min=1, max=WORKERS_MAX, help="Processes. Default: one per core.", rich_help_panel=MANY),
+    typer.Option(
+        "--workers", "-w", min=1, max=WORKERS_MAX, help="The number of worker processes. Default: one per core.", rich_help_panel=MANY
+    ),
 ]
-Seed = Annotated[int | None, typer.Option("--seed", "-s", min=0, max=SEED_MAX, help="Run this one alone.", rich_help_panel=ONE)]
+Seed = Annotated[int | None, typer.Option("--seed", "-s", min=0, max=SEED_MAX, help="Run only this seed.", rich_help_panel=ONE)]
 Only = Annotated[
     str | None,
-    typer.Option("--only", metavar="3,5-9|none", help="Of its strikes let only these happen, by number.", rich_help_panel=ONE),
+    typer.Option("--only", metavar="3,5-9|none", help="Inject only the faults with these numbers.", rich_help_panel=ONE),
 ]
-Trace = Annotated[bool, typer.Option("--trace", help="Tell the end of what happened, line by line.", rich_help_panel=ONE)]
-WholeTrace = Annotated[bool, typer.Option("--whole-trace", help="Tell it from the beginning.", rich_help_panel=ONE)]
-TraceFile = Annotated[Path | None, typer.Option("--trace-file", metavar="FILE", help="Write the whole trace there.", rich_help_panel=ONE)]
+Trace = Annotated[bool, typer.Option("--trace", help="Print the last lines of the trace.", rich_help_panel=ONE)]
+WholeTrace = Annotated[bool, typer.Option("--whole-trace", help="Print the whole trace.", rich_help_panel=ONE)]
+TraceFile = Annotated[
+    Path | None, typer.Option("--trace-file", metavar="FILE", help="Write the whole trace to this file.", rich_help_panel=ONE)
+]
 Shrink = Annotated[
     bool,
-    typer.Option("--shrink", help="Make a failing seed small; of many seeds, the first.", rich_help_panel=ONE),
+    typer.Option("--shrink", help="Shrink a failing run. With many seeds, shrink the first one that fails.", rich_help_panel=ONE),
 ]
 
 
@@ -87,11 +115,12 @@ def sim(
     shrink: Shrink = False,
     json: JsonOption = False,
 ) -> None:
-    """Look for mistakes of a consensus engine: run it in seeded worlds where everything fails, with all invariants checked.
+    """Search for bugs in a consensus engine by simulating it under random faults and checking all invariants.
 
-    A seed decides all: nodes, links, disks, clocks, clients and what strikes when. The same seed gives the same run, anywhere.
+    A seed determines everything: the nodes, links, disks, clocks, clients, and the schedule of faults. The same seed produces the same run
+    on any machine.
 
-    Exit codes: 0 all held, 1 an invariant was broken, 2 usage, 4 a worker died, 130 interrupted.
+    Exit codes: 0 all invariants held, 1 an invariant was violated, 2 usage error, 4 a worker died, 130 interrupted.
 
     Examples:
 
@@ -111,25 +140,27 @@ def sim(
     single = {"--only": only, "--trace": trace or None, "--whole-trace": whole_trace or None, "--trace-file": trace_file}
     if ablations:
         world = {"--nodes": nodes, "--clients": clients, "--ablation": ablation, "--seed": seed, "--shrink": shrink or None}
-        refuse({**many, **single, **world}, "has no meaning for the table of --ablations; --seeds says how many to try for each")
+        refuse(
+            {**many, **single, **world}, "cannot be combined with --ablations; use --seeds to set how many seeds to try for each ablation"
+        )
         from quorate.cli.testkit.ablation_table import run_table
 
         run_table(engine, seeds, json=json)
     elif seed is not None:
-        refuse({"--seeds": seeds, **many}, "runs many seeds; --seed runs one")
+        refuse({"--seeds": seeds, **many}, "applies to many seeds and cannot be combined with --seed")
         simulation_runs.one(job, simulation_runs.ReportOptions(trace or whole_trace, whole_trace, trace_file, shrink, json))
     else:
-        refuse(single, "is about one seed: name it with --seed")
+        refuse(single, "applies to a single seed and requires --seed")
         if fresh and first_seed is not None:
-            raise UsageError("--fresh chooses the first seed; leave out --first-seed")
+            raise UsageError("--fresh chooses the first seed; omit --first-seed")
         first = simulation_runs.fresh_seed() if fresh else first_seed or 0
         if fresh:
-            output.error_line(f"seeds from {first}")  # printed at once, so that an interrupted run can be repeated
+            output.error_line(f"first seed: {first}")  # Print this immediately, so that an interrupted run can be repeated.
         simulation_runs.many(job, first, seeds or (None if seconds else SEEDS), workers, seconds, small=shrink, json=json)
 
 
 def refuse(given: Mapping[str, object], why: str) -> None:
-    """Raise if any of these options is given."""
+    """Raises UsageError if any of these options was given."""
     for option, value in given.items():
         if value is not None:
             raise UsageError(f"{option} {why}")
@@ -145,14 +176,14 @@ def known(engine: str) -> str:
 
 
 def safeguard(engine: str, name: str | None) -> str | None:
-    """The name, if the engine's table has such a row."""
+    """Returns `name` after checking that it is in the engine's ablation table."""
     if name is None:
         return None
     from quorate.testkit.engine_simulator.ablations import rows_of
 
     names = [row.name for row in rows_of(engine)]
     if name not in names:
-        raise UsageError(f"there is no safeguard {name!r} of {engine} to take out; there are {', '.join(sorted(names)) or 'none yet'}")
+        raise UsageError(f"{engine} has no ablation {name!r}; available ablations: {', '.join(sorted(names)) or 'none yet'}")
     return name
 
 

@@ -1,4 +1,4 @@
-"""What `quorate sim` does: many seeds on many workers, or one seed with its trace, or shrunk. The options are in simulation.py."""
+"""Implements `quorate sim`: runs many seeds on a worker pool, or traces or shrinks one seed. The options are in simulation.py."""
 
 import os
 from collections.abc import Iterable, Iterator
@@ -24,26 +24,26 @@ from quorate.testkit.worker_pool import WorkerDied, WorkerPool
 from quorate.text import counted
 
 TRACE_LINES_SHOWN = 400
-"""The end of a trace is where the violation is."""
+"""The number of trailing lines that --trace prints. A violation is always at the end of the trace."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReportOptions:
-    """How to report a single seed."""
+    """The options for reporting a single seed."""
 
     trace: bool
     whole: bool
     file: Path | None
     small: bool
-    """Shrink it first."""
+    """True if a failing run is shrunk before it is reported."""
     json: bool
 
 
-# --- many seeds ---
+# --- Many seeds ---
 
 
 def fresh_seed() -> int:
-    """A seed that was not run before: milliseconds since 1970, so that even long runs do not overlap."""
+    """Returns a seed that has not been run before. It is the Unix time in milliseconds, so that even long runs do not overlap."""
     return unix_ms()
 
 
@@ -53,7 +53,7 @@ def cores() -> int:
 
 @contextmanager
 def outcomes(job: Job, seeds: Iterable[int], workers: int) -> Iterator[Iterator[Outcome]]:
-    """The outcomes of these seeds, as they complete. One worker means this process."""
+    """Provides an iterator over the outcomes of the seeds as they complete. With one worker, the seeds run in this process."""
     if workers == 1:
         yield run_here(job, seeds)
     else:
@@ -62,7 +62,7 @@ def outcomes(job: Job, seeds: Iterable[int], workers: int) -> Iterator[Iterator[
 
 
 def many(job: Job, first: int, seeds: int | None, workers: int | None, seconds: float | None, *, small: bool, json: bool) -> None:
-    """Run seeds from `first` on, and report the results."""
+    """Runs consecutive seeds starting at `first`, and reports the results."""
     wanted: Iterable[int] = count(first) if seeds is None else range(first, first + seeds)
     workers = min(workers or cores(), seeds or workers or cores())
     sums, began, problem, interrupted = Tally(job), monotonic(), None, False
@@ -90,7 +90,7 @@ def many(job: Job, first: int, seeds: int | None, workers: int | None, seconds: 
 
 def show_rate(show: Show, sums: Tally, took: float, *, by_time: bool) -> None:
     rate = sums.events / took if took else 0.0
-    show(took if by_time else sums.seeds, f"{counted(sums.seeds, 'seed')}, {len(sums.failures)} broke; {rate:,.0f} events a second")
+    show(took if by_time else sums.seeds, f"{counted(sums.seeds, 'seed')}, {len(sums.failures)} failed; {rate:,.0f} events per second")
 
 
 def report(sums: Tally, first: int, took: float, workers: int, *, interrupted: bool, json: bool) -> None:
@@ -104,15 +104,15 @@ def report(sums: Tally, first: int, took: float, workers: int, *, interrupted: b
     for text in seed_summary.count_lines(sums.counts):
         output.line(text)
     which = f"{counted(sums.seeds, 'seed')} from {first}" + (", then interrupted" if interrupted else "")
-    fate = f"{len(sums.failures):,} broke" if sums.failures else "all held"
-    output.line(f"{sums.job.what()}: {which}: {fate}; {sums.events:,} events in {took:.1f} s, {rate:,.0f} a second")
+    fate = f"{len(sums.failures):,} failed" if sums.failures else "all passed"
+    output.line(f"{sums.job.what()}: {which}: {fate}; {sums.events:,} events in {took:.1f} s, {rate:,.0f} per second")
 
 
-# --- one seed ---
+# --- One seed ---
 
 
 def report_seed(job: Job, seed: int, report_options: ReportOptions) -> Result:
-    """Run one seed, shrink it if asked to, and report the result."""
+    """Runs one seed, shrinks it if requested, and reports the result."""
     subject = job.subject()
     traced = report_options.trace or report_options.file is not None
     case = replace(job.case, seed=seed)
@@ -136,12 +136,12 @@ def report_seed(job: Job, seed: int, report_options: ReportOptions) -> Result:
             print_trace(result, whole=report_options.whole)
         print_result(job, case, result)
         if report_options.small and result.violation is None:
-            output.line(f"seed {seed} holds: there was nothing to shrink")
+            output.line(f"seed {seed} passed, so there is nothing to shrink")
     return result
 
 
 def one(job: Job, report_options: ReportOptions) -> None:
-    """Report the job's own seed; the exit code says whether it held."""
+    """Runs and reports the job's own seed. The exit code shows whether it passed."""
     if report_seed(job, job.case.seed, report_options).violation is not None:
         raise ExitWith(Exit.NO)
 
@@ -177,7 +177,7 @@ def size(result: Result) -> str:
 
 
 def shrink_summary(before: Result, small: Shrunk) -> str:
-    fate = "nothing can be left out" if small.minimal else "perhaps more can be left out"
+    fate = "nothing more can be removed" if small.minimal else "it may be possible to remove more"
     lines = [f"seed {before.seed}: {size(before)}", f"shrunk in {counted(small.runs, 'run')}: {size(small.result)}; {fate}"]
     lines += [f"{strike.at_ns / MILLISECOND:>12.3f} ms  {strike.number} {strike.fault} {strike.hit}" for strike in small.result.strikes]
     return "\n".join(lines)
@@ -187,7 +187,7 @@ def write(file: Path, result: Result) -> None:
     try:
         file.write_text("".join(f"{line}\n" for line in result.lines), "utf-8")
     except OSError as error:
-        raise UsageError(f"the trace cannot be written to {file}: {error.strerror}") from None
+        raise UsageError(f"cannot write the trace to {file}: {error.strerror}") from None
 
 
 def print_trace(result: Result, *, whole: bool) -> None:
@@ -201,8 +201,8 @@ def print_trace(result: Result, *, whole: bool) -> None:
 
 def print_result(job: Job, case: Case, result: Result) -> None:
     if result.violation is None:
-        output.line(f"{job.what()}: seed {result.seed} held: {size(result)}; fingerprint {result.fingerprint:016x}")
+        output.line(f"{job.what()}: seed {result.seed} passed: {size(result)}; fingerprint {result.fingerprint:016x}")
         return
-    output.line(f"{job.what()}: seed {result.seed} broke after {result.events:,} events: {result.violation.invariant}")
+    output.line(f"{job.what()}: seed {result.seed} failed after {result.events:,} events: {result.violation.invariant}")
     output.line(f"  {result.violation.detail}")
     output.line(f"  replay: {job.command(case)}")

@@ -1,4 +1,4 @@
-"""A verdict in the terminal: the answer, a short proof, the counts, and how much is not shown."""
+"""Prints a verdict on the terminal: the result, a short proof, the counts, and a note of what was omitted."""
 
 import sys
 from collections.abc import Mapping, Sequence
@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from quorate.testkit.checkers.verdict import Finding, Verdict
 
 FINDINGS_MAX = 5
-"""Findings that a terminal shows; --json and --html have all that the checker gave."""
+"""The maximum number of findings to print. --json and --html include all findings that the checker returned."""
 OPERATIONS_MAX = 16
-"""Operations of one finding that a terminal shows."""
+"""The maximum number of operations to print for one finding."""
 COLUMNS_MAX = 72
-"""Of one operation."""
+"""The maximum width of a formatted operation, in characters."""
 STYLES = {"valid": "bold green", "invalid": "bold red", "unknown": "bold yellow"}
 
 
 def show(history: "History", verdict: "Verdict") -> None:
-    """All of it on standard output."""
+    """Prints the verdict and its findings to standard output."""
     _headline(verdict.answer.value, visible(f"{history.source or 'history'} ({verdict.model})"))
     output.line(visible(verdict.reason))
     named = formatting.transaction_names(history)
@@ -34,7 +34,7 @@ def show(history: "History", verdict: "Verdict") -> None:
     output.line()
     output.line("; ".join(f"{name.replace('_', ' ')} {formatting.fact(fact)}" for name, fact in verdict.facts.items()))
     if "cut_off" in history.facts:
-        output.line(f"The file is cut off: {formatting.fact(history.facts['cut_off'])}")
+        output.line(f"The file is truncated: {formatting.fact(history.facts['cut_off'])}")
 
 
 def _headline(answer: str, rest: str) -> None:
@@ -54,7 +54,7 @@ def _finding(finding: "Finding", named: Mapping[int, str]) -> None:
     for edge in finding.cycle[:OPERATIONS_MAX]:
         ends = f"{named.get(edge.source.called, '?')} -> {named.get(edge.target.called, '?')}"
         output.line(f"  {ends} {edge.kind}: {visible(edge.reason)}")
-    _hidden(len(finding.cycle) - OPERATIONS_MAX, "more dependency of the cycle", "more dependencies of the cycle")
+    _hidden(len(finding.cycle) - OPERATIONS_MAX, "more dependency in the cycle", "more dependencies in the cycle")
     if finding.order or finding.stuck:
         _order(finding)
     elif finding.operations:
@@ -66,7 +66,7 @@ def _finding(finding: "Finding", named: Mapping[int, str]) -> None:
 
 
 def _order(finding: "Finding") -> None:
-    """The end of the longest valid order, and the candidates for the next operation."""
+    """Prints the end of the longest valid order, and the candidates for the next operation."""
     first = max(len(finding.order) - OPERATIONS_MAX, 0)
     _hidden(first, "earlier step")
     states = dict(enumerate(finding.states))
@@ -77,10 +77,10 @@ def _order(finding: "Finding") -> None:
 
 
 def _table(finding: "Finding", rows: Sequence[tuple[str, int, str]], first: str) -> None:
-    """Rows of (first column, position of the operation, state after it). A column with nothing in it is left out."""
+    """Prints rows of (first column, index of the operation, state after the operation). Empty columns are omitted."""
     with_names, with_states = any(name for name, _, _ in rows), any(state for _, _, state in rows)
     columns = [*([Column(first)] if with_names else []), Column("OPERATION"), Column("PROCESS", number=True), Column("LINE", number=True)]
-    columns += [Column("STATE AFTER IT")] if with_states else []
+    columns += [Column("RESULTING STATE")] if with_states else []
     cells = []
     for name, index, state in rows:
         each = finding.operations[index]
@@ -98,7 +98,7 @@ def _table(finding: "Finding", rows: Sequence[tuple[str, int, str]], first: str)
 
 
 def _hidden(number: int, noun: str, plural: str = "") -> None:
-    """Prints how many are not shown, if any."""
+    """Prints the number of omitted items, if there are any."""
     if number > 0:
         said = f"{number:,} {plural}" if plural and number > 1 else counted(number, noun)
         output.line(f"... {said} not shown; --html and --json have more.")

@@ -1,8 +1,10 @@
-"""`quorate verify`: could a consistent service have given this history?
+"""`quorate verify`: checks whether a consistent service could have produced a recorded history.
 
-Its exit codes are the verdict's, so that scripts can rely on them: 0 valid, 1 invalid, 2 unknown. Other failures have their own codes: 64
-for a command that cannot be understood, 65 for a file that cannot be read or judged. Of several files the worst counts: an invalid one is a
-proof, whatever the others are; then one that could not be judged; then an unknown one."""
+The exit code reflects the verdict, so that scripts can rely on it: 0 valid, 1 invalid, 2 unknown. A usage error exits with code 64, and a
+file that cannot be read or checked with code 65. With several files, the worst result determines the exit code. An invalid history ranks
+first, because it proves a violation regardless of the other files. A file that could not be checked ranks second, and an unknown verdict
+third.
+"""
 
 import re
 import shlex
@@ -30,26 +32,26 @@ STDIN = "-"
 TIME_LIMIT_S = 60.0
 MEMORY_LIMIT = "2G"
 STATE_BYTES = 200
-"""What the search needs for one state that it keeps: 127 as measured with registers, more where a state is more than a number."""
+"""The estimated memory for each state that the search keeps. Registers were measured at 127 bytes, and more complex states need more."""
 WORST_FIRST = (1, Exit.UNREADABLE, 2, 0)
-"""Exit codes of single files: invalid, not judged, unknown, valid."""
+"""The per-file exit codes from worst to best: invalid, not checked, unknown, valid."""
 
 
 class VerifyCommand(TyperCommand):
-    """A wrong option ends with 64: 2, as everywhere else, would be the verdict UNKNOWN."""
+    """A command whose usage errors exit with code 64, because the usual code 2 would mean the verdict UNKNOWN."""
 
     def make_context(self, *words: object, **options: object) -> typer.Context:
         try:
             return super().make_context(*words, **options)  # type: ignore[arg-type, return-value]
         except Exception as error:
-            # The library's class of usage errors has no public name, but they have its exit code.
+            # Typer does not export its usage error class, so identify such errors by their exit code.
             if getattr(error, "exit_code", None) == Exit.USAGE:
                 error.exit_code = Exit.MISUSED  # type: ignore[attr-defined]
             raise
 
 
 def verify(
-    files: Annotated[list[str], typer.Argument(metavar="FILE...", help="Histories; `-` is standard input.")],
+    files: Annotated[list[str], typer.Argument(metavar="FILE...", help="The history files. `-` reads standard input.")],
     model: Annotated[
         str | None,
         typer.Option(
@@ -57,7 +59,7 @@ def verify(
             "-m",
             case_sensitive=False,
             metavar="MODEL",
-            help="What the service claims to be. Default: what the file says.",
+            help="The model to check the history against. Default: the model named in the file.",
             show_default=False,
         ),
     ] = None,
@@ -68,26 +70,28 @@ def verify(
             "-l",
             case_sensitive=False,
             metavar="LEVEL",
-            help="The isolation that is claimed, for list-append.",
+            help="The isolation level to check, for list-append.",
             show_default=False,
         ),
     ] = None,
     html: Annotated[
         Path | None,
-        typer.Option("--html", metavar="OUT", help="Write a page for people: one file that needs no network.", show_default=False),
+        typer.Option("--html", metavar="OUT", help="Write a self-contained HTML report to this file.", show_default=False),
     ] = None,
-    time_limit: Annotated[float, typer.Option("--time-limit", min=0.001, metavar="SECONDS", help="For each file.")] = TIME_LIMIT_S,
+    time_limit: Annotated[
+        float, typer.Option("--time-limit", min=0.001, metavar="SECONDS", help="The time limit for each file.")
+    ] = TIME_LIMIT_S,
     memory_limit: Annotated[
-        str, typer.Option("--memory-limit", metavar="SIZE", help="Memory for the search, such as 512M or 2GB, in powers of 1,024.")
+        str, typer.Option("--memory-limit", metavar="SIZE", help="The memory limit of the search, such as 512M or 2GB, in powers of 1,024.")
     ] = MEMORY_LIMIT,
     json: JsonOption = False,
 ) -> None:
-    """Check a recorded history: linearizable, serializable, complete?
+    """Check a recorded history for linearizability, serializability or completeness.
 
-    FILE holds JSON lines as quorate records them, or a history of Jepsen: EDN operations, or its older log lines.
+    FILE contains either JSON lines as Quorate records them, or a Jepsen history (EDN operations or the older log format).
 
-    Exit code 0: valid. 1: invalid; the operations that prove it are shown. 2: unknown, because a limit ran out. 64: the command
-    cannot be understood. 65: a file cannot be read, or is no history of that model. Of several files the worst counts: 1, 65, 2, 0.
+    Exit codes: 0 valid, 1 invalid (the operations that prove it are shown), 2 unknown because a limit was reached, 64 usage error, 65 a
+    file cannot be read or is not a history for that model. With several files, the worst result applies, in the order 1, 65, 2, 0.
 
     Examples:
 
@@ -122,7 +126,7 @@ def verify(
 
 
 def _check_names(model: str | None, level: str | None) -> None:
-    """Misused, with the names that there are, before any file is read."""
+    """Validates the model and the level before any file is read. Raises Misused with the valid names."""
     from quorate.testkit.checkers.checks import CHECKS, named
 
     if model is not None:
@@ -132,7 +136,7 @@ def _check_names(model: str | None, level: str | None) -> None:
             raise Misused(error.message) from None
     levels = {each for check in CHECKS.values() for each in check.levels}
     if level is not None and level not in levels:
-        raise Misused(f"there is no level {level!r}; there are {', '.join(sorted(levels))}")
+        raise Misused(f"--level must be one of {', '.join(sorted(levels))}, got {level!r}")
 
 
 def _bytes_of(size: str) -> int:
@@ -143,7 +147,7 @@ def _bytes_of(size: str) -> int:
 
 
 def _options(level: str | None, time_limit: float, memory_limit: str) -> list[str]:
-    """Those of the command's options that a verdict depends on, where they are not the default."""
+    """Returns the options that affect the verdict and differ from their defaults, for the replay command."""
     words = ["--level", level] if level else []
     words += ["--time-limit", f"{time_limit:g}"] if time_limit != TIME_LIMIT_S else []
     return words + (["--memory-limit", memory_limit] if memory_limit != MEMORY_LIMIT else [])
@@ -154,7 +158,7 @@ def _name(file: str) -> str:
 
 
 def _judge(file: str, model: str | None, level: str | None, budget: "Budget", options: list[str]) -> "Checked":
-    """The verdict about one file. BadHistory, BadRequest, OSError."""
+    """Checks one file and returns the verdict. Raises BadHistory, BadRequest or OSError."""
     from quorate.testkit.checkers.checks import CHECKS, check
     from quorate.testkit.checkers.histories.files import read, read_stream
     from quorate.testkit.reports.page import Checked
@@ -162,20 +166,20 @@ def _judge(file: str, model: str | None, level: str | None, budget: "Budget", op
     history = read_stream(sys.stdin.buffer, _name(file)) if file == STDIN else read(file)
     chosen = model or history.facts.get("model")
     if not isinstance(chosen, str):
-        raise BadRequest(f"{_name(file)} does not say which model it is of; name it with --model: {', '.join(CHECKS)}")
+        raise BadRequest(f"{_name(file)} does not name its model; specify one with --model: {', '.join(CHECKS)}")
     verdict = check(history, chosen, budget, level=level)
     return Checked(history, verdict, shlex.join(["quorate", "verify", file, "--model", chosen, *options]))
 
 
 def _message(file: str, error: QuorateError | OSError) -> str:
-    """What happened, where, and what to do."""
+    """Returns the message of an error, making sure that it names the file."""
     if isinstance(error, QuorateError):
         return error.message if _name(file) in error.message else f"{_name(file)}: {error.message}"
     return f"cannot read {_name(file)}: {error.strerror or error}"
 
 
 def _busy(words: str) -> AbstractContextManager[object]:
-    """Shows that the check is running."""
+    """Shows a spinner while the check is running, if standard error is a terminal."""
     if not sys.stderr.isatty():
         return nullcontext()
     from rich.console import Console
@@ -195,7 +199,9 @@ def _show(checked: "Checked", *, json: bool) -> None:
 
 
 def _print(act: Callable[[], None]) -> None:
-    """The output may be closed or its disk full; the exit code must show the verdict all the same."""
+    """Runs a function that prints, and handles output errors. The exit code must reflect the verdict even if the output is closed or the
+    disk is full.
+    """
     try:
         act()
         sys.stdout.flush()
@@ -209,7 +215,7 @@ def _write(path: Path, judged: "list[Checked]") -> None:
     from quorate.testkit.reports.page import render
 
     if not judged:
-        output.error_line(f"{path} is not written: no history was checked")
+        output.error_line(f"{path} was not written, because no history was checked")
         return
     try:
         path.write_text(render(judged), "utf-8")
