@@ -73,7 +73,7 @@ def _doc(verb: str) -> str:
 
 def _help(verb: str) -> str:
     fault = parse(VERBS[verb].example)
-    words = [_doc(verb), f"Written: `{usage(verb)}`"]
+    words = [_doc(verb), f"Syntax: `{usage(verb)}`"]
     if isinstance(fault, LinkFault):
         words.append(
             "Requires the fault proxy (`quorate up --proxy`). To apply several faults to the same links at once, join them with +."

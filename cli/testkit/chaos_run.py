@@ -218,7 +218,7 @@ def _show(record: "RunRecord", directory: Path) -> None:
         touched = ", ".join(f"{count:,} {what}" for what, count in band.touched.items() if count)
         times = [_ms(time) for time in (gap.first_error_ms, gap.election_ms, gap.unavailable_ms, gap.heal_to_first_success_ms)]
         rows.append([f"{band.start_ms / 1_000:.1f} s", band.text, touched or "nothing", *times])
-    titles = ("AT", "FAULT", "TOUCHED", "FIRST ERROR", "ELECTION", "AWAY", "RECOVERY AFTER HEAL")
+    titles = ("AT", "FAULT", "AFFECTED", "FIRST ERROR", "ELECTION", "UNAVAILABLE", "RECOVERY AFTER HEAL")
     output.table([Column(title) for title in titles], rows)
     output.line()
     output.line(f"Replay: {record.command}")

@@ -169,7 +169,7 @@ def facts(job: Job, case: Case, result: Result) -> dict[str, Json]:
 def size(result: Result) -> str:
     parts = (
         (result.events, "event"),
-        (len(result.strikes), "strike"),
+        (len(result.strikes), "fault"),
         (result.settings.nodes, "node"),
         (result.settings.clients, "client"),
     )
