@@ -1,1 +1,4 @@
-"""Floor 0: pure algorithms. No I/O, no clock, no randomness of their own; tests/integration/test_repository.py has the ban list."""
+"""Layer 0: pure algorithms that do no I/O, read no clock and have no source of randomness of their own.
+
+tests/integration/test_repository.py lists what this layer must not use.
+"""

@@ -1,7 +1,7 @@
-"""The consensus engines by name.
+"""The names of the consensus engines.
 
-A new one is its package, a line here, and two adapters that carry its name: a function in `cluster/node/engines.py` makes its options
-from a node's configuration, the simulator's `engines/NAME_view.py` exposes its state.
+A new engine needs its own package, an entry here, and two adapters that are named after it. A function in `cluster/node/engines.py` builds
+its options from a node's configuration, and the simulator's `engines/NAME_view.py` exposes its state.
 """
 
 ENGINES = ("raft", "zab", "kraft", "multipaxos", "fastpaxos", "logship")

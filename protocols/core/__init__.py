@@ -1,4 +1,4 @@
-"""The one interface between consensus engines and whoever drives them."""
+"""The interface between consensus engines and the code that drives them."""
 
 from typing import TYPE_CHECKING
 

@@ -1,6 +1,8 @@
-"""The one interface: events in, effects out. Every engine is a Core; the driver and the simulator drive any of them.
+"""The engine interface: a core consumes events and produces effects.
 
-The rules that make it safe are in docs/internals/writing-an-engine.md; each has an ablation test.
+Every engine implements `Core`, so the driver and the simulator can run any of them. A turn is one iteration of the driver: it passes events
+to the core and then calls `take`. The safety rules of the interface are in docs/internals/writing-an-engine.md, and each has an ablation
+test.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,99 +17,135 @@ from quorate.protocols.core.values import Configuration, Entry, MembershipChange
 
 @dataclass(slots=True)
 class Send:
-    """One message to one peer; best effort."""
+    """A message to send to one peer. Delivery is best effort."""
 
     to: NodeId
+    """The name of the receiving node."""
     message: Message
+    """The message to send."""
 
 
 @dataclass(slots=True)
 class ReadReady:
-    """The read `token` may be answered from any state that has applied `index` or more."""
+    """A confirmed read, which may be served from any state that has applied the log up to at least `index`."""
 
     token: Token
+    """The token that was passed to `Core.read`."""
     index: int
+    """The log index that must be applied before the read is served."""
 
 
 class Reason(Enum):
-    """Why a core refused. All are definite: nothing was or will be written."""
+    """The reason why a core refused a request. Every refusal is definite: nothing was written, and nothing will be."""
 
     NOT_LEADER = "not leader"
+    """This node is not the leader, or is transferring its leadership."""
     SUPERSEDED = "superseded"
+    """Another entry was committed at the index of the proposal."""
     TOO_LARGE = "too large"
+    """The command exceeds the maximum size of an entry."""
     OVERLOADED = "overloaded"
+    """Too many proposals, reads or membership changes are pending."""
     CHANGE_IN_FLIGHT = "a membership change is in flight"
+    """Another membership change or a leadership transfer is in progress, or the leader was elected too recently."""
     NOT_CAUGHT_UP = "the learner has not caught up"
+    """The learner is too far behind to become a voter."""
     BAD_CHANGE = "this change makes no sense here"
+    """The membership change or the transfer target is invalid for the current configuration."""
     TRANSFER_FAILED = "the leadership transfer did not happen in time"
+    """The leadership transfer timed out, or another transfer or leader prevented it."""
 
 
 @dataclass(slots=True)
 class RequestRefused:
-    """The request `token` was not carried out. `leader` is where to ask instead, where known."""
+    """A request that the core did not carry out."""
 
     token: Token
+    """The token of the request."""
     reason: Reason
+    """The reason for the refusal."""
     leader: NodeId | None = None
+    """The node at which the request should be retried, or None if it is unknown."""
     detail: str = ""
+    """A human-readable explanation, which may be empty."""
 
 
 @dataclass(slots=True)
 class Transfer:
-    """Stream this snapshot to that node, then say so with `transferred`."""
+    """A request to stream a snapshot to a peer. The driver reports the result by calling `Core.transferred`."""
 
     to: NodeId
+    """The name of the receiving node."""
     snapshot: Snapshot
+    """The snapshot to stream."""
 
 
 @dataclass(slots=True)
 class Note:
-    """Something worth a log line, a metric or a scenario's output. Cores never log by themselves."""
+    """An event that the driver may record in a log, a metric or the output of a scenario. Cores never log directly."""
 
     kind: str
+    """The name of the event, such as `became_leader`."""
     fields: Mapping[str, str | int | bool | None]
+    """The details of the event."""
 
 
 @dataclass(slots=True)
 class Effects:
-    """All that a core wants done since the last `take`. One atomic log batch: promise, truncation, snapshot, entries.
+    """Everything that a core has asked the driver to do since the last call of `Core.take`.
 
-    Order of work: `sends` may leave at once. The batch (`snapshot`, `truncate`, `promise`, `entries`) goes to the log as one record.
-    `sends_after_sync` leave when this serial and all before it are durable, even when the batch is empty. `committed`
-    and `reads` wait for no local sync. `snapshot.index` beyond what is applied means: restore the state machine from it
-    before applying `committed`.
+    The driver carries out the effects as follows:
+
+    - `sends` may be sent immediately.
+    - The batch (`snapshot`, `truncate`, `promise` and `entries`) is written to the log as one atomic record.
+    - `sends_after_sync` are sent once this batch and all earlier ones are durable, even if this batch is empty.
+    - `committed` and `reads` do not wait for a local sync.
+    - If `snapshot.index` is beyond the applied index, the state machine is restored from the snapshot before `committed` is applied.
     """
 
     serial: int
+    """The sequence number of the batch, which the driver passes to `Core.synced`."""
     sends: list[Send] = field(default_factory=list)
+    """The messages that may be sent immediately."""
     promise: Message | None = None
+    """The engine's hard state, such as its term and vote, or None if it does not need to be written."""
     truncate: int | None = None
-    """First drop all entries above this index; writing an entry never truncates by itself."""
+    """The index above which all entries are dropped before `entries` are written, or None. Writing an entry never truncates the log."""
     entries: list[Entry] = field(default_factory=list)
+    """The entries to write to the log."""
     packed: bytes = b""
-    """`entries` as one blob (protocols/log.pack): packed once, the same object in the appends and in the log."""
+    """`entries` packed into one blob by `protocols.shared.log.pack`. Messages to followers and the log share this object."""
     snapshot: Snapshot | None = None
-    """From here on the log begins after this snapshot: a local one after `compact`, a peer's after `received`."""
+    """The snapshot after which the log begins from now on. It is a local one after `compact`, and a peer's after `received`."""
     rollback: bool = False
-    """Log shipping only: what was committed here was given up. The state machine becomes that of `snapshot`, however much it has
-    applied (empty for NOTHING), and `committed` begins right after it."""
+    """True if entries that were committed on this node have been discarded. Only log shipping sets this.
+
+    The state machine is restored from `snapshot`, regardless of how much it has applied, or is emptied if `snapshot` is `NOTHING`.
+    `committed` begins directly after the snapshot.
+    """
     sends_after_sync: list[Send] = field(default_factory=list)
+    """The messages that must not be sent before this batch and all earlier ones are durable."""
     committed: list[Entry] = field(default_factory=list)
+    """The newly committed entries, in log order."""
     reads: list[ReadReady] = field(default_factory=list)
+    """The reads that have been confirmed."""
     done: list[Token] = field(default_factory=list)
-    """Transfers and reconfigurations that took effect."""
+    """The tokens of the leadership transfers and membership changes that took effect."""
     refused: list[RequestRefused] = field(default_factory=list)
+    """The requests that were refused."""
     transfers: list[Transfer] = field(default_factory=list)
+    """The snapshots to stream to peers."""
     notes: list[Note] = field(default_factory=list)
+    """The events to log or count."""
 
     @property
     def writes(self) -> bool:
-        """Whether the log has something to write for this batch."""
+        """True if this batch has something to write to the log."""
         return bool(self.entries) or self.promise is not None or self.truncate is not None or self.snapshot is not None
 
     @property
     def acts(self) -> bool:
-        """Whether there is anything to do besides writing."""
+        """True if there is any effect other than a write to the log."""
         return bool(
             self.sends or self.sends_after_sync or self.committed or self.reads or self.refused or self.done or self.transfers or self.notes
         )
@@ -115,99 +153,190 @@ class Effects:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """What a leader knows of one peer."""
+    """The replication progress of one peer, as seen by the leader."""
 
     match: int
+    """The highest index up to which the peer's log is known to match the leader's durably."""
     state: str
-    """The engine's word: probe, replicate, snapshot ..."""
+    """The engine's name for the replication state, such as `probe`, `replicate` or `snapshot`."""
     recently_active: bool = True
+    """True if the leader has heard from the peer recently."""
     caught_up: bool = True
-    """It holds what the leader holds, or follows closely enough that commits would not wait for it."""
+    """True if the peer has the leader's whole log, or follows closely enough that it would not delay commits."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A core at a glance, for people and metrics."""
+    """A summary of a core's state, for operators and metrics."""
 
     role: str
+    """The name of the node's role, such as `leader`, `follower` or `learner`."""
     term: int
+    """The current term, epoch, ballot or generation, depending on the engine."""
     leader: NodeId | None
+    """The name of the leader, or None if it is unknown."""
     commit: int
+    """The commit index."""
     first: int
+    """The lowest index that is still in the log."""
     last: int
+    """The highest index in the log."""
     durable: int
+    """The index up to which the log is on disk."""
     configuration: Configuration
+    """The members of the group."""
     progress: Mapping[NodeId, Progress] = field(default_factory=dict)
+    """The replication progress of each peer. It is empty unless this node is the leader."""
 
 
 class Core(Protocol):
-    """A consensus engine. No I/O, no clock, no randomness but the Random it was given; never awaits, never logs."""
+    """A consensus engine for one node of one group.
+
+    A core does no I/O, reads no clock and uses no randomness except for the `Random` that it was given. It never awaits and never logs. The
+    driver passes events to it and collects the results with `take`.
+    """
 
     @property
     def leader(self) -> NodeId | None:
-        """Whom this node follows, itself if it leads, None while unknown."""
+        """The name of the current leader, which may be this node, or None if it is unknown."""
 
     @property
     def configuration(self) -> Configuration:
-        """The configuration in force here, committed or not, as the engine's rules say."""
+        """The configuration that is in effect on this node. Depending on the engine's rules, it may not be committed yet."""
 
     @property
-    def status(self) -> Status: ...
+    def status(self) -> Status:
+        """A summary of the core's current state."""
 
     def tick(self, elapsed: int = 1) -> None:
-        """Logical time passed: all ticks that elapsed since the last call. Election timers count one of them at most."""
+        """Advances logical time.
+
+        Args:
+            elapsed: The number of ticks since the last call. Election timers count at most one of them.
+        """
 
     def receive(self, sender: NodeId, message: Message) -> None:
-        """A peer's message. Duplicates, reordering, delay and loss are normal input. InvalidMessage if no sound peer sends it: it changed
-        nothing then, but for a higher term that it may have brought."""
+        """Handles a message from a peer. Messages may be duplicated, reordered, delayed or lost.
+
+        Args:
+            sender: The name of the node that sent the message.
+            message: The message.
+
+        Raises:
+            InvalidMessage: No correct peer would send this message. The core is unchanged, except that it may have adopted a higher term
+                from the message.
+        """
 
     def unreachable(self, peer: NodeId) -> None:
-        """A hint: the connection to `peer` broke."""
+        """Informs the core that the connection to a peer was lost. This is only a hint.
+
+        Args:
+            peer: The name of the peer.
+        """
 
     def propose(self, data: bytes, token: Token) -> None:
-        """Replicate a command; `token` is its origin. Ends in a committed entry of that origin, in `refused`, or in nothing (uncertain)."""
+        """Proposes a command for replication.
+
+        The result is either a committed entry whose origin is `token`, or a refusal in `Effects.refused`. If neither arrives, the outcome
+        is uncertain.
+
+        Args:
+            data: The encoded command.
+            token: The origin of the proposal, as returned by `origin`.
+        """
 
     def read(self, token: Token, *, lease: bool = False) -> None:
-        """Ask for a read barrier. `lease`: the leader may answer by its lease, refused where there is none to rely on."""
+        """Requests a read barrier. The result appears in `Effects.reads` or `Effects.refused`.
 
-    def reconfigure(self, change: MembershipChange, token: Token) -> None: ...
+        Args:
+            token: A unique identifier for the request.
+            lease: If True, the leader may confirm the read from its lease, without contacting a quorum. A node that is not the leader
+                refuses such a read.
+        """
 
-    def transfer(self, to: NodeId, token: Token) -> None: ...
+    def reconfigure(self, change: MembershipChange, token: Token) -> None:
+        """Requests a membership change. The result appears in `Effects.done` or `Effects.refused`.
+
+        Args:
+            change: The change to make.
+            token: A unique identifier for the request.
+        """
+
+    def transfer(self, to: NodeId, token: Token) -> None:
+        """Requests a leadership transfer. The result appears in `Effects.done` or `Effects.refused`.
+
+        Args:
+            to: The name of the voter that should become the leader.
+            token: A unique identifier for the request.
+        """
 
     def synced(self, serial: int) -> None:
-        """All batches up to this one are durable."""
+        """Informs the core that a batch and all earlier batches are durable.
+
+        Args:
+            serial: The `Effects.serial` of the batch.
+        """
 
     def compact(self, snapshot: Snapshot) -> None:
-        """This snapshot of our own state is durable here: the log before it may go, less a margin for slow followers."""
+        """Informs the core that a snapshot of the local state is durable.
+
+        The core may then drop the entries that the snapshot covers, except for a margin that it keeps for slow followers.
+
+        Args:
+            snapshot: The new snapshot.
+        """
 
     def received(self, sender: NodeId, snapshot: Snapshot) -> None:
-        """A peer's snapshot is verified and durable here."""
+        """Informs the core that a snapshot from a peer has been verified and is durable on this node.
+
+        Args:
+            sender: The name of the node that sent the snapshot.
+            snapshot: The received snapshot.
+        """
 
     def transferred(self, to: NodeId, snapshot: Snapshot, ok: bool) -> None:
-        """A transfer asked for in `transfers` ended."""
+        """Informs the core that a snapshot transfer from `Effects.transfers` has ended.
+
+        Args:
+            to: The name of the receiving node.
+            snapshot: The snapshot that was sent.
+            ok: True if the transfer succeeded.
+        """
 
     def take(self) -> Effects | None:
-        """Everything to be done since the last call; None if nothing."""
+        """Collects the effects of all events since the last call.
+
+        Returns:
+            The effects, or None if there is nothing to do.
+        """
 
 
 @runtime_checkable
 class Idling(Core, Protocol):
-    """A core that may be left alone while nothing is due; one that says nothing of this is ticked with every tick."""
+    """A core that does not need to be ticked while none of its timers is due. Any other core is called on every tick."""
 
     @property
     def due_ticks(self) -> int:
-        """After a `take`: which of the next ticks, counted from 1, is the first that may do more than let time pass, if nothing else
-        is fed meanwhile."""
+        """The number of ticks until the first one that may do more than advance time. A value of 1 means the next tick.
+
+        The value is valid after a call of `take`, until the core receives another event.
+        """
 
     def tick(self, elapsed: int = 1, turns: int = 1) -> None:
-        """Told of several ticks at once, election timers count one for each of the `turns` in which the runtime looked at its clock."""
+        """Advances logical time by several ticks at once.
+
+        Args:
+            elapsed: The number of ticks since the last call.
+            turns: The number of times that the runtime checked its clock during those ticks. Election timers count one tick for each.
+        """
 
 
 @dataclass(frozen=True, slots=True)
 class PrimaryReport:
-    """What a replica has heard from its primary."""
+    """The information that a replica has received from its primary."""
 
     heartbeat_count: int = 0
+    """The number of heartbeats that the replica has received from this primary."""
     commit: int = 0
     """The highest commit index that the primary has announced with its entries."""
     acknowledged: int = 0
@@ -216,14 +345,15 @@ class PrimaryReport:
 
 @runtime_checkable
 class HearsPrimary(Core, Protocol):
-    """A core whose followers refuse read barriers. The runtime judges from this report whether they have caught up."""
+    """A core whose followers refuse read barriers. The runtime uses `primary_report` to decide whether a follower has caught up."""
 
     @property
-    def primary_report(self) -> PrimaryReport: ...
+    def primary_report(self) -> PrimaryReport:
+        """The information that this node has received from its primary. All values are 0 unless it is a replica."""
 
 
 class CoreFactory(Protocol):
-    """Makes an engine's core, fresh or from what the log gave back."""
+    """A callable that creates an engine's core, either for a new node or from the recovered contents of its log."""
 
     def __call__(
         self,
@@ -235,14 +365,29 @@ class CoreFactory(Protocol):
         promise: Message | None,
         snapshot: Snapshot | None,
         entries: list[Entry],
-    ) -> Core: ...
+    ) -> Core:
+        """Creates a core.
+
+        Args:
+            node: The name of this node.
+            members: The initial configuration, which applies until the snapshot or the log contains another.
+            options: An instance of the engine's options class.
+            rng: The core's only source of randomness.
+            incarnation: A number that is higher after each restart of the node.
+            promise: The recovered hard state, or None if there is none.
+            snapshot: The recovered snapshot, or None if there is none.
+            entries: The recovered log entries.
+
+        Returns:
+            The new core.
+        """
 
 
 EngineCore = TypeVar("EngineCore", bound=Core)
 
 
 def core_factory(core: Callable[..., EngineCore], options_type: type, promise_type: type[Message]) -> Callable[..., EngineCore]:
-    """Returns a CoreFactory that refuses the options and logs of other engines. `core` takes the same arguments as the factory."""
+    """Returns a `CoreFactory` that rejects the options and logs of other engines. `core` takes the same arguments as the factory."""
 
     def create(
         node: NodeId,
@@ -255,9 +400,9 @@ def core_factory(core: Callable[..., EngineCore], options_type: type, promise_ty
         entries: list[Entry],
     ) -> EngineCore:
         if not isinstance(options, options_type):
-            raise TypeError(f"options must be {options_type.__name__}, not {type(options).__name__}")
+            raise TypeError(f"options must be {options_type.__name__}, got {type(options).__name__}")
         if promise is not None and not isinstance(promise, promise_type):
-            raise TypeError(f"this log was written by another engine: its promise is a {type(promise).__name__}")
+            raise TypeError(f"this log was written by another engine: its hard state has type {type(promise).__name__}")
         return core(node, members, options, rng, incarnation, promise, snapshot, entries)
 
     return create

@@ -1,4 +1,4 @@
-"""What is replicated: a deterministic state machine."""
+"""The interfaces of the deterministic state machines that a group replicates."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, Protocol, runtime_checkable
@@ -7,74 +7,135 @@ from quorate.protocols.core.values import Entry
 
 
 class StateMachine(Protocol):
-    """Deterministic: no clock, no randomness, no I/O. An unexpected exception in `apply` stops the replica; it never skips.
+    """A replicated state machine. It must be deterministic, so it must not read a clock, use randomness or do I/O.
 
-    A user's mistake (malformed command, failed comparison) is a *result*, encoded in the bytes returned.
+    An unexpected exception in `apply` stops the replica, because a replica never skips an entry. Report a user's mistake, such as a
+    malformed command or a failed comparison, as a *result* that is encoded in the returned bytes.
     """
 
     def apply(self, entry: Entry) -> bytes:
-        """Carry out one committed command (Kind.COMMAND only) and give its result."""
+        """Applies one committed command.
+
+        Args:
+            entry: The log entry that contains the command. Its kind is always `Kind.COMMAND`.
+
+        Returns:
+            The encoded result of the command.
+        """
 
     def query(self, query: bytes) -> bytes:
-        """Answer from the state as it is; changes nothing."""
+        """Evaluates a read-only query against the current state. It must not modify the state.
+
+        Args:
+            query: The encoded query.
+
+        Returns:
+            The encoded result of the query.
+        """
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
-        """Commands whose time has come (lease expiry). Asked on the serving leader only, about every 100 ms; what it
-        returns is proposed. Deadlines are this leader's own memory: they restart whenever `term` differs from the last call's."""
+        """Returns the commands that are due, such as those that expire leases.
+
+        The runtime calls this method about every 100 ms, only on the serving leader, and proposes the returned commands. Deadlines are
+        local to the leader and are not replicated. They restart whenever `term` differs from that of the previous call.
+
+        Args:
+            now_ms: The current time of a monotonic clock, in milliseconds.
+            term: The leader's current term.
+
+        Returns:
+            The encoded commands to propose. The default implementation returns none.
+        """
         return ()
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
-        """Fix the state now, cheaply; the function encodes it later, in slices of at most about 2 ms each."""
+        """Captures the current state for a snapshot. This call must be cheap.
+
+        Returns:
+            A function that encodes the captured state later. Producing each chunk should take at most about 2 ms.
+        """
 
     def restore(self, chunks: Iterable[bytes]) -> Iterator[None]:
-        """Read what `freeze` wrote, stepwise (about 2 ms a step), built aside and swapped in at the end. A generator may return
-        another iterator, whose steps free the state that was replaced: a large one takes long to free at once."""
+        """Restores the state from a snapshot, in steps of about 2 ms.
+
+        Build the new state separately, and swap it in during the last step. A generator may return another iterator whose steps free the
+        replaced state, because freeing a large state all at once is slow.
+
+        Args:
+            chunks: The bytes that the function returned by `freeze` produced.
+
+        Returns:
+            An iterator that performs one step for each item.
+        """
 
 
 @runtime_checkable
 class VersionedMachine(StateMachine, Protocol):
-    """A state machine whose commands differ from release to release. The log says which version is in force, on all nodes from the same
-    entry on; a replica that does not know that version stops."""
+    """A state machine whose set of commands differs between releases.
+
+    The log records which version is in effect, so all nodes switch at the same entry. A replica that does not support that version stops.
+    """
 
     newest_version: int
-    """That of this program, from 1; raised when commands are added, or do something else than before."""
+    """The newest version that this program supports, starting at 1. Increase it when a command is added or changes its behaviour."""
     version: int | None
-    """The one in force, which the runtime sets: 0 until the log names one. None outside of any log."""
+    """The version in effect, which the runtime sets. It is 0 until the log records a version, and None for a machine without a log."""
 
     def version_of(self, command: bytes) -> int | None:
-        """The version that brought the command that begins with these bytes, at most 32; None if this program does not know it: it is
-        refused before it is proposed. Asked for every proposal. `apply` raises an exception for a command that is not in force."""
+        """Returns the version that introduced a command.
+
+        The runtime calls this method for every proposal. `apply` raises an exception for a command whose version is not in effect.
+
+        Args:
+            command: The first bytes of the command, at most 32.
+
+        Returns:
+            The version, or None if this program does not know the command. An unknown command is rejected before it is proposed.
+        """
 
 
 @runtime_checkable
 class RenumberedMachine(StateMachine, Protocol):
-    """A state machine with numbers of its own that clients keep, as revisions are."""
+    """A state machine that issues numbers which clients store, such as revisions."""
 
     def begin_anew(self, index: int) -> None:
-        """The state was restored from a backup, and the log of the new cluster begins after `index`: never reissue a number that an earlier
-        cluster may have issued. All of those are at most `index`. One restore calls this method more than once, with ascending indexes."""
+        """Advances the machine's numbering after its state has been restored from a backup.
+
+        The machine must never reissue a number that an earlier cluster may have issued. All of those numbers are at most `index`. A single
+        restore calls this method more than once, with ascending indexes.
+
+        Args:
+            index: The index after which the log of the new cluster begins.
+        """
 
 
 @runtime_checkable
 class ShrinkingMachine(StateMachine, Protocol):
-    """A state machine with commands that are accepted while the cluster is low on disk or over its storage quota."""
+    """A state machine with commands that are accepted even while the cluster is low on disk space or over its storage quota."""
 
     def adds_data(self, command: bytes) -> bool:
-        """False for what deletes, or finishes what was begun. Asked before the command is proposed, so the bytes may be anything."""
+        """Returns whether a command may increase the size of the state.
+
+        Args:
+            command: The encoded command. It has not been proposed yet, and it may be malformed.
+
+        Returns:
+            False if the command deletes data or completes an operation that is already in progress, and True otherwise.
+        """
 
 
 class MemoryUse(NamedTuple):
-    """An estimate of the memory that a state machine takes, including the overhead of Python's objects."""
+    """An estimate of the memory that a state machine uses, including the overhead of Python objects."""
 
     data_bytes: int
-    """What users have stored, and can delete."""
+    """The size of the data that users have stored and can delete, in bytes."""
     history_bytes: int = 0
-    """What the machine's service can drop without losing data (`Service.trim_history`)."""
+    """The size of the history that the machine's service can drop without losing data, in bytes. See `Service.trim_history`."""
 
 
 @runtime_checkable
 class MeasuredMachine(StateMachine, Protocol):
-    """A state machine that reports its size to the storage quota. Any other counts with the size of its newest snapshot."""
+    """A state machine that reports its size to the storage quota. For any other machine, the quota uses the size of its newest snapshot."""
 
     def memory_use(self) -> MemoryUse:
-        """Returns the current size. The quota calls this often, so it must not visit each item."""
+        """Returns the current size of the state. The quota calls this method often, so it must not iterate over all items."""

@@ -1,7 +1,7 @@
-"""Messages between cores: frozen slotted dataclasses of plain fields, each with a tag that is its name on the wire.
+"""Messages between cores. Each is a frozen, slotted dataclass of plain fields, with a tag that identifies it on the wire.
 
-On the wire a message is the array [tag, *fields]; the codec in cluster/wire checks tag, arity and types on decode.
-The tag table is part of the protocol: a test freezes it, so a tag is never reused and a field never moves.
+On the wire, a message is the array [tag, *fields]. The codec in cluster/wire checks the tag, arity and types when it decodes one. The tag
+table is part of the protocol. A test freezes it, so a tag is never reused and a field never moves.
 """
 
 from collections.abc import Callable
@@ -9,27 +9,34 @@ from dataclasses import dataclass
 from typing import ClassVar, dataclass_transform
 
 TAGS: dict[int, type["Message"]] = {}
+"""The registered message classes, by tag."""
 
 
 class Message:
-    """Base of all messages; made by the `message` decorator only."""
+    """The base class of all messages between cores. Define subclasses with the `message` decorator."""
 
     __slots__ = ()
     tag: ClassVar[int]
+    """The number that identifies the message class on the wire."""
     is_heartbeat: ClassVar[bool] = False
-    """Said again and again by an idle group: those of many groups may travel together."""
+    """True if an idle group sends this message periodically. The heartbeats of many groups may be combined into one frame."""
 
 
 class InvalidMessage(ValueError):
-    """No node that keeps its engine's rules sends this message to one that knows what we know. Its sender's connection is to be closed."""
+    """Raised for a message that no correct peer would send, given the receiver's state. The connection to the sender must be closed."""
 
 
 @dataclass_transform(frozen_default=True)
 def message(tag: int, *, is_heartbeat: bool = False) -> Callable[[type], type]:
-    """Make a frozen slotted dataclass of the class and register it under `tag` (1 to 65535, unique for ever)."""
+    """Returns a class decorator that turns a subclass of `Message` into a frozen, slotted dataclass and registers it.
+
+    Args:
+        tag: The number that identifies the message on the wire, from 1 to 65535. A tag must never be reused.
+        is_heartbeat: True if an idle group sends the message periodically.
+    """
 
     def decorate(plain: type) -> type:
-        assert tag not in TAGS, f"tag {tag} belongs to {TAGS[tag].__name__}"
+        assert tag not in TAGS, f"tag {tag} is already used by {TAGS[tag].__name__}"
         made: type = dataclass(frozen=True, slots=True)(plain)
         assert issubclass(made, Message), f"{plain.__name__} must derive from Message"
         made.tag = tag

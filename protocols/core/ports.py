@@ -1,4 +1,4 @@
-"""What the runtime needs of the world around a core. The real ones and the simulated ones pass the same contract suites."""
+"""The interfaces to the network, the disk and the clock. Real and simulated implementations pass the same contract suites."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -10,40 +10,65 @@ from quorate.protocols.core.values import Entry, NodeId, Snapshot
 
 
 class Transport(Protocol):
-    """Best effort, one way, bounded queue, never blocks: a full queue drops the newest and counts it."""
+    """One-way, best-effort delivery of messages to peers.
 
-    def send(self, to: NodeId, message: Message) -> None: ...
+    The queue is bounded. When it is full, the transport drops the newest message and counts the drop.
+    """
+
+    def send(self, to: NodeId, message: Message) -> None:
+        """Queues a message for a peer, without blocking.
+
+        Args:
+            to: The name of the receiving node.
+            message: The message to send.
+        """
 
 
 @dataclass(slots=True)
 class Recovered:
-    """What a group's log gave back at start: enough to rebuild its core."""
+    """The contents of a group's log at startup, from which its core is rebuilt."""
 
     promise: Message | None = None
+    """The latest hard state, or None if none was written."""
     snapshot: Snapshot | None = None
+    """The latest snapshot, or None if there is none."""
     entries: list[Entry] = field(default_factory=list)
+    """The log entries."""
     storage: str = ""
-    """The id of the disk that it lies on, where that is known."""
+    """The storage ID of the disk that holds the log, or an empty string if it is unknown."""
 
 
 class Storage(Protocol):
-    """One group's share of the durable log."""
+    """The part of the durable log that belongs to one group."""
 
     def load(self) -> Recovered:
-        """Fold all durable batches, oldest first: snapshot, truncation, promise, entries of each.
+        """Replays all durable batches, oldest first.
 
-        A later entry of an index replaces an earlier one.
+        The parts of each batch are applied in this order: snapshot, truncation, hard state, entries. A later entry replaces an earlier one
+        with the same index.
+
+        Returns:
+            The recovered state.
         """
 
     def write(self, effects: Effects, synced: Callable[[int], None]) -> None:
-        """Queue one batch. `synced(effects.serial)` is called, in the caller's loop, when it and all before it are durable.
+        """Queues one batch for writing.
 
-        A batch with nothing to write is a barrier: it costs no disk write and is answered in order. After a failure
-        nothing is ever answered.
+        A batch with nothing to write acts as a barrier: it causes no disk write, but it is acknowledged in order. After a write has failed,
+        no batch is acknowledged again.
+
+        Args:
+            effects: The effects that contain the batch.
+            synced: A callback that receives `effects.serial` once this batch and all earlier ones are durable. It runs in the caller's
+                event loop.
         """
 
 
 class Clock(Protocol):
-    """A monotonic clock that also counts suspended time. It equals `quorate.clock.Clock`, which pure code must not import."""
+    """A monotonic clock that keeps counting while the system is suspended.
 
-    def now_ms(self) -> int: ...
+    This is the same interface as `quorate.clock.Clock`, which pure code must not import.
+    """
+
+    def now_ms(self) -> int:
+        """Returns the current time in milliseconds. Only the difference between two values is meaningful."""

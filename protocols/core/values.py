@@ -1,4 +1,4 @@
-"""The values that cores, storage and runtime hand each other: entries, members, configurations, snapshots."""
+"""The values that cores, storage and the runtime exchange: entries, members, configurations and snapshots."""
 
 import json
 from dataclasses import dataclass, field, replace
@@ -6,24 +6,37 @@ from enum import IntEnum
 from struct import Struct
 
 NodeId = str
-"""A node's name, for people and on the wire. Its small integer is Member.number."""
+"""The name of a node, as shown to users and sent on the wire. Its compact numeric form is `Member.number`."""
 
 Token = int
-"""Names one request to a core. A proposal's token is its origin (see `origin`); other tokens need only be unique."""
+"""The identifier of a request to a core. The token of a proposal is its origin (see `origin`). Other tokens only need to be unique."""
 
-# 36 bits of counter last 39 days at 20,000 proposals a second; the runtime then draws a new incarnation.
 COUNTER_BITS = 36
+"""The width of the counter in an origin. It lasts 39 days at 20,000 proposals per second, after which the runtime starts a new
+incarnation.
+"""
 INCARNATION_BITS = 20
 NUMBER_BITS = 8
 COUNTER_MAX = (1 << COUNTER_BITS) - 1
+"""The highest counter that an origin can contain."""
 INCARNATION_MAX = (1 << INCARNATION_BITS) - 1
+"""The highest incarnation that an origin can contain."""
 NUMBER_MAX = (1 << NUMBER_BITS) - 1
+"""The highest number that a member can have."""
 NO_ORIGIN = 0
+"""The origin of entries that the engine creates itself, such as no-ops and configurations."""
 
 
 def origin(number: int, incarnation: int, counter: int) -> int:
-    """What names a proposal, packed in 64 bits: node number, incarnation, counter (from 1). It never changes,
-    even when the entry is proposed again under another ballot or in another slot."""
+    """Returns the 64-bit identifier of a proposal.
+
+    The origin of an entry never changes, even if the entry is proposed again in another ballot or slot.
+
+    Args:
+        number: The member number of the proposing node, from 1 to `NUMBER_MAX`.
+        incarnation: The incarnation of that node, from 1 to `INCARNATION_MAX`.
+        counter: The number of the proposal within the incarnation, from 1 to `COUNTER_MAX`.
+    """
     assert 0 < number <= NUMBER_MAX, number
     assert 0 < incarnation <= INCARNATION_MAX, incarnation
     assert 0 < counter <= COUNTER_MAX, counter
@@ -31,50 +44,69 @@ def origin(number: int, incarnation: int, counter: int) -> int:
 
 
 class Kind(IntEnum):
-    """What an entry's data is."""
+    """The type of data that an entry contains."""
 
     COMMAND = 0
-    """For the state machine, opaque until applied."""
+    """A command for the state machine, which is opaque to the engine."""
     NOOP = 1
-    """An engine's own: opens a term, fills a gap."""
+    """An empty entry that the engine uses to start a term or to fill a gap."""
     CONFIGURATION = 2
-    """Configuration.encode()."""
+    """A configuration, as returned by `Configuration.encode`."""
 
 
 @dataclass(slots=True)
 class Entry:
-    """One position of the replicated log. `term` is the engine's own: Raft's term, Paxos's packed ballot, ZAB's epoch.
+    """One entry of the replicated log.
 
-    Never changed once made; not frozen only because a frozen one costs three times as much to make on the hot path.
+    An entry must not be modified. The class is not frozen only because frozen instances take three times as long to create on the hot path.
     """
 
     index: int
+    """The position in the log, starting at 1."""
     term: int
+    """The term in Raft, the packed ballot in Paxos, or the epoch in ZAB."""
     origin: int
+    """The identifier of the proposal (see `origin`), or `NO_ORIGIN`."""
     kind: int
+    """A `Kind`, possibly combined with the flag `PROPOSED_AGAIN` or `FAST`."""
     data: bytes
+    """The payload."""
 
 
 PROPOSED_AGAIN = 0x80
-"""Beside a kind: the entry's data begins with the term in which its value was first proposed. Engines that propose a value again, in
-its place and under a later ballot, keep by it what the value is: the same on every node, whichever ballot each of them took it in."""
+"""A flag in `Entry.kind`, which means that the data begins with the term in which the value was first proposed.
+
+Some engines propose a value again at the same index in a later ballot. The original term gives the value the same identity on every node,
+regardless of the ballot in which the node accepted it.
+"""
 
 _FIRST_TERM = Struct("<Q")
 
 FAST = 0x40
-"""Beside a kind: a vote that an acceptor gave by itself, in a fast round; the entry's data begins with the number of that round within
-the term. What is committed bears no such mark."""
+"""A flag in `Entry.kind` that marks a vote in a fast round, where the acceptor chooses the slot itself.
+
+The data begins with the number of that round within the term. Committed entries never have this flag.
+"""
 
 FAST_ROUND = Struct("<I")
+"""The format of the round number at the start of the data of a `FAST` entry."""
 
 
 def first_term(entry: Entry) -> int:
-    """The term in which the entry's value was first proposed; together with the index it names the value."""
+    """Returns the term in which an entry's value was first proposed. This term and the index together identify the value.
+
+    Args:
+        entry: An entry, which may have been proposed again.
+    """
     return int(_FIRST_TERM.unpack_from(entry.data)[0]) if entry.kind & PROPOSED_AGAIN else entry.term
 
 
 def original(entry: Entry) -> Entry:
-    """The entry as it was first proposed: what is committed, applied and compared."""
+    """Returns an entry as it was first proposed. This is the form that is committed, applied and compared.
+
+    Args:
+        entry: An entry, which may have the flag `PROPOSED_AGAIN` or `FAST`.
+    """
     if entry.kind & FAST:
         return Entry(entry.index, entry.term, entry.origin, entry.kind ^ FAST, entry.data[FAST_ROUND.size :])
     if not entry.kind & PROPOSED_AGAIN:
@@ -83,7 +115,12 @@ def original(entry: Entry) -> Entry:
 
 
 def proposed_again(entry: Entry, term: int) -> Entry:
-    """The same value at the same index, proposed under this ballot."""
+    """Returns an entry that proposes the same value at the same index in another ballot.
+
+    Args:
+        entry: The entry to propose again.
+        term: The new ballot.
+    """
     if entry.kind & FAST:
         entry = original(entry)
     if entry.term == term:
@@ -95,42 +132,57 @@ def proposed_again(entry: Entry, term: int) -> Entry:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One node as the configuration knows it. Addresses are "host:port"."""
+    """A node in a configuration."""
 
     name: NodeId
+    """The name of the node."""
     number: int
+    """A small integer that identifies the member in proposals and ballots. It is at most 255 and is never reused."""
     storage: str = ""
-    """The storage id of the disk that this member votes with; votes and acks from another are not counted."""
+    """The storage ID of the member's disk. Votes and acknowledgements from any other disk are not counted."""
     voter: bool = True
+    """True for a voter, and False for a learner, which receives the log but does not vote."""
     promote: bool = False
-    """A learner that the leader promotes to voter by itself once it has caught up."""
+    """True for a learner that the leader automatically promotes to a voter once it has caught up."""
     peer_address: str = ""
+    """The address at which other nodes reach the member, as "host:port"."""
     client_address: str = ""
+    """The address at which clients reach the member, as "host:port"."""
 
     @property
     def addresses(self) -> tuple[str, str]:
+        """The peer address and the client address."""
         return self.peer_address, self.client_address
 
 
 _MEMBER_TYPES = (str, int, str, bool, bool, str, str)
 
 LATE = {"late": True}
-"""Marks a last field that was added later: it is left out of a row while it has its default, and its default is meant by its absence."""
+"""Metadata for a trailing field that older releases do not have. The field is omitted from the encoding while it has its default value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The members of a group, sorted by name. `index` is the log index that decided it, 0 for the bootstrap one."""
+    """The membership of a group."""
 
     members: tuple[Member, ...] = ()
+    """The members, sorted by name."""
     index: int = 0
+    """The index of the log entry that contains the configuration, or 0 for the bootstrap configuration."""
     former: tuple[int, ...] = field(default=(), metadata=LATE)
-    """Numbers that members had who are none any more, ascending. None is given again: the next to bear it would count its
-    incarnations from 1 anew, and name its proposals as the first one did."""
+    """The numbers of former members, in ascending order.
+
+    A number is never reused. A new member with the same number would count its incarnations from 1 again, so its proposals would have the
+    same origins as those of the former member.
+    """
     voters: frozenset[NodeId] = field(init=False, compare=False, repr=False)
+    """The names of the voting members."""
     term: int = field(default=0, init=False, compare=False, repr=False)
-    """In which it was proposed; where only its snapshot is left, the snapshot's. 0 for the bootstrap one, and with engines that have a
-    configuration in force only when it is decided: its index says all then."""
+    """The term in which the configuration was proposed, or the term of the snapshot if the entry has been compacted.
+
+    The term is 0 for the bootstrap configuration. It is also 0 in engines where a configuration takes effect only after it has been
+    decided, because the index alone then identifies the configuration.
+    """
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "members", tuple(sorted(self.members, key=lambda member: member.name)))
@@ -138,40 +190,68 @@ class Configuration:
 
     @property
     def names(self) -> tuple[NodeId, ...]:
+        """The names of all members, sorted."""
         return tuple(member.name for member in self.members)
 
     @property
     def place(self) -> tuple[int, int]:
-        """What configurations of two nodes are compared by: the higher one is newer. The index alone does not say that, for what was
-        never committed may stand further on than what took its place."""
+        """The pair (term, index) by which the configurations of two nodes are compared. The higher pair is newer.
+
+        The index alone is not enough, because a configuration that was never committed may have a higher index than the one that replaced
+        it.
+        """
         return self.term, self.index
 
     def proposed_in(self, term: int) -> "Configuration":
+        """Returns a copy of the configuration with a different `term`.
+
+        Args:
+            term: The term in which the configuration was proposed.
+        """
         placed = replace(self)
         object.__setattr__(placed, "term", term)
         return placed
 
     def get(self, name: NodeId) -> Member | None:
+        """Returns the member with the given name, or None if there is no such member.
+
+        Args:
+            name: The name of the member.
+        """
         return next((member for member in self.members if member.name == name), None)
 
     def has_voter(self, name: NodeId, storage: str) -> bool:
-        """Whether that member votes, with that disk. An id that one side does not know ("") stands for any."""
+        """Returns whether a node is a voter with the given disk.
+
+        Args:
+            name: The name of the node.
+            storage: The storage ID of the node's disk. An empty ID, either here or in the configuration, matches any disk.
+        """
         member = self.get(name)
         return member is not None and member.voter and (not storage or member.storage in ("", storage))
 
     @property
     def free_number(self) -> int | None:
-        """One that no member has or had; None once all of them were given."""
+        """A member number that has never been used, or None if all numbers have been used."""
         taken = {member.number for member in self.members}.union(self.former)
         highest = max(taken, default=0)
         return highest + 1 if highest < NUMBER_MAX else next((one for one in range(1, NUMBER_MAX) if one not in taken), None)
 
     def with_member(self, member: Member) -> "Configuration":
-        """Added, or put in the place of the member with the same name."""
+        """Returns a copy of the configuration that includes a member.
+
+        Args:
+            member: The member to add. It replaces any member with the same name.
+        """
         rest = tuple(other for other in self.members if other.name != member.name)
         return self._followed_by((*rest, member))
 
     def without(self, name: NodeId) -> "Configuration":
+        """Returns a copy of the configuration without a member. The member's number is added to `former`.
+
+        Args:
+            name: The name of the member to remove.
+        """
         return self._followed_by(tuple(member for member in self.members if member.name != name))
 
     def _followed_by(self, members: tuple[Member, ...]) -> "Configuration":
@@ -179,7 +259,7 @@ class Configuration:
         return replace(self, members=members, former=tuple(sorted(given.union(self.former))))
 
     def encode(self) -> bytes:
-        """JSON, without the index: an entry's own index says that."""
+        """Returns the configuration as JSON. The index is omitted, because it is the index of the entry that stores the configuration."""
         rows: list[object] = [
             [member.name, member.number, member.storage, member.voter, member.promote, member.peer_address, member.client_address]
             for member in self.members
@@ -190,71 +270,98 @@ class Configuration:
 
     @staticmethod
     def decode(data: bytes, index: int) -> "Configuration":
-        """What `encode` made; ValueError for anything else."""
+        """Decodes a configuration.
+
+        Args:
+            data: The bytes that `encode` returned.
+            index: The index of the entry that contains the configuration.
+
+        Returns:
+            The decoded configuration.
+
+        Raises:
+            ValueError: The data is not a valid configuration.
+        """
         try:
             rows = json.loads(data)
             former = rows.pop()["former"] if rows and isinstance(rows[-1], dict) else ()
             configuration = Configuration(tuple(Member(*row) for row in rows), index, tuple(former))
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as problem:
-            raise ValueError(f"no configuration: {problem}") from None
+            raise ValueError(f"invalid configuration: {problem}") from None
         for member in configuration.members:
             types = tuple(type(getattr(member, name)) for name in Member.__slots__)
             if types != _MEMBER_TYPES or not 0 <= member.number <= NUMBER_MAX:
-                raise ValueError(f"no member: {member!r:.200}")
+                raise ValueError(f"invalid member: {member!r:.200}")
         return configuration
 
 
 @dataclass(frozen=True, slots=True)
 class AddLearner:
-    """Add a member that receives the log and does not vote; with member.promote it becomes a voter once caught up."""
+    """A membership change that adds a learner, which receives the log but does not vote."""
 
     member: Member
+    """The member to add. If `member.promote` is True, it becomes a voter once it has caught up."""
 
 
 @dataclass(frozen=True, slots=True)
 class PromoteLearner:
-    """Make a learner a voter. Refused while it has not caught up."""
+    """A membership change that makes a learner a voter. It is refused until the learner has caught up."""
 
     name: NodeId
+    """The name of the learner."""
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveMember:
-    """Take a member out, voter or learner. A leader may remove itself: it leads until that commits."""
+    """A membership change that removes a voter or a learner. A leader that removes itself remains the leader until the change commits."""
 
     name: NodeId
+    """The name of the member."""
 
 
 @dataclass(frozen=True, slots=True)
 class MoveMember:
-    """Record other addresses for a member; an empty one stays as it is. Its disk, its number and its vote do not change."""
+    """A membership change that updates the addresses of a member. The member keeps its disk, its number and its vote."""
 
     name: NodeId
+    """The name of the member."""
     peer_address: str = ""
+    """The new peer address as "host:port", or an empty string to keep the current one."""
     client_address: str = ""
+    """The new client address as "host:port", or an empty string to keep the current one."""
 
 
 @dataclass(frozen=True, slots=True)
 class ForcePrimary:
-    """Log shipping only: make this node the primary, whatever that loses."""
+    """A change that makes a node the primary, even if acknowledged writes are lost as a result. Only log shipping supports it."""
 
     name: NodeId
+    """The name of the node to promote. The request must be sent to that node."""
 
 
 MembershipChange = AddLearner | PromoteLearner | RemoveMember | MoveMember | ForcePrimary
+"""Any change to the membership of a group."""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A durable image of a state machine: everything up to `index` applied. Bytes live with the runtime, never here."""
+    """The metadata of a durable snapshot of a state machine. The runtime stores the contents, and cores never see them."""
 
     id: str
+    """The identifier under which the runtime stores the snapshot."""
     index: int
+    """The index of the last entry that the snapshot includes."""
     term: int
+    """The term of that entry."""
     configuration: Configuration
+    """The configuration as of that entry."""
     size: int = 0
+    """The size of the contents, in bytes."""
     checksum: int = 0
+    """The checksum of the contents."""
 
 
 NOTHING = Snapshot("", 0, 0, Configuration())
-"""Marked in a log, it takes the last mark back: the log begins at its beginning again, and the state machine is empty before it."""
+"""The empty snapshot. Recording it in a log cancels the previous snapshot, so the log starts again at index 1 with an empty
+state machine.
+"""

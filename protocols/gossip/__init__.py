@@ -1,31 +1,32 @@
-"""Gossip: who is there, without a leader (SWIM with Lifeguard), and a store that every node may write at any time.
+"""Gossip: leaderless membership (SWIM with Lifeguard), and a replicated store that any node may write at any time.
 
-Sources: Das, Gupta, Motivala, "SWIM" (2002); Dadgar, Phillips, Currey, "Lifeguard" (2018); van Renesse and others, "Efficient
-Reconciliation and Flow Control for Anti-Entropy Protocols" (2008), which is Scuttlebutt; Shapiro and others, "Conflict-Free Replicated Data
-Types" (2011). Constants and formulas are those of HashiCorp's memberlist, except where a comment says otherwise.
+Sources: Das, Gupta, Motivala, "SWIM" (2002); Dadgar, Phillips, Currey, "Lifeguard" (2018); van Renesse et al., "Efficient Reconciliation
+and Flow Control for Anti-Entropy Protocols" (2008), which describes Scuttlebutt; Shapiro et al., "Conflict-Free Replicated Data Types"
+(2011). Constants and formulas follow HashiCorp's memberlist unless a comment says otherwise.
 
-Messages (messages.py, store.py). All that answer another carry its number
-    message      from -> to             when                                            carries
-    Ping         a node -> a member     every second; by stream too, if no Ack comes    name of who is asked; root: hash of all it knows
-    Ack          member -> who asked    at once                                         root: hash of all it knows
-    PingRequest  a node -> three more   no Ack after half a second                      name and address of the silent member
-    Nack         helper -> who asked    it gets no Ack either, but lives itself         -
-    Claim        any -> three others    something about a member is news                name, boot, address, tags, incarnation, status;
-                                                                                        by whom; replaces: the boot that it overrode
-    Cell         any -> three others    something in the store is news                  see store.py
-    Heartbeat    any -> three others    every second, with the option phi               name, boot, number: how many it has sent
-    Sync         a node -> any other    it joins, something differs, every half minute  claims: all; digest and hashes of its store;
-                                                                                        is_answer
-    Delta        either -> the other    after a Sync                                    cells that the other lacks; reached: its digest
-                                                                                        with them
-    Look         anybody -> a member    to see who is there, without being a member     -; the answer is a Sync with claims alone
+Messages (messages.py, store.py). Each response carries the sequence number of its request.
+    message      from -> to           when                                          carries
+    Ping         node -> member       every second; also by stream if no Ack comes  name of the target; root: the sender's state hash
+    Ack          member -> requester  immediately                                   root: the sender's state hash
+    PingRequest  node -> 3 helpers    no Ack within half a second                   name and address of the silent member
+    Nack         helper -> requester  the helper received no Ack either             -
+    Claim        any -> 3 others      the state of a member has changed             name, boot, address, tags, incarnation, status;
+                                                                                    by: its author; replaces: the overridden boot ID
+    Cell         any -> 3 others      the store has changed                         see store.py
+    Heartbeat    any -> 3 others      every second, if the phi option is set        name, boot; number: the count of heartbeats sent
+    Sync         node -> any other    on joining, on a hash mismatch, every 30 s    all claims; digest and hashes of the store;
+                                                                                    is_answer
+    Delta        either -> the other  after a Sync                                  the cells that the receiver is missing; reached:
+                                                                                    its digest after merging them
+    Look         anyone -> member     to list the members without joining           -; the response is a Sync with only claims
 
-Claims and Cells ride on whatever packet leaves next, each a limited number of times. A Sync goes by stream and repairs what they missed.
+Claims and Cells are piggybacked on the next outgoing packet, and each is retransmitted a limited number of times. A Sync is sent over a
+stream and repairs any update that was missed.
 
-The rules: of two Claims about a member the greater one counts: alive(i) < suspect(i) < dead(i) < left(i) < alive(i + 1). Only the member
-itself makes an alive one, so if it is accused and lives, it answers with a higher incarnation, and the accusation is void. It is declared
-dead only after a time in which it could have done so; the more members suspect it, the shorter that time. A node that misses answers which
-others get doubts itself first, and waits longer (suspicion.py).
+Of two Claims about a member, the greater one wins: alive(i) < suspect(i) < dead(i) < left(i) < alive(i + 1). Only the member itself can
+claim to be alive, so a suspected member that is still running refutes the suspicion with a higher incarnation. A member is declared dead
+only after it has had time to do so, and that time shrinks as more members confirm the suspicion. A node that misses responses which others
+receive first doubts its own health and extends its timeouts (suspicion.py).
 """
 
 from quorate.protocols.gossip.membership import Event, GossipOptions, NameTaken, PeerChanged, PeerDied, PeerJoined, PeerLeft

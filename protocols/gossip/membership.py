@@ -1,4 +1,4 @@
-"""What a node knows of the members: claims that it hears, suspicions that run out, and its answers to claims about itself."""
+"""A node's view of the members: it merges claims, expires suspicions and refutes claims about itself."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -10,80 +10,116 @@ from quorate.protocols.gossip.store import hash_of
 from quorate.protocols.gossip.suspicion import Awareness, Suspicion, suspicion_ms
 
 BOOT_BITS = 62
-"""Enough that no two processes draw the same."""
+"""The size of a random boot ID, which is large enough to make collisions between processes negligible."""
 MEMBERS_MAX = 10_000
-"""Every node knows all members, and a Sync carries them. Further ones take the places of those that are down, or are not taken in."""
+"""The maximum number of members, since every node tracks all of them and a Sync lists them all.
+
+At the limit, a new member replaces one that is down. If none is down, the new member is ignored.
+"""
 RIVALS_MAX = 100
-"""Processes with the name of this one that its program is told of."""
+"""The maximum number of other processes with this node's name that are reported to the application."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipOptions:
-    """All nodes should have the same."""
+    """The timing and fan-out parameters of the gossip protocol. All nodes should use the same options.
+
+    Example:
+        ```python
+        options = GossipOptions(probe_ms=500, timeout_ms=250)
+        ```
+    """
 
     probe_ms: int = 1_000
+    """The interval between two probes by one node, in milliseconds."""
     timeout_ms: int = 500
-    """Without an answer for so long, others are asked to try."""
+    """The time to wait for a response to a direct probe before other members are asked to probe indirectly, in milliseconds."""
     helpers: int = 3
+    """The number of members that are asked to perform an indirect probe."""
     gossip_ms: int = 200
+    """The interval between two rounds of gossip, in milliseconds."""
     fanout: int = 3
+    """The number of random members that receive pending updates in each round of gossip."""
     transmissions: int = 4
-    """Of one piece of news by one node, times log10 of the members."""
+    """The retransmission multiplier. Each node sends an update this many times, multiplied by log10 of the number of members."""
     suspicion_ms_min: int = 6_000
-    """A small group hears of a suspicion at once, but a process that stands still for some seconds is not dead."""
+    """The lower bound of the suspicion timeout, in milliseconds.
+
+    A suspicion spreads through a small group immediately, but a process that is paused for a few seconds should not be declared dead.
+    """
     suspicion_multiplier: int = 3
+    """The minimum suspicion timeout in probe intervals, which is also scaled by log10 of the number of members."""
     suspicion_factor_max: int = 6
-    """How much longer than the least time a member stays suspect when nobody confirms it."""
+    """The factor by which the suspicion timeout exceeds its minimum when no other member confirms the suspicion."""
     confirmations: int = 3
-    """After which the least time is enough."""
+    """The number of independent confirmations that reduce the suspicion timeout to its minimum."""
     sync_ms: int = 30_000
+    """The interval between full state exchanges with a random member, in milliseconds. It grows in proportion beyond 100 members."""
     reunion_ms: int = 10_000
-    """How often a member that is down is tried, or an address to join that has not answered: this ends a partition."""
+    """The interval between attempts to contact a dead member or an unresponsive join address, in milliseconds. These attempts heal
+    partitions.
+    """
     kept_ms: int = 86_400_000
-    """How long members that are down are remembered, and tried."""
+    """How long a member that is down is remembered and retried, in milliseconds."""
     phi: float = 0
-    """Above 0: members spread heartbeats, and one is suspected once its silence is so unlikely (suspicion.py; 8 is usual), not when it does
-    not answer."""
+    """The threshold of the phi accrual failure detector, or 0 to disable the detector. A typical value is 8.
+
+    If the threshold is above 0, members gossip heartbeats. A member is then suspected when its phi value exceeds the threshold, rather than
+    when a probe fails.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class PeerJoined:
+    """An event that reports a new member, or a member that has returned after it left or was declared dead."""
+
     peer: Peer
+    """The member that joined."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerLeft:
-    """It said so itself."""
+    """An event that reports that a member has left the group gracefully."""
 
     peer: Peer
+    """The member that left."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerDied:
-    """It did not answer, and has not refuted the suspicion in time. If it lives after all, it joins again."""
+    """An event that reports that a member was suspected and did not refute the suspicion in time.
+
+    If the member is in fact still running, it joins again.
+    """
 
     peer: Peer
+    """The member that was declared dead."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerChanged:
-    """It has other tags or another address, or was restarted before anybody noticed that it was gone."""
+    """An event that reports that a member has new tags or a new address, or that it restarted before its failure was detected."""
 
     peer: Peer
+    """The new state of the member."""
 
 
 @dataclass(frozen=True, slots=True)
 class NameTaken:
-    """Another process that runs has the name of this one. Both are told; the others see only one of them."""
+    """An event that reports that another running process uses the same name as this one.
+
+    Both processes receive this event. The other members see only one of them.
+    """
 
     peer: Peer
+    """The other process."""
 
 
 Event = PeerJoined | PeerLeft | PeerDied | PeerChanged | NameTaken
 
 
 class Membership:
-    """`members`: what it knows of the others, also of those that are down; `claim`: what it says of itself."""
+    """The member list of one node. `members` holds the other members, including those that are down, and `claim` describes this node."""
 
     def __init__(
         self, name: str, address: str, *, rng: Random, tags: Sequence[tuple[str, str]] = (), options: GossipOptions | None = None
@@ -96,42 +132,42 @@ class Membership:
         self.members: dict[str, Claim] = {}
         self.awareness = Awareness()
         self.suspicions_count = 0
-        """How often it raised a suspicion or heard of a new one."""
+        """The number of suspicions that this node has raised or learned about."""
         self.now_ms = 0
         self.view = _fingerprint(self.claim)
-        """Equal in two nodes that see the same members."""
+        """A hash of the live members, which is equal on two nodes that see the same members."""
         self._claims = NewsQueue()
         self._claims.put(name, self.claim)
         self._events: list[Event] = []
         self._suspicions: dict[str, Suspicion] = {}
         self._down_ms: dict[str, int] = {}
-        """Since when."""
+        """The time at which each member went down."""
         self._rivals: set[int] = set()
-        """Processes with this one's name that have been told of."""
+        """The boot IDs of the processes with this node's name that have already been reported."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} sees {self.live_count} of {1 + len(self.members)}, awareness {self.awareness.score}>"
 
     def take_events(self) -> list[Event]:
-        """Those since the last time."""
+        """Returns the events since the last call."""
         events, self._events = self._events, []
         return events
 
     def live(self) -> list[Claim]:
-        """The others that are there, suspects too."""
+        """Returns the other members that are alive or suspected."""
         return [claim for claim in self.members.values() if claim.is_live]
 
     @property
     def live_count(self) -> int:
-        """Members that are there, this one too."""
+        """The number of members that are alive or suspected, including this node."""
         return 1 + len(self.members) - len(self._down_ms)
 
     def retag(self, tags: Sequence[tuple[str, str]]) -> None:
-        """Have other tags from now on."""
+        """Replaces this node's tags and announces the change."""
         self._announce(replace(self.claim, tags=tuple(sorted(tags)), incarnation=self.claim.incarnation + 1))
 
     def leave(self) -> None:
-        """Tell the others that this node goes. It does not answer for itself any more."""
+        """Announces that this node is leaving. From then on, it does not refute claims about itself."""
         self._announce(replace(self.claim, status=Status.LEFT))
 
     @property
@@ -149,10 +185,11 @@ class Membership:
         if known is None or claim.order > known.order:
             self._believe(claim, known)
         elif claim.order == known.order and claim.status is Status.SUSPECT and self._suspicions[claim.name].confirm(claim.by):
-            self._claims.put((claim.name, claim.by), claim)  # beside the first one: all need to hear of several
+            # Queued separately from the first suspicion, because every node needs to see several confirmations.
+            self._claims.put((claim.name, claim.by), claim)
 
     def _has_room(self) -> bool:
-        """For one more member, if need be after forgetting the one that has been down for longest."""
+        """Returns whether another member fits, after evicting the one that has been down the longest if necessary."""
         if len(self.members) >= MEMBERS_MAX and self._down_ms:
             self._forget(next(iter(self._down_ms)))
         return len(self.members) < MEMBERS_MAX
@@ -179,12 +216,12 @@ class Membership:
     def _suspicion(self, by: str) -> Suspicion:
         options, count = self.options, self.live_count
         min_ms = max(options.suspicion_ms_min, suspicion_ms(options.suspicion_multiplier, count, options.probe_ms))
-        # Neither the suspect nor the one who said it first can confirm it.
+        # Neither the suspect nor the node that raised the suspicion can confirm it.
         wanted = options.confirmations if count - 2 >= options.confirmations else 0
         return Suspicion(self.now_ms, by, wanted=wanted, min_ms=min_ms, max_ms=min_ms * options.suspicion_factor_max)
 
     def _suspect(self, name: str) -> None:
-        """It has not answered this node."""
+        """Suspects a member that has not responded to this node."""
         self.hear(replace(self.members[name], status=Status.SUSPECT, by=self.name))
 
     def _end_suspicions(self) -> None:
@@ -192,7 +229,7 @@ class Membership:
             self.hear(replace(self.members[name], status=Status.DEAD, by=self.name))
 
     def _forget_old(self) -> None:
-        """Those that have been down for long."""
+        """Forgets the members that have been down for `kept_ms`."""
         for name in [name for name, since_ms in self._down_ms.items() if self.now_ms - since_ms >= self.options.kept_ms]:
             self._forget(name)
 
@@ -200,18 +237,18 @@ class Membership:
         del self._down_ms[name], self.members[name]
 
     def _answer(self, claim: Claim) -> None:
-        """To a claim about this node that overrides its own: it is suspected, or another process has or had its name."""
+        """Refutes a claim that overrides this node's own. Either this node is suspected, or another process has or had the same name."""
         own, replaces = self.claim, 0
         if claim.boot == own.boot:
             self.awareness.change(1)
         else:
             replaces = claim.boot
-            if claim.replaces == own.boot:  # it has heard of this process and answered, so it lives
+            if claim.replaces == own.boot:  # The other process has refuted this one's claim, so it is running.
                 if claim.boot not in self._rivals and len(self._rivals) < RIVALS_MAX:
                     self._rivals.add(claim.boot)
                     self._events.append(NameTaken(claim.peer))
                 elif claim.boot > own.boot:
-                    return  # one of the two has to give way
+                    return  # One of the two processes has to yield.
         self._announce(replace(own, incarnation=claim.incarnation + 1, replaces=replaces))
 
     def _announce(self, claim: Claim) -> None:
@@ -221,5 +258,5 @@ class Membership:
 
 
 def _fingerprint(claim: Claim) -> int:
-    """0 for a member that is down: not every node remembers it."""
+    """Returns a hash of the claim. It is 0 for a member that is down, because not every node remembers such members."""
     return hash_of(f"{claim.name}/{claim.boot}/{claim.incarnation}".encode()) if claim.is_live else 0

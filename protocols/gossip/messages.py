@@ -1,4 +1,4 @@
-"""What members tell each other; see the package for who tells what when."""
+"""The messages of the gossip protocol. The package docstring describes when each one is sent."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -9,11 +9,11 @@ from quorate.protocols.gossip.store import Cell, Digest
 
 NAME_BYTES_MAX = 128
 TAGS_BYTES_MAX = 512
-"""Of all names and values of one member's tags. With its name and address they always fit into one datagram."""
+"""The maximum total size of a member's tag names and values. Together with its name and address, they always fit in one datagram."""
 
 
 class Status(IntEnum):
-    """In the order in which a later one overrides an earlier one of the same incarnation."""
+    """The state of a member. Within one incarnation, a higher value overrides a lower one."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -23,34 +23,37 @@ class Status(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A member, as this node sees it."""
+    """A member of a gossip group, as seen by this node."""
 
     name: str
+    """The name of the member."""
     address: str
+    """The address at which the member receives gossip."""
     tags: Mapping[str, str] = field(hash=False)
+    """The tags that the member has published."""
     is_suspect: bool = False
-    """It did not answer, and will be declared dead unless it does."""
+    """True if the member is suspected of having failed. It will be declared dead unless it refutes the suspicion in time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim(Message):
-    """Somebody says this about a member."""
+    """A statement by some node about the state of a member."""
 
     name: str
     boot: int
-    """Drawn when the member's process started: a restarted one has another."""
+    """A random ID that the member's process generates at startup, so it changes with each restart."""
     address: str
     tags: tuple[tuple[str, str], ...]
     incarnation: int
     status: Status
     by: str
-    """Who says it. Suspicions count once for each."""
+    """The node that made the claim. Each node's suspicion is counted once."""
     replaces: int = 0
-    """The process of the same name whose claim this incarnation overrode; 0 if there was none."""
+    """The boot ID of the process with the same name whose claim this incarnation overrode, or 0 if there was none."""
 
     @property
     def order(self) -> tuple[int, int, int]:
-        """Of two claims about one member the greater one counts. `boot` decides between two processes that have one name."""
+        """The sort key of claims about one member, of which the greatest wins. `boot` breaks ties between processes with the same name."""
         return self.incarnation, self.status, self.boot
 
     @property
@@ -64,17 +67,17 @@ class Claim(Message):
 
 @dataclass(frozen=True, slots=True)
 class Ping(Message):
-    """Are you there, and are you `name`?"""
+    """A direct probe of the member called `name`."""
 
     number: int
     name: str
     root: int
-    """Hash of the members that the sender sees, and of its store."""
+    """A hash of the sender's member list and store."""
 
 
 @dataclass(frozen=True, slots=True)
 class PingRequest(Message):
-    """Ping this member for me."""
+    """A request to probe a member on behalf of the sender."""
 
     number: int
     name: str
@@ -83,7 +86,7 @@ class PingRequest(Message):
 
 @dataclass(frozen=True, slots=True)
 class Ack(Message):
-    """I am, or the member that you asked me to ping is."""
+    """The response to a successful direct or indirect probe."""
 
     number: int
     root: int
@@ -91,14 +94,14 @@ class Ack(Message):
 
 @dataclass(frozen=True, slots=True)
 class Nack(Message):
-    """I do not reach that member either; but I have heard you."""
+    """The response to a `PingRequest` when the helper cannot reach the target either."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat(Message):
-    """This process has lived to say so `number` times."""
+    """A sign of life from a process. `number` counts the heartbeats that it has sent."""
 
     name: str
     boot: int
@@ -107,7 +110,7 @@ class Heartbeat(Message):
 
 @dataclass(frozen=True, slots=True)
 class Sync(Message):
-    """All that the sender knows of members, and what it has of the store."""
+    """The sender's complete member list and a summary of its store."""
 
     is_answer: bool
     claims: tuple[Claim, ...]
@@ -117,12 +120,12 @@ class Sync(Message):
 
 @dataclass(frozen=True, slots=True)
 class Look(Message):
-    """Who is there? The sender is no member."""
+    """A request for the member list from a process that is not a member."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delta(Message):
-    """Cells that the receiver lacks. With them it has all that these writers wrote up to these stamps."""
+    """The cells that the receiver is missing. After merging them, it has every write up to the stamps in `reached`."""
 
     reached: Digest
     cells: tuple[Cell, ...]
@@ -130,17 +133,17 @@ class Delta(Message):
 
 @dataclass(frozen=True, slots=True)
 class Packet(Message):
-    """What travels at once: one datagram, or one frame of a stream."""
+    """The messages that are sent together in one datagram or one stream frame."""
 
     messages: tuple[Message, ...]
 
 
 News = Claim | Cell | Heartbeat
-"""What is passed on."""
+"""The messages that spread by gossip."""
 
 
 def size_of(message: News) -> int:
-    """How many bytes it takes in a packet, at most."""
+    """Returns an upper bound on the size of the message in a packet, in bytes."""
     if isinstance(message, Heartbeat):
         return 24 + len(message.name.encode())
     if isinstance(message, Claim):

@@ -1,28 +1,32 @@
-"""What is to be passed on, each piece a limited number of times: what was sent least goes first (SWIM, section 4.1)."""
+"""The queue of updates to broadcast. Each is sent a limited number of times, and the least-sent update goes first (SWIM, section 4.1)."""
 
 from collections.abc import Hashable
 
 from quorate.protocols.gossip.messages import News, size_of
 
 NEWS_BYTES_MAX = 1_150
-"""In one datagram. With what else is in it, it stays below 1,400 bytes, which no usual network splits."""
+"""The maximum size of the updates in one datagram. The whole datagram then stays below 1,400 bytes, which avoids fragmentation on typical
+networks.
+"""
 SUBJECTS_MAX = 10_000
-"""What is left out is found by the next Sync."""
+"""The maximum number of queued updates. The next Sync repairs any that are dropped."""
 
 
 class NewsQueue:
-    """Of each subject the latest alone."""
+    """A queue of broadcasts that keeps only the latest message for each subject."""
 
     def __init__(self) -> None:
         self._by_count: list[dict[Hashable, tuple[int, News]]] = [{}]
-        """At place n what was sent n times, with its size in bytes."""
+        """Element n holds the messages that have been sent n times, with their sizes in bytes."""
         self._count: dict[Hashable, int] = {}
 
     def __len__(self) -> int:
         return len(self._count)
 
     def put(self, subject: Hashable, message: News) -> None:
-        """In place of what was to be said about it. What is too large for a datagram is left to the next Sync."""
+        """Queues a message and replaces any earlier one about the subject. A message that is too large for a datagram is left to the next
+        Sync.
+        """
         count = self._count.pop(subject, None)
         if count is not None:
             del self._by_count[count][subject]
@@ -33,7 +37,7 @@ class NewsQueue:
         self._count[subject] = 0
 
     def take(self, bytes_max: int, transmissions: int) -> list[News]:
-        """For one packet. What has been taken that often is not passed on any more."""
+        """Returns the messages for one packet. A message is removed once it has been returned `transmissions` times."""
         taken = []
         for count, waiting in enumerate(self._by_count):
             for subject, (size, message) in waiting.items():

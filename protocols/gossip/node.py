@@ -1,7 +1,7 @@
-"""One member: it asks others whether they live, passes on what it hears, and compares all that it knows with one of them now and then.
+"""A gossip member: it probes other members, disseminates updates, and periodically exchanges its full state with a random member.
 
-Its time is the time in which it was awake: a longer gap between two ticks counts as TICK_MS_MAX. So a process that stood still reads the
-answers that wait for it before it suspects anybody.
+The node counts only the time in which it was running, so a long gap between two ticks counts as TICK_MS_MAX. A process that was paused
+therefore reads the pending responses before it suspects any member.
 """
 
 from collections.abc import Sequence
@@ -30,20 +30,27 @@ from quorate.protocols.gossip.store import Cell, Store
 from quorate.protocols.gossip.suspicion import PhiAccrual, transmissions_max
 
 TICK_MS = 100
-"""How often to call `tick`."""
+"""The interval at which `tick` should be called."""
 TICK_MS_MAX = 2 * TICK_MS
 RELAYS_MAX = 1_000
-"""Pings on behalf of others that wait for their answer. Further ones are not made: who asked has asked others too."""
+"""The maximum number of pending indirect probes. Further requests are ignored, because the requester has also asked other helpers."""
 NACK_PERCENT = 60
-"""Of the timeout, after which a helper says that it gets no answer either: early enough to arrive before the asker gives up."""
+"""The percentage of the timeout after which a helper sends a Nack. It is low enough for the Nack to arrive before the requester
+gives up.
+"""
 REPAIR_MS = 1_000
 REPAIR_MS_PER_MEMBER = 10
-"""At least between two Syncs because of a difference. While something spreads nodes differ anyway, and a Sync names all members."""
+"""The minimum interval between two Syncs that a hash mismatch triggers, per member.
+
+Nodes always differ while an update is spreading, and a Sync is expensive because it lists all members.
+"""
 SYNC_MEMBERS = 100
-"""A periodic Sync names all members. Beyond this many its interval grows in proportion, which keeps a member's traffic constant."""
+"""The group size above which the Sync interval grows in proportion. A Sync lists all members, so this keeps each member's
+traffic constant.
+"""
 COLLECT_MS = 60_000
 FAREWELLS = 2
-"""Members to which a node that leaves gives what it has: one of them may be dead."""
+"""The number of members to which a leaving node sends its state. It is more than one because a recipient may be dead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +58,7 @@ class Send:
     to: str
     packet: Packet
     is_stream: bool
-    """Reliable, and of any length; otherwise one datagram."""
+    """True to send the packet over a reliable stream, with no size limit, and False to send it as one datagram."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,20 +69,20 @@ class Effects:
 
 @dataclass(slots=True)
 class Probe:
-    """The question whether a member lives."""
+    """A probe that is waiting for a response."""
 
     name: str
     number: int
     began_ms: int
     is_indirect: bool = False
-    """Others are asked to try."""
+    """True once other members have been asked to probe indirectly."""
     helpers: int = 0
     nacks: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Relay:
-    """A ping on behalf of `asker`, who knows it by this number."""
+    """A ping that was sent on behalf of `requester`. `number` is the sequence number of the original request."""
 
     asker: str
     number: int
@@ -84,8 +91,11 @@ class Relay:
 
 
 class GossipNode(Membership):
-    """`address`: where the others reach it; `join`: where it finds others, of which one is enough. `rng` must not repeat itself when the
-    process starts again."""
+    """One member of a gossip group.
+
+    Other members reach the node at `address`. `join` lists the addresses of existing members, of which only one needs to respond. `rng`
+    must produce different values after each restart.
+    """
 
     def __init__(
         self,
@@ -104,16 +114,16 @@ class GossipNode(Membership):
         self._heartbeats = NewsQueue()
         self._heartbeat_number = 0
         self._detectors: dict[int, PhiAccrual] = {}
-        """By the boot of the member."""
+        """The failure detector of each member, by boot ID."""
         self._sends: list[Send] = []
         self._last_tick_ms: int | None = None
         self._number = rng.getrandbits(32)
-        """Of the last ping."""
+        """The sequence number of the last ping."""
         self._has_farewell = False
         self._round: list[str] = []
-        """Whom to ask, the last one first."""
+        """The members still to be probed in this round, in reverse order."""
         self._hurried: set[str] = set()
-        """Who was put before the others in this round."""
+        """The members that were moved to the front of this round."""
         self._is_neighbours_turn = False
         self._probe: Probe | None = None
         self._relays: dict[int, Relay] = {}
@@ -127,24 +137,24 @@ class GossipNode(Membership):
         self._heartbeat_due_ms = rng.randrange(options.probe_ms)
 
     def take(self) -> Effects:
-        """What is to be sent and told since the last time."""
+        """Returns the packets and events that have accumulated since the last call."""
         sends, self._sends = self._sends, []
         return Effects(sends, self.take_events())
 
     def leave(self) -> None:
         super().leave()
         for peer in self._some(transmissions_max(self.options.transmissions, self.live_count)):
-            self._send(peer.address, self.claim)  # at once: there may be no later tick
+            self._send(peer.address, self.claim)  # Sent immediately, because there may be no further tick.
         for peer in self._some(FAREWELLS):
             self._sync(peer.address)
 
     @property
     def has_left(self) -> bool:
-        """One that stays knows all that this node knew, or there is none."""
+        """True once a remaining member has received this node's state, or no other member is alive."""
         return self.is_leaving and (self._has_farewell or not self.live())
 
     def tick(self, now_ms: int) -> None:
-        """So late it is, by any clock that does not run back."""
+        """Advances time and runs the timers that are due. `now_ms` may come from any monotonic clock."""
         if self._last_tick_ms is not None:
             self.now_ms += min(TICK_MS_MAX, max(0, now_ms - self._last_tick_ms))
         self._last_tick_ms = now_ms
@@ -169,7 +179,10 @@ class GossipNode(Membership):
             self.store.collect(self.now_ms // 1000)
 
     def receive(self, sender: str, packet: Packet, *, is_stream: bool = False) -> None:
-        """`sender`: the address that an answer goes to. The source of a datagram may be forged, so long answers go to streams alone."""
+        """Handles a packet and responds to the address `sender`.
+
+        The source address of a datagram may be forged, so large responses are sent only to requests that arrived over a stream.
+        """
         for message in packet.messages:
             match message:
                 case Claim():
@@ -198,7 +211,7 @@ class GossipNode(Membership):
                         self.store.merge(cell)
                     self.store.reach(message.reached)
 
-    # --- does it live? ---
+    # --- Failure detection ---
 
     def _go_on_probing(self) -> None:
         probe, options = self._probe, self.options
@@ -218,7 +231,7 @@ class GossipNode(Membership):
         peer = self.members[name]
         self._probe = Probe(name, self._next_number(), self.now_ms)
         self._probe_due_ms = self.now_ms + self.awareness.stretch(self.options.probe_ms)
-        # A suspect hears of it from whoever asks it, and can refute it at once.
+        # Every probe of a suspect includes the suspicion, so that the suspect can refute it immediately.
         accusation = [peer] if peer.status is Status.SUSPECT else []
         self._send(peer.address, Ping(self._probe.number, name, self._root), *accusation)
 
@@ -228,8 +241,11 @@ class GossipNode(Membership):
             self._probe = None
 
     def _next_to_ask(self) -> str | None:
-        """In turn a random one and the next one by name. So no member waits for longer than two rounds until somebody asks it; with random
-        ones alone, one in twenty would wait for three."""
+        """Returns the next member to probe, alternating between a random member and the successor by name.
+
+        Every member is therefore probed by some node within two probe intervals. With only random targets, one member in twenty would wait
+        for three.
+        """
         self._is_neighbours_turn = not self._is_neighbours_turn
         names = [peer.name for peer in self.live()]
         if self._is_neighbours_turn and names:
@@ -243,13 +259,13 @@ class GossipNode(Membership):
         return self._round.pop() if self._round else None
 
     def _ask_soon(self, name: str) -> None:
-        """Once a round: where much is lost, the others have to get their turn too."""
+        """Moves a member to the front of the round, at most once per round, so that others are still probed under heavy packet loss."""
         if name not in self._hurried:
             self._hurried.add(name)
             self._round.append(name)
 
     def _ask_others(self, probe: Probe) -> None:
-        """And try by stream: perhaps only datagrams are lost."""
+        """Requests indirect probes, and also pings over a stream in case only datagrams are being lost."""
         target = self.members[probe.name]
         helpers = self._some(self.options.helpers, other_than=probe.name)
         probe.is_indirect, probe.helpers = True, len(helpers)
@@ -259,13 +275,13 @@ class GossipNode(Membership):
 
     def _give_up(self, probe: Probe) -> None:
         self._probe = None
-        # Helpers that do not even say "no answer": the fault may be here.
+        # If helpers do not even send a Nack, this node may be the faulty one.
         self.awareness.change(max(0, probe.helpers - probe.nacks) if probe.helpers else 1)
         if self._is_live(probe.name) and not self.options.phi:
             self._suspect(probe.name)
 
     def _beat(self) -> None:
-        """Say that this node lives, and suspect those that have not said so for too long."""
+        """Sends a heartbeat, and suspects the members whose heartbeats are overdue."""
         self._heartbeat_number += 1
         self._heartbeats.put(self.name, Heartbeat(self.name, self.claim.boot, self._heartbeat_number))
         live, known = self.live(), self._detectors
@@ -276,7 +292,7 @@ class GossipNode(Membership):
 
     def _on_ping(self, sender: str, ping: Ping, is_stream: bool) -> None:
         if ping.name != self.name:
-            return  # its address was somebody else's
+            return  # The ping was meant for a member that previously had this address.
         self._send(sender, Ack(ping.number, self._root), is_stream=is_stream)
 
     def _on_ack(self, ack: Ack) -> None:
@@ -300,9 +316,9 @@ class GossipNode(Membership):
             relay = self._relays.pop(number)
             self._send(relay.asker, Nack(relay.number))
             if relay.name in self.members and self.members[relay.name].status is Status.ALIVE:
-                self._ask_soon(relay.name)  # so that a suspicion is soon confirmed
+                self._ask_soon(relay.name)  # This confirms a suspicion sooner.
 
-    # --- what is news ---
+    # --- Dissemination ---
 
     def _gossip(self) -> None:
         self._gather_cells()
@@ -316,7 +332,7 @@ class GossipNode(Membership):
         self.store.news.clear()
 
     def _send(self, to: str, *messages: Message, is_stream: bool = False) -> None:
-        """With as much news as there is room for."""
+        """Sends the messages, and piggybacks as many pending updates as fit."""
         count = transmissions_max(self.options.transmissions, self.live_count)
         room_bytes = NEWS_BYTES_MAX - sum(size_of(message) for message in messages if isinstance(message, Claim))
         news: list[News] = []
@@ -328,7 +344,7 @@ class GossipNode(Membership):
         if packet.messages:
             self._sends.append(Send(to, packet, is_stream))
 
-    # --- whatever was missed ---
+    # --- Anti-entropy ---
 
     def _sync(self, address: str) -> None:
         self._send(address, self._all(is_answer=False), is_stream=True)
@@ -338,7 +354,7 @@ class GossipNode(Membership):
 
     def _on_sync(self, sender: str, sync: Sync) -> None:
         for claim in sync.claims:
-            # The sender may have been cut off from a member that this node reaches: that one gets time to refute it.
+            # The sender may have been partitioned from a member that this node can reach, so that member gets time to refute the claim.
             is_doubtful = claim.status is Status.DEAD and self._is_live(claim.name)
             self.hear(replace(claim, status=Status.SUSPECT) if is_doubtful else claim)
         reached, cells = self.store.missing(sync.digest, sync.hashes)
@@ -349,33 +365,33 @@ class GossipNode(Membership):
         self._has_farewell |= self.is_leaving and sync.is_answer
 
     def _repair(self, address: str) -> None:
-        """The other one holds something else."""
+        """Starts a Sync with a member whose state differs, unless one was started recently."""
         if self.now_ms >= self._repair_due_ms:
             self._repair_due_ms = self.now_ms + max(REPAIR_MS, REPAIR_MS_PER_MEMBER * len(self.members))
             self._sync(address)
 
     def _reunite(self) -> None:
-        """Try one that is down, or one to join: after a partition nobody else would."""
+        """Contacts a dead member or a join address. Without this, the two sides of a healed partition would never find each other."""
         live = {peer.address for peer in self.live()}
-        # Alone, it tries more often: its first peer may be about to start.
+        # A node without peers retries more often, because its first peer may be about to start.
         self._reunion_due_ms = self.now_ms + (self.options.reunion_ms if live else self.options.probe_ms)
         lost = [claim.address for claim in self.members.values() if claim.status is Status.DEAD]
         missing = [address for address in dict.fromkeys([*lost, *self._join]) if address not in live]
         if missing:
             self._sync(self.rng.choice(missing))
 
-    # --- others ---
+    # --- Helpers ---
 
     @property
     def _root(self) -> int:
-        """Hash of all that it knows. Whoever asks it and knows something else begins a Sync."""
+        """A hash of the member list and the store. A prober whose own hash differs starts a Sync."""
         return self.view ^ self.store.root
 
     def _is_live(self, name: str) -> bool:
         return name in self.members and self.members[name].is_live
 
     def _some(self, count: int, *, other_than: str = "") -> list[Claim]:
-        """So many of the others that live, at random."""
+        """Returns up to `count` other live members, chosen at random."""
         live = [peer for peer in self.live() if peer.name != other_than]
         return self.rng.sample(live, min(count, len(live)))
 

@@ -1,20 +1,20 @@
-"""A replicated store without a leader: whoever holds a copy may write it, and all copies become equal once they have met.
+"""A leaderless replicated store: any replica may be written, and replicas converge once they have exchanged state.
 
-It consists of cells. Of two versions of a cell the greater one counts, whatever the order in which they arrive; so a merge can be repeated,
-and done in any order (a join semilattice).
+The store consists of cells. Of two versions of a cell, the greater one wins regardless of the order of arrival. Merging is therefore
+idempotent and independent of order (the cells form a join semilattice).
 
-    kind     one cell for                          the greater one is
-    map      each key                              the later write: the last writer wins
-    counter  each writer: the sum of what it added  the writer's latest; the counter is the sum over all
-    set      each element and writer that added it  the later addition; a removal overrides only additions that it has seen (OR-set)
+    kind     one cell per                   the greater version is
+    map      key                            the later write (last writer wins)
+    counter  writer, with its running sum   the writer's latest sum; the counter is the total over all writers
+    set      element and adding writer      the later addition; a removal overrides only the additions that it has seen (OR-set)
 
-"Later" is by Lamport's clock: greater than everything that the writer had seen. No wall clock takes part.
+"Later" refers to a Lamport clock: the stamp of a write is greater than every stamp that the writer has seen. Wall clocks are not used.
 
-Two stores compare in two ways. A digest says up to which stamp one has all writes of each writer, so the other sends only what is newer
-(Scuttlebutt). Hashes over LEAVES parts and over all of them (a Merkle tree of two levels) show whether anything differs, and where. They
-also find what digests hide: a write that was overridden at the sender by another, which was then lost with the sender.
+Two stores are compared in two ways. A digest lists, for each writer, the stamp up to which a store has all writes, so the other store sends
+only newer ones (Scuttlebutt). A two-level Merkle tree with LEAVES leaves shows whether and where the stores differ. The hashes also find
+what digests miss: a write that was overwritten at the sender by another write, which was then lost together with the sender.
 
-A cell without a value was removed. It is remembered for KEPT_S, in which every copy should hear of it.
+A cell without a value is a tombstone. It is kept for TOMBSTONE_TTL_S, during which every replica should receive it.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -27,16 +27,16 @@ from quorate.protocols.core import Message
 LEAVES = 256
 HASH_BYTES = 8
 KEPT_S = 86_400
-"""A copy that was cut off for longer than a day may bring removed things back."""
+"""How long a tombstone is kept. A replica that was disconnected for longer may resurrect deleted items."""
 DELTA_BYTES_MAX = 1 << 20
-"""Of one exchange. What is left goes with the next one, a second later."""
+"""The maximum size of the cells in one exchange. The rest are sent in the next exchange, a second later."""
 COUNT_MAX = 1 << 62
-"""Of what one writer adds to one counter: it has to fit into 64 bits."""
+"""The maximum absolute total that one writer may add to one counter. The total has to fit in 64 bits."""
 NEWS_MAX = 10_000
-"""Fresh cells that wait to be spread. Older ones are found by the next comparison."""
+"""The maximum number of changed cells that wait to be broadcast. The next comparison finds any others."""
 
 Digest = tuple[tuple[int, int], ...]
-"""(writer, stamp up to which all of its writes are here), sorted."""
+"""Sorted pairs of a writer and the stamp up to which the store has all of that writer's writes."""
 
 
 class Kind(IntEnum):
@@ -46,7 +46,7 @@ class Kind(IntEnum):
 
 
 Table = dict[bytes, dict[int, "Cell"]]
-"""By key and owner."""
+"""The cells of one map, counter or set, by key and owner."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,19 +55,19 @@ class Cell(Message):
 
     kind: Kind
     name: str
-    """Of the map, counter or set."""
+    """The name of the map, counter or set."""
     key: bytes
-    """In a map; or an element of a set."""
+    """The key in a map, or the element of a set."""
     owner: int
-    """Who counted, or added the element; 0 in a map."""
+    """The writer that incremented the counter or added the element. It is 0 in a map."""
     rank: int
-    """The stamp of the write; of a removal from a set, that of the addition which it removes."""
+    """The stamp of the write. For a removal from a set, it is the stamp of the addition that is removed."""
     stamp: int
     writer: int
     value: bytes | int | None
-    """None: removed."""
+    """The value, or None for a tombstone."""
     age_s: int = 0
-    """How long ago it was removed."""
+    """The age of a tombstone."""
 
     @property
     def order(self) -> tuple[int, bool, int, int]:
@@ -75,14 +75,14 @@ class Cell(Message):
 
 
 class Store:
-    """One copy. `writer`: a number that nobody else writes under, nor did before."""
+    """One replica of the store. `writer` must be a number that no other replica uses or has ever used."""
 
     def __init__(self, writer: int) -> None:
         self.writer = writer
         self.news: list[Cell] = []
-        """Versions that this copy did not have before; whoever spreads them empties the list."""
+        """The versions that are new to this replica. The caller broadcasts them and clears the list."""
         self.size_bytes = 0
-        """Of keys and values, removed ones too."""
+        """The total size of all keys and values, including tombstones."""
         self._now_s = 0
         self._stamp = 0
         self._tables: dict[tuple[Kind, str], Table] = {}
@@ -94,15 +94,15 @@ class Store:
     def __repr__(self) -> str:
         return f"<Store {sum(map(len, self._leaves))} cells, {len(self._removed_s)} of them removed>"
 
-    # --- what programs do with it ---
+    # --- Operations ---
 
     def put(self, name: str, key: bytes, value: bytes | None) -> None:
-        """In a map; None removes the key."""
+        """Sets a key in a map. A value of None removes the key."""
         stamp = self._next_stamp()
         self._write(Cell(Kind.MAP, name, key, 0, stamp, stamp, self.writer, value))
 
     def entries(self, name: str) -> Iterator[tuple[bytes, bytes]]:
-        """Of a map."""
+        """Yields the keys and values of a map."""
         for key, cells in self._table(Kind.MAP, name).items():
             value = cells[0].value
             if isinstance(value, bytes):
@@ -113,31 +113,31 @@ class Store:
         return cell.value if cell is not None and isinstance(cell.value, bytes) else None
 
     def add(self, name: str, amount: int) -> None:
-        """To a counter. OverflowError if all that this writer added comes to more than COUNT_MAX."""
+        """Adds to a counter. Raises OverflowError if this writer's total would exceed COUNT_MAX."""
         own = self._table(Kind.COUNTER, name).get(b"", {}).get(self.writer)
         added = amount + (own.value if own is not None and isinstance(own.value, int) else 0)
         if abs(added) > COUNT_MAX:
-            raise OverflowError(f"a process adds up to {COUNT_MAX:,} to a counter")
+            raise OverflowError(f"the total that one process adds to a counter must not exceed {COUNT_MAX:,} in magnitude")
         stamp = self._next_stamp()
         self._write(Cell(Kind.COUNTER, name, b"", self.writer, stamp, stamp, self.writer, added))
 
     def total(self, name: str) -> int:
-        """Of a counter."""
+        """Returns the value of a counter."""
         return sum(cell.value for cell in self._table(Kind.COUNTER, name).get(b"", {}).values() if isinstance(cell.value, int))
 
     def include(self, name: str, element: bytes) -> None:
-        """In a set."""
+        """Adds an element to a set."""
         stamp = self._next_stamp()
         self._write(Cell(Kind.SET, name, element, self.writer, stamp, stamp, self.writer, b""))
 
     def exclude(self, name: str, element: bytes) -> None:
-        """From a set: whatever additions are known here. Others, made at the same time, stay."""
+        """Removes the additions of an element that this replica has seen. Concurrent additions are not affected."""
         for cell in list(self._table(Kind.SET, name).get(element, {}).values()):
             if cell.value is not None:
                 self._write(replace(cell, stamp=self._next_stamp(), writer=self.writer, value=None))
 
     def elements(self, name: str) -> Iterator[bytes]:
-        """Of a set."""
+        """Yields the elements of a set."""
         for element in self._table(Kind.SET, name):
             if self.has_element(name, element):
                 yield element
@@ -145,22 +145,22 @@ class Store:
     def has_element(self, name: str, element: bytes) -> bool:
         return any(cell.value is not None for cell in self._table(Kind.SET, name).get(element, {}).values())
 
-    # --- how copies become equal ---
+    # --- Anti-entropy ---
 
     @property
     def root(self) -> int:
-        """Equal in two stores that hold the same."""
+        """The root hash, which is equal in two stores with the same contents."""
         return hash_of(self.hashes()) if any(self._hashes) else 0
 
     def hashes(self) -> bytes:
-        """Of all leaves; empty if there is nothing."""
+        """Returns the concatenated hashes of all leaves, or no bytes if the store is empty."""
         return b"".join(leaf.to_bytes(HASH_BYTES, "big") for leaf in self._hashes) if any(self._hashes) else b""
 
     def digest(self) -> Digest:
         return tuple(sorted(self._reached.items()))
 
     def merge(self, cell: Cell) -> bool:
-        """Take what another copy has; whether it was news."""
+        """Merges a cell from another replica, and returns whether it changed the store."""
         place = cell.kind, cell.name, cell.key, cell.owner
         address = hash_of(f"{cell.kind}/{cell.name}/{cell.owner}/".encode() + cell.key)
         leaf = address % LEAVES
@@ -183,7 +183,7 @@ class Store:
         return True
 
     def missing(self, digest: Digest, hashes: bytes) -> tuple[Digest, tuple[Cell, ...]]:
-        """What the store with this digest and these hashes lacks: (up to which stamps it has everything then, cells)."""
+        """Returns what the store with this digest and these hashes is missing, as its digest after merging and the cells to send."""
         own, size = self.hashes(), HASH_BYTES
         places = range(0, LEAVES * size, size)
         differing = [leaf for leaf, at in zip(self._leaves, places) if hashes[at : at + size] != own[at : at + size]]
@@ -199,12 +199,12 @@ class Store:
         return tuple((writer, min(stamp, cells[count].stamp - 1)) for writer, stamp in self.digest()), self._dated(cells[:count])
 
     def reach(self, reached: Digest) -> None:
-        """All that these writers wrote up to these stamps has been merged."""
+        """Records that all writes of these writers up to these stamps have been merged."""
         for writer, stamp in reached:
             self._reached[writer] = max(stamp, self._reached.get(writer, 0))
 
     def collect(self, now_s: int) -> None:
-        """So late it is: forget what was removed long ago, and writers of whom nothing is left."""
+        """Advances time, and drops expired tombstones and writers that have no cells left."""
         self._now_s = now_s
         old = [place for place, removed_s in self._removed_s.items() if now_s - removed_s >= KEPT_S]
         for place in old:
@@ -226,7 +226,7 @@ class Store:
             del self._tables[kind, name]
 
     def _dated(self, cells: Iterable[Cell]) -> tuple[Cell, ...]:
-        """Removed ones with their age, so that no copy remembers them for longer than the others."""
+        """Returns the cells with the age of each tombstone filled in, so that all replicas drop a tombstone at about the same time."""
         return tuple(cell if cell.value is not None else replace(cell, age_s=self._age_s(cell)) for cell in cells)
 
     def _age_s(self, cell: Cell) -> int:
@@ -246,17 +246,20 @@ class Store:
 
 
 def hash_of(data: bytes) -> int:
-    """The same in every process."""
+    """Returns a hash that is the same in every process."""
     return int.from_bytes(blake2b(data, digest_size=HASH_BYTES).digest(), "big")
 
 
 def _version_hash(address: int, cell: Cell) -> int:
-    """Stamp and writer name a write, so its value need not be hashed. A removed cell counts as absent: not all copies forget it at once."""
+    """Returns the hash of a version. The stamp and the writer identify a write, so the value is not hashed.
+
+    A tombstone counts as absent, because replicas do not all drop it at the same moment.
+    """
     return 0 if cell.value is None else hash_of(f"{address}/{cell.stamp}/{cell.writer}".encode())
 
 
 def _count_within(cells: Sequence[Cell], bytes_max: int) -> int:
-    """How many of the first cells to send at once: at least one, so that each exchange gets further."""
+    """Returns how many leading cells fit in `bytes_max`. The result is at least one, so that every exchange makes progress."""
     total_bytes = 0
     for count, cell in enumerate(cells):
         total_bytes += _size(cell)

@@ -11,23 +11,23 @@ AWARENESS_MAX = 7
 
 
 def suspicion_ms(multiplier: int, members: int, probe_ms: int) -> int:
-    """The least time in which a suspected member can answer: news takes log N rounds to reach everybody."""
+    """Returns the minimum suspicion timeout. It scales with log N, the number of rounds that an update needs to reach all members."""
     return multiplier * int(max(1.0, log10(max(1, members))) * 1000) * probe_ms // 1000
 
 
 def remaining_ms(confirmations: int, wanted: int, elapsed_ms: int, min_ms: int, max_ms: int) -> int:
-    """How long it stays suspect from now on. Each member that confirms the suspicion shortens it, from the maximum to the minimum."""
+    """Returns the remaining suspicion time. Each confirmation moves the timeout from the maximum towards the minimum."""
     part = log(confirmations + 1) / log(wanted + 1) if wanted else 1.0
     return max(min_ms, int(max_ms - part * (max_ms - min_ms))) - elapsed_ms
 
 
 def transmissions_max(multiplier: int, members: int) -> int:
-    """How often each node passes a piece of news on, so that it reaches all with a high probability."""
+    """Returns how many times each node retransmits an update, so that it reaches all members with high probability."""
     return multiplier * ceil(log10(members + 1))
 
 
 class Suspicion:
-    """Of one member, in one incarnation. `wanted`: confirmations after which the minimum is enough."""
+    """The suspicion timer for one incarnation of one member. `wanted` confirmations reduce the timeout to its minimum."""
 
     def __init__(self, now_ms: int, by: str, *, wanted: int, min_ms: int, max_ms: int) -> None:
         self._began_ms = now_ms
@@ -36,7 +36,7 @@ class Suspicion:
         self._min_ms, self._max_ms = min_ms, max_ms
 
     def confirm(self, by: str) -> bool:
-        """Somebody suspects it too; False if that one has said so before, or enough have."""
+        """Records a confirmation. Returns False if that node has already confirmed, or if there are already enough confirmations."""
         if by in self._by or len(self._by) > self._wanted:
             return False
         self._by.add(by)
@@ -47,7 +47,9 @@ class Suspicion:
 
 
 class Awareness:
-    """0 if this node gets the answers that it should; each step up makes it wait that much longer for others."""
+    """The local health score. It is 0 while this node receives the expected responses, and each point adds one base timeout to
+    its waits.
+    """
 
     def __init__(self) -> None:
         self.score = 0
@@ -60,20 +62,20 @@ class Awareness:
 
 
 INTERVALS_MAX = 200
-"""Enough to know the network, few enough to follow it when it changes."""
+"""The number of heartbeat intervals to keep. It is large enough to model the network, and small enough to adapt to changes."""
 
 
 class PhiAccrual:
-    """`expected_ms`: between two heartbeats, until it has seen some."""
+    """A phi accrual failure detector for one member. `expected_ms` is the assumed heartbeat interval until there are measurements."""
 
     def __init__(self, now_ms: int, expected_ms: int) -> None:
         self._last_ms, self._number = now_ms, 0
         self._deviation_ms_min = expected_ms / 4
-        """So that a network which is very regular for a while does not make one late heartbeat a death."""
+        """A lower bound on the deviation, so that one late heartbeat after a very regular period is not treated as a failure."""
         self._intervals_ms = deque([expected_ms], INTERVALS_MAX)
 
     def hear(self, now_ms: int, number: int) -> bool:
-        """A heartbeat; False if it is none that is new, and says nothing about whether the member lives now."""
+        """Records a heartbeat. Returns False for an old heartbeat, which does not show that the member is still alive."""
         if number <= self._number:
             return False
         self._intervals_ms.append(now_ms - self._last_ms)
@@ -81,7 +83,7 @@ class PhiAccrual:
         return True
 
     def phi(self, now_ms: int) -> float:
-        """1 if a living member would be silent for so long once in 10 times, 2 once in 100, and so on."""
+        """Returns phi, which is 1 if a live member would be silent this long with a probability of 10%, 2 for 1%, and so on."""
         deviation_ms = max(self._deviation_ms_min, pstdev(self._intervals_ms))
         late = (now_ms - self._last_ms - fmean(self._intervals_ms)) / deviation_ms
         chance = erfc(late / sqrt(2)) / 2

@@ -1,9 +1,11 @@
-"""How long a node waits for a leader before it tries to lead, and whether it hears one.
+"""The election timer: how long a node waits for a leader before it campaigns, and whether it currently hears from one.
 
-Two clocks are at work:
-- stickiness is an optimisation: it ends when the connection to the leader breaks, and may end early at no risk;
-- the promise to the leader's lease (`Promises`) keeps reads correct: whatever happens, nobody is helped before it is over.
-Ongaro's thesis 3.4, 4.2.3 and 6.4.1. What a node asks of the others then, and what it grants, is each engine's own.
+Two separate timeouts protect a leader:
+
+- Leader stickiness is an optimization. It ends when the connection to the leader is lost, and ending it early is safe.
+- The promise to the leader's lease (`LeasePromise`) keeps reads correct. The node supports no other candidate before it expires.
+
+See Ongaro's thesis, sections 3.4, 4.2.3 and 6.4.1. Each engine defines the requests that a candidate sends and when they are granted.
 """
 
 from abc import ABC, abstractmethod
@@ -11,23 +13,24 @@ from abc import ABC, abstractmethod
 from quorate.protocols.shared.leadership import ElectedState, Leadership
 from quorate.protocols.shared.rules import ElectionRules
 
-# A quick attempt waits this many of the longest quick delays for its outcome: two disk syncs and a round trip fit.
+# A quick attempt waits for its outcome for this many times the maximum quick delay, which covers two disk syncs and a round trip.
 QUICK_ATTEMPT_DELAYS = 4
 
 
 class Promises:
-    """A voter's promise to its leader's lease: after an answer it helps nobody else to lead until that lease has run out.
+    """A voter's promise not to help elect another leader until the lease that its last response granted has expired.
 
-    It counts from the tick after the answer, not from the arrival of the leader's message, for one read after a stall is younger than our
-    clock says. A leader that hands over drops its lease first, which ends the promise.
+    The promise counts from the tick after the response. It does not count from the arrival of the leader's message, because a message that
+    is read after a stall is more recent than the local clock suggests. A leader that transfers leadership first drops its lease, which ends
+    the promise.
     """
 
     def __init__(self, state: ElectedState[Leadership]) -> None:
         self.state = state
         self.until = state.rules.promised_at_start(state.restarted, state.options.promise_ticks)
-        """In elapsed ticks."""
+        """The elapsed tick at which the promise expires."""
         self.fresh = False
-        """A leader was answered since the last tick: how late it is now will show with the next."""
+        """True if this node has responded to a leader since the last tick. The current time is known only at the next tick."""
 
     def give(self) -> None:
         self.fresh = True
@@ -42,7 +45,7 @@ class Promises:
 
     @property
     def left(self) -> int:
-        """Ticks until they are over: until then this node helps nobody else, nor itself."""
+        """The number of ticks until the promise expires. Until then, this node neither campaigns nor supports another candidate."""
         state = self.state
         until = state.now + state.options.promise_ticks if self.fresh else self.until
         return until - state.now if state.rules.keeps_promise(state.now, until) else 0
@@ -53,23 +56,25 @@ class Promises:
 
 
 class ElectionTimer(ABC):
-    """The timer of one node, which counts ticks of `state.timer`."""
+    """The election timer of one node, which counts the ticks of `state.timer`."""
 
     def __init__(
         self, state: ElectedState[Leadership], rules: ElectionRules, quick_tries: int, quick_ticks_max: int, *, starts_quickly: bool
     ) -> None:
-        """`quick_tries`: quick attempts before whole election timeouts; `quick_ticks_max`: the longest delay between them;
-        `starts_quickly`: the first attempt is one of them."""
+        """Creates a timer that makes up to `quick_tries` quick attempts before it falls back to full election timeouts.
+
+        `quick_ticks_max` is the longest delay between quick attempts. If `starts_quickly` is True, the first attempt is a quick one.
+        """
         self.state = state
         self.rules = rules
         self.quick_tries_max = quick_tries
         self.quick_ticks_max = quick_ticks_max
         self.promises = Promises(state)
         self.since = 0
-        """Timer tick from which the timeout counts."""
+        """The timer tick at which the timeout started."""
         self.timeout = 0
         self.heard: int | None = None
-        """Timer tick of the last message of a leader; None once that leader is believed lost."""
+        """The timer tick of the last message from a leader, or None once that leader is presumed lost."""
         self.quick_tries = 0
         self.yielded = False
         self.restart_timer()
@@ -79,20 +84,20 @@ class ElectionTimer(ABC):
 
     @abstractmethod
     def quick_delay(self) -> int:
-        """The random delay before a quick attempt."""
+        """Returns a random delay before a quick attempt."""
 
     @abstractmethod
     def leader_found(self) -> None:
-        """There is a leader again: what was done to find one counts no more."""
+        """Resets the engine's election state, because a leader has been found."""
 
     def restart_timer(self) -> None:
-        """Count a whole, randomised election timeout from now (3.4)."""
+        """Starts a full, randomized election timeout (3.4)."""
         election_ticks = self.state.options.election_ticks
         self.since = self.state.timer
         self.timeout = election_ticks + self.state.rng.randrange(election_ticks)
 
     def restart_timer_quickly(self) -> None:
-        """Try again soon while quick attempts are left: the leader's connection broke, or two attempts have met."""
+        """Schedules a quick attempt if any remain. This is used after a lost connection to the leader or a split vote."""
         if self.quick_tries == 0:
             self.restart_timer()
             return
@@ -101,19 +106,19 @@ class ElectionTimer(ABC):
         self.timeout = self.promises.left + self.quick_delay()
 
     def await_outcome(self) -> None:
-        """Give an attempt under way, our own or one we helped, time to end: what was promised to it is being synced."""
+        """Gives an election in progress time to finish, whether this node is the candidate or a voter. The votes may still be syncing."""
         self.restart_timer()
         if self.quick_tries:
             self.timeout = self.promises.left + QUICK_ATTEMPT_DELAYS * self.quick_ticks_max + self.quick_delay()
 
     def tick(self) -> bool:
-        """A tick passed. Whether the timeout is over."""
+        """Handles a tick, and returns whether the timeout has expired."""
         if self.promises.fresh:
             self.promises.tick()
         return self.state.timer - self.since >= self.timeout
 
     def leader_heard(self) -> None:
-        """A message of the current leader arrived: it is alive, and the answer is a promise to its lease."""
+        """Records a message from the current leader. The leader is alive, and the response is a promise to its lease."""
         if self.heard is None:
             self.quick_tries = 0
             self.restart_timer()
@@ -123,8 +128,11 @@ class ElectionTimer(ABC):
         self.promises.fresh = True
 
     def leader_lost(self) -> None:
-        """The connection to the leader broke. A process that ended closes its connections at once: ask the others soon, and
-        stick to it no longer. The promise to its lease stays."""
+        """Ends leader stickiness and schedules a quick election, because the connection to the leader was lost.
+
+        The connections of a process close as soon as it exits, so a lost connection suggests a crash. The promise to the lease remains in
+        effect.
+        """
         self.heard = None
         self.quick_tries = self.quick_tries_max
         left = self.since + self.timeout - self.state.timer
@@ -132,7 +140,7 @@ class ElectionTimer(ABC):
         self.timeout = min(left, self.promises.left + self.quick_delay())
 
     def is_sticky(self) -> bool:
-        """Whether this node hears a leader, by its own view."""
+        """Returns whether this node is the leader or has heard from a leader recently."""
         state = self.state
         if state.serving is not None:
             return self.rules.sticks_to_leader(0, state.options.election_ticks)

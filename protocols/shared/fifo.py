@@ -1,15 +1,18 @@
-"""FIFO channels over a network that loses, repeats and reorders: numbered frames, a reorder buffer, retransmission by ticks.
+"""FIFO channels over a network that loses, duplicates and reorders messages.
 
-A channel is one end of a link between two nodes. The rules it keeps:
-- what one end hands out is what the other sent, in that order, without gaps and once, or the channel is broken and says so;
-- a link has an epoch, its number, drawn by the end that opens it and never used twice by a pair of nodes: frames of another
-  link are no concern of this one, and a new link begins both directions anew;
-- both buffers are bounded. A frame further ahead than the receiver's bound breaks the channel: a sound sender never lets one go.
+A channel is one end of a link between two nodes. It uses sequence numbers, a reorder buffer and tick-based retransmission, and it
+guarantees the following:
 
-An engine that needs FIFO channels (ZAB does; Junqueira et al., DSN 2011, section III) gives each frame three leading fields,
-`link, sequence, received`; the last confirms the other direction, cumulatively, as do whatever other messages carry it.
-A frame that may leave only after a sync is sent again only after one: it is marked, and whoever asks for overdue frames must
-keep to that. What cannot be delivered for ever is not this module's to notice: the engine's own timeouts are.
+- One end delivers exactly what the other end sent, in order, without gaps or duplicates. Otherwise the channel is marked as broken.
+- Each link has a number, which the opening end chooses and which a pair of nodes never reuses. Frames of other links are ignored, and a new
+  link resets both directions.
+- Both buffers are bounded. A frame beyond the receiver's bound breaks the channel, because a correct sender never sends one.
+
+An engine that needs FIFO channels, such as ZAB (Junqueira et al., DSN 2011, section III), starts each frame with the fields `link,
+sequence, received`. The last field is a cumulative acknowledgement for the other direction, and other messages may carry it too.
+
+A frame that must wait for a sync must also wait for one when it is retransmitted. Such a frame is marked, and the caller of `overdue` must
+respect the mark. This module does not detect frames that can never be delivered. The engine's own timeouts do that.
 """
 
 from collections import deque
@@ -19,7 +22,8 @@ from typing import TypeVar, TypeVarTuple
 
 from quorate.protocols.core import Message
 
-# Frames sent again at once; the rest follows when these are confirmed. Enough for one round trip of small frames.
+# The maximum number of frames that are retransmitted at once. The rest follow when these are acknowledged. This is enough for one round
+# trip of small frames.
 RESENT_MAX = 16
 
 M = TypeVar("M", bound=Message)
@@ -28,7 +32,7 @@ Fields = TypeVarTuple("Fields")
 
 @dataclass(slots=True)
 class Frame:
-    """One frame that the other end has not confirmed."""
+    """A frame that the other end has not acknowledged."""
 
     sequence: int
     message: Message
@@ -37,7 +41,7 @@ class Frame:
 
 
 class Channel:
-    """One end of the link `link`. `early_max` bounds the frames that wait for an earlier one."""
+    """One end of a link. `early_max` limits the number of out-of-order frames that are buffered."""
 
     __slots__ = (
         "_due",
@@ -59,14 +63,14 @@ class Channel:
         self.link = link
         self.early_max = early_max
         self.sent = 0
-        """The sequence number of the last frame sent; they count from 1."""
+        """The sequence number of the last frame sent. Sequence numbers start at 1."""
         self.received = 0
-        """Everything up to here has been handed out."""
+        """The sequence number up to which all frames have been delivered."""
         self.told = 0
-        """... and the other end was told so."""
+        """The value of `received` that was last sent to the other end."""
         self.unconfirmed_bytes = 0
         self.broken = ""
-        """Why this channel is of no use any more; empty while it is sound."""
+        """The reason why the channel is unusable, or an empty string while it works."""
         self._unconfirmed: deque[Frame] = deque()
         self._early: dict[int, Message] = {}
         self._retry_min = self._interval = retry_ticks
@@ -79,7 +83,9 @@ class Channel:
     # Sending
 
     def frame(self, now: int, size: int, after_sync: bool, make: Callable[[int, int, int, *Fields], M], *fields: *Fields) -> M:
-        """The next frame, kept until it is confirmed. `now` in ticks; `size` is what it counts for in the window, in bytes."""
+        """Creates the next frame and keeps it until it is acknowledged. `now` is in ticks, and `size` is the frame's share of the window in
+        bytes.
+        """
         self.sent += 1
         self.told = self.received
         message = make(self.link, self.sent, self.received, *fields)
@@ -91,16 +97,16 @@ class Channel:
         return message
 
     def has_room(self, frames_max: int, bytes_max: int) -> bool:
-        """Whether one more frame fits into a window."""
+        """Returns whether another frame fits in the window."""
         return len(self._unconfirmed) < frames_max and self.unconfirmed_bytes < bytes_max
 
     def confirm(self, received: int, now: int) -> None:
-        """The other end has received everything up to this frame."""
+        """Records that the other end has received all frames up to `received`."""
         waiting = self._unconfirmed
         if not waiting or waiting[0].sequence > received:
             return
         if received > self.sent:
-            self.broken = f"frame {received} is confirmed, {self.sent} is the last that was sent"
+            self.broken = f"frame {received} was acknowledged, but the last frame sent is {self.sent}"
             return
         while waiting and waiting[0].sequence <= received:
             self.unconfirmed_bytes -= waiting.popleft().size
@@ -108,8 +114,9 @@ class Channel:
         self._due = now + self._interval
 
     def overdue(self, now: int) -> list[Frame]:
-        """What is to be sent again now: the oldest frames, if they have been without an answer for too long. Waits twice as
-        long each time, up to the bound."""
+        """Returns the oldest unacknowledged frames if they are due for retransmission. The interval doubles each time, up to
+        the maximum.
+        """
         if not self._unconfirmed or now < self._due:
             return []
         self._interval = min(2 * self._interval, self._retry_max)
@@ -117,22 +124,24 @@ class Channel:
         again = [frame for frame, _ in zip(self._unconfirmed, range(RESENT_MAX))]
         self.told = self.received
         for frame in again:
-            # As it stands now: two full windows would else wait for each other's confirmations for ever.
-            frame.message = replace(frame.message, received=self.received)  # type: ignore[type-var]  # a dataclass with this field
+            # Refresh the acknowledgement. Otherwise two full windows would wait for each other's acknowledgements forever.
+            frame.message = replace(frame.message, received=self.received)  # type: ignore[type-var]  # Every frame has this field.
         return again
 
     def hurry(self) -> None:
-        """What is under way is probably lost: all of it is overdue."""
+        """Makes all unacknowledged frames overdue, because they were probably lost."""
         self._due = 0
 
     # Receiving
 
     def accept(self, sequence: int, message: Message) -> list[Message]:
-        """A frame of this link arrived: what can be handed out by it, in order. Nothing once broken."""
+        """Accepts a frame of this link, and returns the messages that can now be delivered in order. A broken channel delivers nothing."""
         if self.broken or sequence <= self.received:
             return []
         if sequence - self.received > self.early_max:
-            self.broken = f"frame {sequence} came while {self.received + 1} is missing; at most {self.early_max} may wait"
+            self.broken = (
+                f"frame {sequence} arrived while frame {self.received + 1} is missing; at most {self.early_max} frames can be buffered"
+            )
             return []
         early = self._early
         if not early and sequence == self.received + 1:
@@ -147,5 +156,5 @@ class Channel:
 
     @property
     def unconfirmed_count(self) -> int:
-        """How many frames the other end does not know to have arrived."""
+        """The number of received frames that have not been acknowledged to the other end."""
         return self.received - self.told

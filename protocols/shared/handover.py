@@ -1,6 +1,7 @@
-"""Leadership transfer: one at a time, given up after an election timeout; its outcome is told when somebody leads. Ongaro's thesis 3.10.
+"""Leadership transfer (Ongaro's thesis, section 3.10).
 
-How the target is brought up to date, and what it is told then, is each engine's own.
+Only one transfer runs at a time, and it is aborted after an election timeout. Its outcome is reported once a new leader is known. Each
+engine defines how the target is brought up to date and which message makes it take over.
 """
 
 from dataclasses import dataclass
@@ -14,20 +15,20 @@ class Running:
     to: NodeId
     token: Token
     deadline: int
-    """Timer tick."""
+    """The timer tick at which the transfer is aborted."""
     told: int | None = None
-    """When the target was last told to take over, or on which link, as the engine goes by; None before."""
+    """The tick or the link, depending on the engine, at which the target was last told to take over. It is None before that."""
 
 
 class LeadershipTransfer:
-    """At most one at a time. While it runs, the engine takes in no proposals."""
+    """Tracks at most one leadership transfer. The engine accepts no proposals while a transfer is in progress."""
 
     def __init__(self, state: ElectedState[Leadership]) -> None:
         self.state = state
         self.running: Running | None = None
 
     def configuration(self) -> Configuration:
-        """Whose voters may take over."""
+        """Returns the configuration whose voters may take over."""
         return self.state.configuration
 
     def begin(self, to: NodeId, token: Token) -> None:
@@ -37,7 +38,7 @@ class LeadershipTransfer:
         elif to not in self.configuration().voters:
             state.refuse(token, Reason.BAD_CHANGE, state.node, f"{to} is not a voter")
         elif self.running is not None:
-            state.refuse(token, Reason.TRANSFER_FAILED, state.node, f"a transfer to {self.running.to} is under way")
+            state.refuse(token, Reason.TRANSFER_FAILED, state.node, f"a transfer to {self.running.to} is already in progress")
         elif to == state.node:
             state.out.done.append(token)
         else:
@@ -49,7 +50,7 @@ class LeadershipTransfer:
             self._fail(self.running, f"{self.running.to} did not take over within an election timeout")
 
     def leader_known(self, leader: NodeId) -> None:
-        """Somebody leads after this node."""
+        """Completes or fails the pending transfer, now that the next leader is known."""
         running = self.running
         if running is None:
             return
@@ -58,7 +59,7 @@ class LeadershipTransfer:
             self.state.note("transfer_done", to=leader)
             self.running = None
         else:
-            self._fail(running, f"{leader} leads instead")
+            self._fail(running, f"{leader} became the leader instead")
 
     def _fail(self, running: Running, detail: str) -> None:
         self.state.refuse(running.token, Reason.TRANSFER_FAILED, self.state.leader, detail)

@@ -1,4 +1,4 @@
-"""What a core does alike wherever nodes find a leader by themselves: tell who leads, and take requests but for proposals."""
+"""Base classes for cores. They report the leader, and handle all requests except proposals for engines that elect their leader."""
 
 from typing import Generic
 
@@ -10,7 +10,7 @@ from quorate.protocols.shared.state import LeaderRole, NodeState
 
 
 class NodeCore:
-    """What any core says of itself."""
+    """The properties that all cores share."""
 
     state: NodeState[LeaderRole]
 
@@ -27,7 +27,10 @@ class NodeCore:
 
 
 class LeaderBasedCore(NodeCore, Generic[Role]):
-    """`Role` is the engine's leader. The engine's own part of the interface: time, messages, proposals, snapshots, and the turn."""
+    """A core that elects its leader. `Role` is the engine's leader role.
+
+    Subclasses handle ticks, messages, proposals, snapshots and the end of a turn.
+    """
 
     reads: Reads[Role]
     membership: Membership[Role]
@@ -38,7 +41,7 @@ class LeaderBasedCore(NodeCore, Generic[Role]):
 
     def reconfigure(self, change: MembershipChange, token: Token) -> None:
         if self.handover.running is not None:
-            self.state.refuse(token, Reason.CHANGE_IN_FLIGHT, None, f"handing over to {self.handover.running.to}")
+            self.state.refuse(token, Reason.CHANGE_IN_FLIGHT, None, f"a leadership transfer to {self.handover.running.to} is in progress")
         else:
             self.membership.reconfigure(change, token)
 

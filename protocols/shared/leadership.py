@@ -1,7 +1,7 @@
-"""What every elected leader holds, whatever its engine calls it, and the state of a node that may be elected.
+"""The state that all elected leaders share, and the state of a node that can be elected.
 
-A round is a numbered message to everybody. That a quorum answered one proves that this node still led when it was *sent*: for the reads
-that came before it, and for the lease, which counts from there. Ongaro's thesis 6.4.
+A round is a numbered message to all peers. A quorum of responses proves that this node was still the leader when the round was *sent*. That
+confirms the reads that arrived before the round, and the lease counts from that moment (Ongaro's thesis, section 6.4).
 """
 
 from collections import deque
@@ -20,25 +20,25 @@ from quorate.protocols.shared.state import LeaderRole, NodeState
 
 @dataclass(slots=True)
 class Leadership(LeaderRole):
-    """The base of each engine's leader."""
+    """The base class of each engine's leader role."""
 
     heartbeat_at: int
-    """When the next periodic round is due, in elapsed ticks."""
+    """The elapsed tick at which the next periodic round is due."""
     round: int = 0
     """The last round sent."""
     rounds_sent: deque[tuple[int, int]] = field(default_factory=deque)
-    """(round, tick at which it was sent), not yet confirmed by a quorum."""
+    """The rounds that a quorum has not confirmed yet, as (round, tick at which it was sent)."""
     confirmed_round: int = 0
     round_counting_due: bool = False
     lease_from: int | None = None
-    """The tick at which the last confirmed round was sent; None while there is no lease."""
+    """The tick at which the last confirmed round was sent, or None while there is no lease."""
     lease_forfeited: bool = False
-    """A hand-over was sent: it needs no lease to run out, so this leadership has none any more."""
+    """True once a handover has been sent. The successor does not wait for the lease to expire, so this leader must not use it again."""
     commit_told_at: int = -1
-    """The tick at which a message was last sent for the commit index alone."""
+    """The tick at which a message with only the commit index was last sent."""
 
     def open_round(self, round_: int, now: int, every: int) -> None:
-        """A round is sent now, and the next is due `every` ticks later. One that was begun may be sent again."""
+        """Records that a round is being sent, and schedules the next one `every` ticks later. The current round may be sent again."""
         if round_ > self.round:
             self.round = round_
             self.rounds_sent.append((round_, now))
@@ -46,14 +46,14 @@ class Leadership(LeaderRole):
         self.round_counting_due = True
 
     def hear(self, peer: HeardPeer, round_: int, timer: int) -> None:
-        """A message under our leadership came from the peer, which names the highest round that it heard of."""
+        """Records a message that a peer sent under this leadership. `round_` is the highest round that the peer has seen."""
         peer.heard = timer
         if round_ > peer.acked_round:
             peer.acked_round = min(round_, self.round)
             self.round_counting_due = True
 
     def count_rounds(self, voters: Set[NodeId], peers: Mapping[NodeId, KnownPeer], state: "ElectedState[Leadership]") -> None:
-        """Which round a quorum of these voters has answered; the lease counts from when that one was sent."""
+        """Updates the highest round that a quorum of these voters has acknowledged. The lease counts from when that round was sent."""
         self.round_counting_due = False
         if not voters:
             return
@@ -67,7 +67,7 @@ class Leadership(LeaderRole):
             self.lease_from = state.rules.lease_start(sent.popleft()[1], state.now)
 
     def has_lease(self, voters: Set[NodeId], state: "ElectedState[Leadership]") -> bool:
-        """Whether no quorum of these voters can let another lead yet, while clocks keep their bound."""
+        """Returns whether no quorum of these voters can have elected another leader yet, provided that clock drift is within its bound."""
         if self.lease_forfeited or not state.rules.may_read(state.commit, self.first_index):
             return False
         if voters == {state.node}:
@@ -76,15 +76,15 @@ class Leadership(LeaderRole):
 
 
 Elected = TypeVar("Elected", bound=Leadership, covariant=True)
-"""An engine's leader, where nodes elect it."""
+"""The leader role of an engine that holds elections."""
 
 
 class ElectedState(NodeState[Elected]):
-    """Of any engine whose nodes find a leader by themselves."""
+    """The node state of an engine that holds elections."""
 
     options: LeaseOptions
     rules: LeaseRules
     rng: Random
     incarnation: int
     restarted: bool
-    """It may have promised what it does not remember."""
+    """True if the node may have made a lease promise that it does not remember."""

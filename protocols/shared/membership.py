@@ -1,7 +1,8 @@
-"""Membership changes: one at a time, in force from the append on, learners first.
+"""Membership changes (Ongaro's thesis, chapter 4). They happen one at a time and take effect when they are appended.
 
-Ongaro's thesis, chapter 4. A change is a whole new configuration in one entry. It needs the one before it committed, and an
-entry of the leader's own term before it. A learner becomes a voter once it has caught up, by itself where its member says so.
+A change is one entry that contains the complete new configuration. The previous change and an entry of the leader's own term must be
+committed first. A new member joins as a learner and can become a voter once it has caught up. The promotion is automatic if
+`Member.promote` is set.
 """
 
 from abc import ABC, abstractmethod
@@ -26,28 +27,28 @@ from quorate.protocols.core import (
 from quorate.protocols.shared.state import LeaderRole, LogState, NodeState
 
 Role = TypeVar("Role", bound=LeaderRole)
-"""The engine's leader."""
+"""The engine's leader role."""
 
 
 class Followers(ABC, Generic[Role]):
-    """The part of a leader that knows its followers."""
+    """The part of a leader that tracks its followers."""
 
     @abstractmethod
     def on_changed(self, me: Role) -> None:
-        """Another configuration is in force: know its members, and count quorums anew."""
+        """Starts tracking the members of a new configuration, and recounts quorums."""
 
     @abstractmethod
     def forget(self, me: Role, name: NodeId) -> None:
-        """Another disk stands under this name: it holds nothing that the old one acknowledged."""
+        """Discards a member's progress, because its disk was replaced and has nothing that the old disk acknowledged."""
 
     @abstractmethod
     def lacks(self, me: Role, name: NodeId) -> str:
-        """Why the learner has not caught up; empty if it has."""
+        """Returns the reason why a learner has not caught up, or an empty string if it has."""
 
 
 @dataclass(slots=True)
 class Pending:
-    """A change proposed here, whose entry is neither committed nor replaced yet."""
+    """A change that this node proposed, whose entry has been neither committed nor replaced."""
 
     index: int
     term: int
@@ -55,26 +56,26 @@ class Pending:
 
 
 class Membership(ABC, Generic[Role]):
-    """Changes asked of this node, and their outcome."""
+    """Handles the membership changes that this node is asked to make, and reports their outcomes."""
 
     def __init__(self, state: NodeState[Role], followers: Followers[Role]) -> None:
         self.state = state
         self.followers = followers
         self.pending: list[Pending] = []
-        """At most one per leadership; older ones wait for their place in the log to be decided."""
+        """The pending changes, at most one per leadership. Older ones wait until their log index is decided."""
 
     @property
     def in_effect(self) -> int:
-        """A change whose entry stands up to this index is done."""
+        """The log index up to which changes are complete."""
         return self.state.commit
 
     @abstractmethod
     def may_begin(self, me: Role) -> bool:
-        """Whether the leader's claim is firm enough for a change."""
+        """Returns whether the leader is established well enough to start a change."""
 
     @abstractmethod
     def add_entry(self, me: Role, data: bytes) -> Entry:
-        """Give a new configuration its place in the log."""
+        """Appends a new configuration to the log."""
 
     def reconfigure(self, change: MembershipChange, token: Token) -> None:
         state = self.state
@@ -93,7 +94,7 @@ class Membership(ABC, Generic[Role]):
         self._append(role, changed, token)
 
     def _obstacle(self, me: Role) -> tuple[Reason | None, str]:
-        """Why no change at all can be made now."""
+        """Returns the reason why no change can be made at the moment, if there is one."""
         state = self.state
         if not state.rules.change_is_alone(state.configurations[-1], self.in_effect):
             return Reason.CHANGE_IN_FLIGHT, f"the change at index {state.configurations[-1].index} is not committed yet"
@@ -102,13 +103,13 @@ class Membership(ABC, Generic[Role]):
         return None, ""
 
     def _changed(self, me: Role, change: MembershipChange) -> tuple[Configuration | None, Reason | None, str]:
-        """The configuration after `change`, or why it is refused."""
+        """Returns the configuration after `change`, or the reason why the change is refused."""
         current = self.state.configurations[-1]
         match change:
             case AddLearner(member):
                 known = current.get(member.name)
                 if known is not None and known.voter:
-                    return None, Reason.BAD_CHANGE, f"{member.name} is a voter; remove it first"
+                    return None, Reason.BAD_CHANGE, f"{member.name} is already a voter; remove it first"
                 obstacle = _number_obstacle(current, member)
                 if obstacle:
                     return None, Reason.BAD_CHANGE, obstacle
@@ -136,7 +137,7 @@ class Membership(ABC, Generic[Role]):
                 moved = replace(known, peer_address=peer or known.peer_address, client_address=client or known.client_address)
                 return current.with_member(moved), None, ""
             case _:
-                return None, Reason.BAD_CHANGE, f"this engine knows no {type(change).__name__}"
+                return None, Reason.BAD_CHANGE, f"this engine does not support {type(change).__name__}"
 
     def _append(self, me: Role, changed: Configuration, token: Token | None) -> None:
         state = self.state
@@ -149,7 +150,7 @@ class Membership(ABC, Generic[Role]):
         state.note("configuration_appended", index=entry.index, members=names)
 
     def promote_caught_up(self, me: Role) -> None:
-        """Once a turn: make a voter of a learner that is to become one and has caught up."""
+        """Promotes a learner that is marked for promotion and has caught up. This is called once per turn."""
         configuration = self.state.configurations[-1]
         if len(configuration.voters) == len(configuration.members) or self._obstacle(me)[0] is not None:
             return
@@ -159,12 +160,12 @@ class Membership(ABC, Generic[Role]):
                 return
 
     def settle(self, committed_from: int) -> None:
-        """More took effect than up to `committed_from`: tell what became of changes."""
+        """Reports the outcomes of the changes that were decided after index `committed_from`."""
         state, in_effect = self.state, self.in_effect
         for configuration in state.configurations:
             if committed_from < configuration.index <= in_effect:
                 state.note("configuration_committed", index=configuration.index)
-        # Everything below the last committed one is history: a truncation never reaches it.
+        # Configurations before the last committed one are no longer needed, because a truncation never reaches them.
         while len(state.configurations) > 1 and state.configurations[1].index <= in_effect:
             state.configurations.pop(0)
         while self.pending and self.pending[0].index <= in_effect:
@@ -177,7 +178,7 @@ class Membership(ABC, Generic[Role]):
 
 
 class LogMembership(Membership[Role]):
-    """Of engines whose followers' logs become like their leader's."""
+    """Membership changes for engines in which followers copy the leader's log."""
 
     def __init__(self, state: LogState[Role], followers: Followers[Role]) -> None:
         super().__init__(state, followers)
@@ -191,12 +192,15 @@ class LogMembership(Membership[Role]):
 
 
 def _number_obstacle(current: Configuration, joining: Member) -> str:
-    """Why the member cannot bear its number; empty if it can. A number names the proposals of one disk, for as long as the group lives."""
-    free = "none is left" if current.free_number is None else f"{current.free_number} is free"
+    """Returns the reason why a member cannot have its number, or an empty string if it can.
+
+    A number identifies the proposals of one disk for the lifetime of the group.
+    """
+    free = "no number is free" if current.free_number is None else f"{current.free_number} is free"
     if joining.number in current.former:
         return f"number {joining.number} belonged to a former member; {free}"
     for other in current.members:
         if other.number == joining.number and (other.name, other.storage) != (joining.name, joining.storage):
-            owner = "the disk that it had before" if other.name == joining.name else other.name
+            owner = "the member's previous disk" if other.name == joining.name else other.name
             return f"number {joining.number} belongs to {owner}; {free}"
     return ""

@@ -1,7 +1,7 @@
-"""The figures that engines share, in ticks and bytes. The runtime's tick is 10 ms. Each engine's options extend them by its own.
+"""The options that the engines share, in ticks and bytes. The runtime's tick is 10 ms. Each engine adds its own options.
 
-Those of leases hang together: heartbeats fit several times into an election timeout, and the lease ends well before another may lead, so
-that a voter can keep its promise to the leader's lease and still help another soon after a crash.
+The lease options depend on each other. Several heartbeats must fit in an election timeout, and a lease must end well before that timeout. A
+voter can then keep its promise to the leader's lease and still vote soon after a crash.
 """
 
 from dataclasses import dataclass
@@ -11,74 +11,90 @@ from quorate.protocols.shared.log import HEADER_SIZE
 
 @dataclass(frozen=True, slots=True)
 class LogOptions:
-    """What every engine with a log needs to know. ValueError if the figures contradict each other."""
+    """The options of every engine that has a log. Raises ValueError if the values are inconsistent."""
 
     heartbeat_ticks: int = 10
-    """How often a leader says that it leads."""
+    """The interval between a leader's heartbeats."""
     uncommitted_bytes_max: int = 64 << 20
-    """What a leader takes in before it is committed; beyond it proposals are refused as overloaded."""
+    """The maximum total size of a leader's uncommitted proposals. Further proposals are refused as overloaded."""
     entry_bytes_max: int = 1 << 20
-    """The data of one proposal."""
+    """The maximum size of the data of one proposal."""
     margin_entries: int = 10_000
-    """Kept below a snapshot for slow followers: this many entries, but no more than margin_bytes."""
+    """The number of entries below a snapshot that are kept for slow followers. `margin_bytes` limits their total size."""
     margin_bytes: int = 16 << 20
     transfer_retry_ticks: int = 100
-    """Wait after a failed snapshot transfer."""
+    """The delay before a failed snapshot transfer is retried."""
     transfer_ticks_max: int = 60_000
-    """A transfer whose end was not reported for so long is taken for failed: no follower is left waiting for ever."""
+    """The time after which a snapshot transfer without a reported result counts as failed, so that no follower waits forever."""
     waiting_reads_max: int = 100_000
-    """Reads without an answer; beyond it they are refused as overloaded."""
+    """The maximum number of pending reads. Further reads are refused as overloaded."""
     storage: str = ""
-    """The id of the disk that this node votes with. Its log may still end at a configuration that names an earlier disk, which was lost:
-    by that one it leads nobody, not even itself."""
+    """The storage ID of the disk with which this node votes.
+
+    The node's log may still end with a configuration that names an earlier disk, which was lost. The node cannot become the leader of such
+    a configuration, even as its only member.
+    """
 
     def __post_init__(self) -> None:
         require_positive(self, "heartbeat_ticks uncommitted_bytes_max entry_bytes_max")
         require_positive(self, "transfer_retry_ticks transfer_ticks_max waiting_reads_max")
-        require(self.margin_entries >= 0 and self.margin_bytes >= 0, "margin_entries and margin_bytes must not be negative")
+        require(
+            self.margin_entries >= 0 and self.margin_bytes >= 0,
+            f"margin_entries and margin_bytes must not be negative, got {self.margin_entries} and {self.margin_bytes}",
+        )
         require(
             self.entry_bytes_max + HEADER_SIZE <= self.uncommitted_bytes_max,
-            f"entry_bytes_max ({self.entry_bytes_max}) and a header of {HEADER_SIZE} exceed uncommitted_bytes_max "
-            f"({self.uncommitted_bytes_max}): the largest proposal could never be taken in",
+            f"entry_bytes_max ({self.entry_bytes_max}) plus a header of {HEADER_SIZE} bytes must not exceed "
+            f"uncommitted_bytes_max ({self.uncommitted_bytes_max}), or the largest proposal could never be accepted",
         )
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseOptions(LogOptions):
-    """What engines need whose nodes find a leader by themselves, and whose leader answers reads by a lease."""
+    """The options of engines that elect a leader, which can serve reads from a lease."""
 
     election_ticks: int = 100
-    """A follower that hears no leader for so long, or a leader that hears no quorum, looks for another leader."""
+    """The election timeout. A follower that hears from no leader, or a leader that hears from no quorum, looks for a new leader after this
+    time.
+    """
     lease_ticks: int = 20
-    """How long a leader may answer reads after a quorum heard it; after a crash nobody helps another to lead before it ran out, so it is
-    most of the failover gap. Two heartbeats. Clocks may run apart by a tenth of it (see promise_ticks)."""
+    """How long a leader may serve reads after a round that a quorum has confirmed. The default is two heartbeats.
+
+    After a crash, no node helps to elect a new leader before the lease has expired, so the lease accounts for most of the failover time.
+    Clocks may drift apart by a tenth of it (see `promise_ticks`).
+    """
     commit_ticks: int = 0
-    """Followers are told of the commit index alone at most once in so many ticks; 0: whenever it moved. Entries carry it anyway."""
+    """The minimum interval between messages that carry only the commit index. With 0, one is sent whenever the index advances.
+
+    Messages with entries always carry the commit index.
+    """
     read_retry_ticks: int = 10
-    """A follower asks the leader again for a read index after this long."""
+    """The time after which a follower repeats its request for a read index."""
 
     def __post_init__(self) -> None:
         LogOptions.__post_init__(self)
         require_positive(self, "lease_ticks read_retry_ticks")
         require(
             0 <= self.commit_ticks < self.election_ticks,
-            f"commit_ticks must be 0 or more and below election_ticks, not {self.commit_ticks}",
+            f"commit_ticks must be at least 0 and less than election_ticks, got {self.commit_ticks}",
         )
         require(
             self.election_ticks >= 3 * self.heartbeat_ticks,
-            f"election_ticks ({self.election_ticks}) must be at least 3 heartbeat_ticks ({self.heartbeat_ticks}): "
-            "one lost heartbeat must not end a leadership",
+            f"election_ticks ({self.election_ticks}) must be at least 3 times heartbeat_ticks ({self.heartbeat_ticks}), so that "
+            "one lost heartbeat does not depose the leader",
         )
         require(
             self.promise_ticks < self.election_ticks,
-            f"lease_ticks ({self.lease_ticks}) plus its margin must stay below election_ticks ({self.election_ticks}): "
-            "nobody else may lead until the lease that a voter granted is over",
+            f"lease_ticks ({self.lease_ticks}) plus its margin must be less than election_ticks ({self.election_ticks}), "
+            "because no other leader can be elected until the lease has expired",
         )
 
     @property
     def promise_ticks(self) -> int:
-        """How long a voter keeps its promise to a lease: a tenth longer than the leader relies on it, for clocks that drift,
-        and two ticks because both ends count whole ticks."""
+        """How long a voter keeps its promise to a lease.
+
+        This is the lease, plus a tenth for clock drift, plus two ticks because both sides count whole ticks.
+        """
         return self.lease_ticks + self.lease_ticks // 10 + 2
 
 
@@ -89,4 +105,4 @@ def require(holds: bool, what: str) -> None:
 
 def require_positive(options: object, names: str) -> None:
     for name in names.split():
-        require(getattr(options, name) >= 1, f"{name} must be at least 1, not {getattr(options, name)}")
+        require(getattr(options, name) >= 1, f"{name} must be at least 1, got {getattr(options, name)}")

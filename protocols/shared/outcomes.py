@@ -1,6 +1,6 @@
-"""What a higher commit index decides: changes of the members, truncated proposals, and who is no member any more.
+"""Reports what a higher commit index decides: membership changes, truncated proposals and the removal of members.
 
-For engines whose followers' logs become like their leader's.
+This module is for engines in which followers copy the leader's log.
 """
 
 from typing import Generic, TypeVar
@@ -21,10 +21,10 @@ class Outcomes(Generic[Role]):
         self.membership = membership
         self.snapshots = snapshots
         self.reported = state.commit
-        """The commit index up to which outcomes were reported."""
+        """The commit index up to which outcomes have been reported."""
 
     def report(self) -> bool:
-        """All up to the commit index. Whether the removal of this node, which leads, is among them."""
+        """Reports all outcomes up to the commit index. Returns whether this node is the leader and its own removal has been committed."""
         state = self.state
         if state.commit == self.reported:
             return False
@@ -38,7 +38,7 @@ class Outcomes(Generic[Role]):
 
 
 def take_removed(state: LogState[Role], peers: dict[NodeId, Peer]) -> list[tuple[NodeId, Peer]]:
-    """Take those out of a leader's peers whose removal is committed."""
+    """Removes and returns the peers whose removal from the group has been committed."""
     if state.configurations[-1].index > state.commit:
         return []
     members = state.configuration.names

@@ -1,10 +1,10 @@
-"""What a leader knows of one follower, and how much it may send it: probe, replicate or snapshot.
+"""A leader's view of each follower's progress, and the flow control of replication. A follower is in one of three states:
 
-- probe: where the logs meet is not known; one append at a time.
-- replicate: appends are pipelined in a window bounded in messages and bytes; `next` runs ahead of `match`.
-- snapshot: the follower needs entries that are gone; no appends until the transfer ended.
+- probe: The leader does not know where the logs match, so it sends one append at a time.
+- replicate: Appends are pipelined in a window that is limited in messages and bytes, and `next` runs ahead of `match`.
+- snapshot: The follower needs entries that have been compacted, so it receives no appends until the transfer has ended.
 
-Ongaro's thesis 3.5 (next and match index) and 10.2.1 (pipelining); 4.2.1 (catching up in rounds).
+See Ongaro's thesis, sections 3.5 (next and match index), 10.2.1 (pipelining) and 4.2.1 (catching up in rounds).
 """
 
 from collections import deque
@@ -22,10 +22,10 @@ SNAPSHOT = "snapshot"
 
 @dataclass(slots=True)
 class CatchUp:
-    """Replication to a learner seen in rounds: each ends when it holds what the leader held at the round's start.
+    """Measures replication to a learner in rounds. A round ends when the learner has every entry that the leader had when it began.
 
-    Caught up: the last round, and the one running, took less than an election timeout (thesis 4.2.1), so that
-    making it a voter cannot hold up commits for longer than an election would.
+    The learner has caught up if both the last round and the current one took less than an election timeout (thesis 4.2.1). Making it a
+    voter then cannot delay commits for longer than an election would.
     """
 
     target: int
@@ -33,41 +33,44 @@ class CatchUp:
     fast: bool = False
 
     def advance(self, match: int, last: int, now: int, limit: int) -> None:
-        """The learner acknowledged `match`; the leader's log ends at `last`."""
+        """Records that the learner has acknowledged `match` while the leader's log ends at `last`."""
         if match >= self.target:
             self.fast = now - self.since < limit
             self.target, self.since = last, now
 
     def done(self, match: int, last: int, now: int, limit: int) -> bool:
-        # A learner that holds everything has caught up, however slowly: an idle group would never promote it otherwise.
+        # A learner that has every entry has caught up, however long that took. Otherwise an idle group would never promote it.
         return match >= last or (self.fast and (match >= self.target or now - self.since < limit))
 
 
 class KnownPeer(Protocol):
-    """What any leader knows of a peer."""
+    """The information about a peer that the leader of every engine has."""
 
     match: int
-    """Its log equals ours up to there, durably."""
+    """The index up to which the peer's log durably matches the leader's."""
     acked_round: int
     catch_up: CatchUp
 
     @property
     def heard(self) -> int | None:
-        """Timer tick of its last message."""
+        """The timer tick of the peer's last message."""
 
     @property
     def state(self) -> str:
-        """The engine's word for how it is fed."""
+        """The engine's name for the peer's replication state."""
 
 
 class HeardPeer(KnownPeer, Protocol):
-    """One that counts as heard from the beginning of a leadership."""
+    """A peer that counts as active from the moment at which the leader was elected."""
 
     heard: int
 
 
 def progress_of(peers: Mapping[NodeId, KnownPeer], last: int, timer: int, silence_ticks: int) -> dict[NodeId, Progress]:
-    """A leader's peers, for `Status`. Its log ends at `last`; who said nothing for `silence_ticks` is not active."""
+    """Returns the progress of each peer for `Status`.
+
+    `last` is the leader's last index. A peer that has been silent for `silence_ticks` is inactive.
+    """
     return {
         name: Progress(
             peer.match,
@@ -81,28 +84,30 @@ def progress_of(peers: Mapping[NodeId, KnownPeer], last: int, timer: int, silenc
 
 @dataclass(slots=True)
 class SnapshotTransfer:
-    """What is streamed to one node that lacks entries which are gone: one snapshot at a time. One whose end is not reported is given up;
-    after a failure the next one waits."""
+    """The snapshot transfer to one node that needs compacted entries.
+
+    Only one transfer runs at a time. A transfer whose result is never reported times out, and a failed transfer is retried after a delay.
+    """
 
     index: int = 0
-    """Where the snapshot under way ends; 0 for none."""
+    """The last index of the snapshot in transit, or 0 if there is none."""
     retry_at: int = 0
-    """No new one before this timer tick; the one under way is given up at it."""
+    """The timer tick before which no new transfer starts. The current transfer times out at this tick."""
 
     def begin(self, state: NodeState[LeaderRole], to: NodeId, snapshot: Snapshot, **facts: str) -> None:
-        """`facts` go into the note."""
+        """Starts a transfer. The keyword arguments are added to the note."""
         self.index = snapshot.index
         self.retry_at = state.timer + state.options.transfer_ticks_max
         state.out.transfers.append(Transfer(to, snapshot))
         state.note("snapshot_transfer", to=to, index=snapshot.index, **facts)
 
     def end(self, state: NodeState[LeaderRole], *, ok: bool) -> None:
-        """The next may begin at once, or after a failure in a while."""
+        """Ends the transfer. The next one may start immediately after a success, and after a delay otherwise."""
         self.index = 0
         self.retry_at = state.timer + (0 if ok else state.options.transfer_retry_ticks)
 
     def reported(self, state: NodeState[LeaderRole], to: NodeId, index: int, *, ok: bool) -> bool:
-        """The transfer of the snapshot that ends at `index` is over. False if that is not the one under way."""
+        """Handles the result of transferring the snapshot that ends at `index`. Returns False if that is not the current transfer."""
         if self.index != index:
             return False
         state.note("snapshot_transferred", to=to, index=index, ok=ok)
@@ -112,31 +117,31 @@ class SnapshotTransfer:
 
 @dataclass(slots=True)
 class Peer:
-    """One follower as its leader sees it. `match` never falls; `next` does when something was lost."""
+    """A leader's view of one follower. `match` never decreases, but `next` does when a message is lost."""
 
     next: int
     heard: int
-    """Timer tick of its last reply."""
+    """The timer tick of the follower's last reply."""
     catch_up: CatchUp
     match: int = 0
     state: str = PROBE
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
-    """Appends without an answer: (last index, bytes)."""
+    """The unacknowledged appends, as (last index, bytes)."""
     inflight_bytes: int = 0
     probing: bool = False
-    """The one append of the probe state is out."""
+    """True while the single append of the probe state is in flight."""
     probe_round: int = 0
-    """The heartbeat round current when the probe left: an answer to a later one means that the probe, or its answer, was lost."""
+    """The heartbeat round in which the probe was sent. A reply to a later round means that the probe or its reply was lost."""
     transfer: SnapshotTransfer = field(default_factory=SnapshotTransfer)
     acked_round: int = 0
     commit_sent: int = 0
     mark_round: int = 0
-    """The heartbeat round whose answer will show whether everything below `mark_next` arrived; 0 for none."""
+    """The heartbeat round whose reply will show whether everything below `mark_next` has arrived, or 0 if there is none."""
     mark_next: int = 0
     mark_commit: int = 0
-    """The commit index that went with it: the follower had acknowledged all of that."""
+    """The commit index that was sent with that heartbeat. The follower had acknowledged all entries up to it."""
     arrived: int = 0
-    """What the follower had received, acknowledged or not, when it last answered a mark."""
+    """The last index that the follower had received, whether acknowledged or not, when it last replied to a marked heartbeat."""
 
     def become_probe(self, next_index: int) -> None:
         assert next_index > self.match, self
@@ -147,7 +152,7 @@ class Peer:
     def become_replicate(self) -> None:
         self.state = REPLICATE
         self.next = self.match + 1
-        # A transfer that an acknowledgement made needless bounds nothing any more: the next may begin at once.
+        # An acknowledgement has made any transfer unnecessary, so the next transfer may start immediately.
         self.transfer = SnapshotTransfer()
         self._clear()
 
@@ -162,13 +167,13 @@ class Peer:
         self.mark_round = self.arrived = 0
 
     def has_room(self, messages_max: int, bytes_max: int) -> bool:
-        """Whether one more append may leave."""
+        """Returns whether another append may be sent."""
         if self.state == REPLICATE:
             return len(self.inflight) < messages_max and self.inflight_bytes < bytes_max
         return self.state == PROBE and not self.probing
 
     def sent(self, last: int, size: int, round_: int) -> None:
-        """An append up to `last` left."""
+        """Records that an append ending at `last` was sent."""
         if self.state == REPLICATE:
             self.inflight.append((last, size))
             self.inflight_bytes += size
@@ -178,7 +183,7 @@ class Peer:
             self.probe_round = round_
 
     def acked(self, match: int) -> bool:
-        """The follower holds everything up to `match`, durably. False if that was known."""
+        """Records that the follower's log is durable up to `match`. Returns False if that was already known."""
         inflight = self.inflight
         while inflight and inflight[0][0] <= match:
             self.inflight_bytes -= inflight.popleft()[1]
@@ -190,13 +195,15 @@ class Peer:
         return True
 
     def mark(self, round_: int, commit: int) -> None:
-        """A heartbeat leaves with this commit index: whatever was sent before it should have arrived when it is answered."""
+        """Marks a heartbeat that carries this commit index. Everything sent before it should have arrived when the follower replies."""
         if self.mark_round == 0:
             self.mark_round, self.mark_next, self.mark_commit = round_, self.next, commit
 
     def has_lost_log(self, round_: int, last: int) -> bool:
-        """Whether the answer to a heartbeat, from a log that ends at `last`, shows that the follower no longer holds what it had
-        acknowledged and was told to be committed: its disk was put back to an older copy. It then is as one of whom nothing is known."""
+        """Returns whether a heartbeat reply shows that the follower has lost committed entries that it had acknowledged.
+
+        `last` is the follower's last index. This happens when its disk is restored from an older copy. Its progress is then reset.
+        """
         if self.mark_round == 0 or round_ < self.mark_round or last >= self.mark_commit:
             return False
         self.match = self.commit_sent = 0
@@ -204,7 +211,7 @@ class Peer:
         return True
 
     def shows_gap(self, round_: int, last: int) -> bool:
-        """Whether the answer to a heartbeat, from a log that ends at `last`, shows that an append sent before it was lost."""
+        """Returns whether a heartbeat reply from a follower whose log ends at `last` shows that an earlier append was lost."""
         if self.mark_round == 0 or round_ < self.mark_round:
             return False
         if self.state == REPLICATE:
@@ -212,8 +219,11 @@ class Peer:
         return self.state == PROBE and self.probing and round_ > self.probe_round
 
     def lost_ack(self, round_: int) -> int | None:
-        """Called with the same answer: an index that had arrived by the answer before, and still is not acknowledged. Its
-        disk is slow, or the acknowledgement was lost, which would leave the window full for ever. Ends the mark."""
+        """Returns an index that had arrived by the previous heartbeat reply and is still unacknowledged, and clears the mark.
+
+        Call this with the same reply as `shows_gap`. Either the follower's disk is slow, or the acknowledgement was lost, which would leave
+        the window full forever.
+        """
         if self.mark_round == 0 or round_ < self.mark_round:
             return None
         arrived, self.arrived = self.arrived, self.mark_next - 1 if self.state == REPLICATE else 0
@@ -222,28 +232,30 @@ class Peer:
 
 
 class PushingRole(Protocol):
-    """The role of a leader that sends its followers what they lack."""
+    """The role of a leader that pushes entries to its followers."""
 
     peers: dict[NodeId, Peer]
 
 
 class Pushing:
-    """What such a leader does when a connection breaks, and where only a snapshot helps. What it sends, and how that is acknowledged, is
-    each engine's own."""
+    """Handles lost connections and snapshot transfers for a leader that pushes entries.
+
+    Each engine defines the messages that carry and acknowledge entries.
+    """
 
     def __init__(self, state: NodeState[LeaderRole], silence_ticks: int) -> None:
-        """A follower that said nothing for `silence_ticks` is not there to take a snapshot."""
+        """Creates the handler. No snapshot is sent to a follower that has been silent for `silence_ticks`."""
         self.state = state
         self.silence_ticks = silence_ticks
 
     def on_unreachable(self, me: PushingRole, peer_name: NodeId) -> None:
-        """What was on the way is probably lost: go on from what is acknowledged."""
+        """Resumes from the last acknowledged index, because the in-flight messages were probably lost."""
         peer = me.peers.get(peer_name)
         if peer is not None and peer.state == REPLICATE:
             peer.become_probe(peer.match + 1)
 
     def start_transfer(self, name: NodeId, peer: Peer) -> None:
-        """The follower lacks entries that are gone: it needs the snapshot that replaced them, if it is there to take it."""
+        """Sends the snapshot to a follower that needs compacted entries, provided that the follower is responsive."""
         state, snapshot = self.state, self.state.snapshot
         assert snapshot is not None and snapshot.index >= state.log.base, state
         if peer.state == REPLICATE:

@@ -1,21 +1,21 @@
-"""Quorum arithmetic: majorities, and what a majority has reached. Any two majorities of one set share a member."""
+"""Quorum arithmetic. Any two majorities of the same set have a member in common."""
 
 from collections.abc import Iterable, Mapping
 
 
 def majority(count: int) -> int:
-    """How many of `count` voters are a quorum."""
+    """Returns the size of a majority of `count` voters."""
     return count // 2 + 1
 
 
 def reached(values: list[int]) -> int:
-    """The highest value that a majority has reached: one value per voter, in any order. Sorts the list in place."""
-    assert values, "a quorum of nobody has reached nothing"
+    """Returns the highest value that a majority has reached. `values` has one value per voter, in any order, and is sorted in place."""
+    assert values, "a quorum needs at least one voter"
     values.sort()
-    # Ascending: the entry here and all after it, exactly a majority of them, are at least this.
+    # In ascending order, this element and those after it are exactly a majority, and none of them is smaller.
     return values[(len(values) - 1) // 2]
 
 
 def granted_count(votes: Mapping[str, int], voters: Iterable[str]) -> int:
-    """How many voters granted, each counted once however often its answer came."""
+    """Returns the number of voters that granted the request. Duplicate responses count once."""
     return sum(1 for voter in voters if votes.get(voter, 0) > 0)

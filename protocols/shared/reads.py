@@ -1,10 +1,11 @@
-"""Linearizable reads without a log write: read index, batched; lease reads; reads on followers. For engines whose leader
-proves by rounds of heartbeats that it still leads.
+"""Linearizable reads without a log write: batched ReadIndex, lease reads and follower reads.
 
-A read waits for the commit index at which a heartbeat round *sent after the read arrived* was answered by a quorum; the
-leader must know what earlier leaders committed (Ongaro's thesis 6.4). One round is under way for reads at a time: all that
-arrive meanwhile share the next. A follower asks its leader for the index and answers by itself. A read always ends:
-confirmed, or refused after an election timeout at the latest.
+This module is for engines whose leader confirms its leadership with rounds of heartbeats. A read is confirmed, together with a commit index
+to wait for, when a quorum acknowledges a round that was *sent after the read arrived*. The leader must also know what earlier leaders have
+committed (Ongaro's thesis, section 6.4).
+
+Only one round for reads is in flight at a time, and all reads that arrive in the meantime share the next one. A follower obtains the read
+index from its leader and serves the read itself. Every read is either confirmed or refused within an election timeout.
 """
 
 from abc import ABC, abstractmethod
@@ -18,74 +19,74 @@ from quorate.protocols.shared.leadership import ElectedState, Leadership
 
 @message(13)
 class ReadIndex(Message):
-    """Which index must a read wait for? `id` names the request across restarts of the asking node."""
+    """A request for the index that a read must wait for. `id` is unique across restarts of the requesting node."""
 
     id: int
 
 
 @message(14)
 class ReadIndexReply(Message):
-    """`index` is -1 if the asked node does not lead."""
+    """The response to `ReadIndex`. `index` is -1 if the responding node is not the leader."""
 
     id: int
     index: int
 
 
 Role = TypeVar("Role", bound=Leadership)
-"""The engine's leader."""
+"""The engine's leader role."""
 
 
 class Rounds(ABC, Generic[Role]):
-    """The part of a leader that sends heartbeats and counts the answers."""
+    """The part of a leader that sends heartbeats and counts the replies."""
 
     @abstractmethod
     def has_lease(self, me: Role) -> bool:
-        """Whether no other leader can exist yet, while clocks keep their bound."""
+        """Returns whether no other leader can exist yet, provided that clock drift is within its bound."""
 
     @abstractmethod
     def start_round(self, me: Role, round_: int) -> None:
-        """Send a heartbeat to everyone."""
+        """Sends a heartbeat to all peers."""
 
     @abstractmethod
     def count_rounds(self, me: Role) -> None:
-        """See which round a quorum has answered."""
+        """Updates the highest round that a quorum has acknowledged."""
 
 
 @dataclass(slots=True)
 class Waiting:
-    """Reads that are confirmed or refused together."""
+    """A batch of reads that are confirmed or refused together."""
 
     since: int
-    """Timer tick of the first."""
+    """The timer tick at which the first read arrived."""
     tokens: list[Token] = field(default_factory=list)
     askers: list[tuple[NodeId, int]] = field(default_factory=list)
-    """Followers that asked, and the id of their question."""
+    """The followers that requested a read index, each with the ID of its request."""
     round: int = 0
-    """On a leader: the round that confirms them."""
+    """On a leader, the round that confirms the reads."""
     index: int = 0
     confirmed: bool = False
-    """Engines in which a confirmed read may still wait for its index mark it."""
+    """True once the round is confirmed. Only engines in which a confirmed read may still wait for its index set this."""
     asked_at: int = 0
-    """On a follower: when the leader was asked last."""
+    """On a follower, the timer tick at which the request was last sent to the leader."""
 
 
 class Reads(Generic[Role]):
-    """All reads of one node that have no answer yet."""
+    """The pending reads of one node."""
 
     def __init__(self, state: ElectedState[Role], rounds: Rounds[Role]) -> None:
         self.state = state
         self.heartbeats = rounds
         self.fresh = Waiting(0)
-        """Arrived, but neither given a round nor asked for yet."""
+        """The reads that have been neither assigned to a round nor sent to the leader."""
         self.rounds: deque[Waiting] = deque()
-        """Leader: waiting for their round, oldest first."""
+        """On a leader, the batches that are waiting for their round, oldest first."""
         self.asked: dict[int, Waiting] = {}
-        """Follower: waiting for the leader's answer, by the id of the question."""
+        """On a follower, the batches that are waiting for the leader's response, by request ID."""
         self.asked_count = 0
         self.waiting_count = 0
 
     def add(self, token: Token, *, lease: bool) -> None:
-        """A read of this node's own clients."""
+        """Adds a read from one of this node's own clients."""
         state = self.state
         role = state.serving
         if role is not None:
@@ -109,7 +110,7 @@ class Reads(Generic[Role]):
     # On the leader
 
     def on_read_index(self, sender: NodeId, message: ReadIndex) -> None:
-        """A follower asks for its clients."""
+        """Handles a follower's request for a read index."""
         if self.state.serving is None:
             self.state.send(sender, ReadIndexReply(message.id, -1))
         elif self.waiting_count < self.state.options.waiting_reads_max:
@@ -118,7 +119,9 @@ class Reads(Generic[Role]):
             self.waiting_count += 1
 
     def serve(self, me: Role) -> None:
-        """Answer what is confirmed; start a round if the periodic heartbeat is due, or for reads if none is under way for them."""
+        """Completes the confirmed reads, and starts a round if a heartbeat is due or if reads are waiting and no round is in flight for
+        them.
+        """
         state = self.state
         if me.round_counting_due:
             self._confirm(me)
@@ -151,12 +154,12 @@ class Reads(Generic[Role]):
     # On a follower
 
     def ask(self) -> None:
-        """Once a turn: ask the leader for all reads that arrived in it."""
+        """Requests one read index from the leader for all reads that arrived in this turn."""
         fresh, leader = self.fresh, self.state.leader
         if not fresh.tokens or leader is None:
             return
         self.asked_count += 1
-        # The incarnation keeps an answer meant for a life before the last restart from being taken for a new one.
+        # The incarnation prevents a response to a request from before a restart from matching a new request.
         question = (self.state.incarnation << COUNTER_BITS) | self.asked_count
         fresh.asked_at = self.state.timer
         self.asked[question] = fresh
@@ -173,10 +176,10 @@ class Reads(Generic[Role]):
             waiting.index = message.index
             self._answer(waiting)
 
-    # On all
+    # On every node
 
     def tick(self) -> None:
-        """Ask again where an answer is late; refuse what waited for an election timeout."""
+        """Repeats requests whose response is late, and refuses reads that have waited for an election timeout."""
         if not self.waiting_count:
             return
         state, options = self.state, self.state.options
@@ -195,14 +198,14 @@ class Reads(Generic[Role]):
             self.fresh = Waiting(state.timer)
 
     def become_leader(self) -> None:
-        """What was asked of others is our own to answer now."""
+        """Takes back the reads that were sent to the previous leader, because this node now confirms them itself."""
         for waiting in self.asked.values():
             self._touch_fresh()
             self.fresh.tokens.extend(waiting.tokens)
         self.asked.clear()
 
     def stop_leading(self) -> None:
-        """Nothing here can be confirmed any more."""
+        """Refuses the pending reads, which this node can no longer confirm."""
         for waiting in (*self.rounds, self.fresh):
             self._refuse(waiting)
         self.rounds.clear()

@@ -1,15 +1,16 @@
-"""Client sessions: a state machine around any other that applies every command once, however often it is proposed.
+"""Client sessions: a state machine that wraps another one and applies each command once, however often it is proposed.
 
-The rule: a command named (session, sequence) is applied when its first copy commits; every later copy gets the result
-of the first, as long as the client may still ask. With each request the client sends its low-water mark: all sequences up
-to it are answered, so their results are dropped. Many requests may be in flight and arrive in any order. A copy that comes
-too late to tell (sequence at or below the mark, or session gone) is refused, never applied anew.
-Ongaro's thesis, section 6.3, with a window of results in place of the last one.
+A command is identified by (session, sequence) and is applied when its first copy commits. Every later copy receives the result of the
+first, for as long as the client may still retry. Each request carries the client's low-water mark. The client has received the results of
+all sequences up to that mark, so those results are dropped. Many requests may be in flight, and they may arrive in any order. A copy that
+arrives too late to be recognized, because its sequence is at or below the mark or its session has ended, is rejected and never applied
+again. This follows Ongaro's thesis, section 6.3, but keeps a window of results instead of only the last one.
 
-A session is named by the index of the entry that opened it, and ends only by an entry: closed by its client, or expired by
-the leader after `ttl_ms` without a command. An expiry names the session's last entry and does nothing if another came since.
+A session is identified by the index of the entry that opened it, and only an entry can end it. Either the client closes it, or the leader
+expires it after `ttl_ms` without a command. An expiry contains the index of the session's last entry, and has no effect if the session has
+been used since.
 
-Envelopes are `struct`, little endian: a kind byte, fixed fields, then the command. A result is a Status byte and a payload.
+Envelopes are little-endian structs: a kind byte, fixed fields, and then the command. A result is a Status byte followed by a payload.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -20,31 +21,36 @@ from typing import cast
 from quorate.protocols.core import Entry, StateMachine
 
 SESSIONS_MAX = 10_000
-"""Sessions in all; the snapshot carries them and the leader looks at each. One process needs one."""
+"""The maximum number of sessions, since snapshots contain them all and the leader scans them all. A process needs only one."""
 
 RESULTS_MAX = 4_096
-"""Results kept for one session: more than any client keeps in flight; a client that never raises its mark stops here."""
+"""The maximum number of results kept per session. It exceeds what any client has in flight, and stops a client that never
+raises its mark.
+"""
 
 RESULT_BYTES_MAX = 64 * 1_048_576
-"""Results kept for all sessions together, counted with RESULT_OVERHEAD each; refused before applying, so one may exceed it."""
+"""The maximum total size of all kept results, including RESULT_OVERHEAD for each.
+
+The limit is checked before a command is applied, so one result may exceed it.
+"""
 
 RESULT_OVERHEAD = 100
-"""About what a kept result costs beyond its bytes: so RESULT_BYTES_MAX also bounds their number."""
+"""The approximate memory overhead of a kept result. Because of it, RESULT_BYTES_MAX also limits the number of results."""
 
 TTL_MS_MIN = 1_000
-"""Below the leader's look at its sessions a TTL means nothing."""
+"""The minimum TTL. A TTL that is shorter than the leader's scan interval would be meaningless."""
 
 TTL_MS_MAX = 24 * 3_600_000
-"""A day: a client that was away longer starts anew."""
+"""The maximum TTL, which is one day. A client that has been away for longer opens a new session."""
 
 LOOK_MS = 1_000
-"""The leader looks through all sessions this often; TTLs are long against it and are lower bounds."""
+"""The interval at which the leader scans all sessions. TTLs are long by comparison, and they are lower bounds."""
 
 RETRY_MS = 5_000
-"""A proposed expiry that has not taken effect by then was lost, or overtaken; judge again."""
+"""The time after which a proposed expiry that has had no effect is presumed lost or outdated, and the session is checked again."""
 
 STEP_BYTES = 65_536
-"""One step of encoding or restoring sessions, well below 2 ms."""
+"""The number of bytes to encode or restore in one step, which takes well under 2 ms."""
 
 PLAIN = 0
 IN_SESSION = 1
@@ -54,11 +60,11 @@ CLOSE = 4
 EXPIRE = 5
 
 NONCE_BYTES = 16
-"""Random, chosen by the client: a repeated open finds the session of the first."""
+"""The size of the random nonce that a client chooses, so that a retried open finds the session of the first attempt."""
 
 _COMMAND = Struct("<BQQQ")
 COMMAND_OFFSET = _COMMAND.size
-"""Where the command begins in an envelope of IN_SESSION."""
+"""The offset of the command in an IN_SESSION envelope."""
 _OPEN = Struct(f"<B{NONCE_BYTES}sI")
 _NAMED = Struct("<BQ")
 _EXPIRE = Struct("<BQQ")
@@ -72,17 +78,17 @@ class Status(IntEnum):
     """The first byte of a result."""
 
     DONE = 0
-    """Applied, now or before: the payload is the inner machine's result."""
+    """The command was applied, now or earlier. The payload is the inner machine's result."""
     OPENED = 1
-    """Decode with `opened`."""
+    """The session is open. Decode the result with `opened`."""
     EXPIRED = 2
-    """No such session: an earlier copy of the command may have been applied, this one was not."""
+    """The session does not exist. This copy of the command was not applied, but an earlier copy may have been."""
     STALE = 3
-    """The sequence is at or below the low-water mark: its result was dropped because the client had it."""
+    """The sequence is at or below the low-water mark. Its result was dropped because the client had received it."""
     FULL = 4
-    """Too many sessions, or too many results kept; not applied. For results: raise the low-water mark."""
+    """The command was not applied because there are too many sessions or kept results. Raising the low-water mark frees results."""
     MALFORMED = 5
-    """Not an envelope; nothing was applied."""
+    """The data is not a valid envelope. Nothing was applied."""
 
 
 _DONE, _EXPIRED, _STALE, _FULL, _MALFORMED = (
@@ -91,45 +97,48 @@ _DONE, _EXPIRED, _STALE, _FULL, _MALFORMED = (
 
 
 def plain(command: bytes) -> bytes:
-    """A command outside any session: applied as often as it is committed."""
+    """Encodes a command outside any session. It is applied every time it is committed."""
     return b"\0" + command
 
 
 def in_session(session: int, sequence: int, low_water: int, command: bytes) -> bytes:
-    """A command applied once. `sequence` counts from 1; every sequence up to `low_water` (below it) has been answered."""
+    """Encodes a command that is applied once.
+
+    `sequence` starts at 1. `low_water` must be less than `sequence`, and the client must have received all results up to it.
+    """
     return _COMMAND.pack(IN_SESSION, session, sequence, low_water) + command
 
 
 def open_session(nonce: bytes, ttl_ms: int) -> bytes:
-    """Open a session; `nonce` is NONCE_BYTES of randomness, the same in every repetition. See `opened`."""
+    """Encodes a request to open a session. `nonce` consists of NONCE_BYTES random bytes and is the same in every retry. See `opened`."""
     assert len(nonce) == NONCE_BYTES, nonce
     return _OPEN.pack(OPEN, nonce, ttl_ms)
 
 
 def touch(session: int) -> bytes:
-    """Keep an idle session alive; every command in it does that too."""
+    """Encodes a request that keeps an idle session alive. Every command in the session has the same effect."""
     return _NAMED.pack(TOUCH, session)
 
 
 def close(session: int) -> bytes:
-    """End a session; no error if it has ended."""
+    """Encodes a request to close a session. Closing a session that has already ended is not an error."""
     return _NAMED.pack(CLOSE, session)
 
 
 def expire(session: int, last_index: int) -> bytes:
-    """End a session if the entry `last_index` is still its last. Only StateMachine.due proposes it."""
+    """Encodes a request to expire a session if `last_index` is still its last entry. Only `StateMachine.due` proposes it."""
     return _EXPIRE.pack(EXPIRE, session, last_index)
 
 
 def opened(result: bytes) -> tuple[int, int]:
-    """(session, ttl_ms as granted) of an OPENED result."""
+    """Returns the session ID and the granted TTL in milliseconds from an OPENED result."""
     status, session, ttl_ms = _OPENED.unpack_from(result)
     assert status == Status.OPENED, status
     return session, ttl_ms
 
 
 class Session:
-    """What is kept for one client."""
+    """The state that is kept for one client."""
 
     __slots__ = ("id", "last_index", "low_water", "nonce", "results", "ttl_ms")
 
@@ -146,7 +155,7 @@ class Session:
 
 
 class Sessions:
-    """A StateMachine of envelopes around one of commands. Queries pass through as they are."""
+    """A `StateMachine` that unwraps envelopes and passes their commands to an inner machine. Queries are passed through unchanged."""
 
     def __init__(self, inner: StateMachine) -> None:
         self.inner = inner
@@ -177,7 +186,7 @@ class Sessions:
                 return _EXPIRED
             session.last_index = entry.index
             results = session.results
-            if low_water == session.low_water + 1 and low_water in results:  # as for nearly every write, without a call
+            if low_water == session.low_water + 1 and low_water in results:  # The common case is inlined.
                 session.low_water = low_water
                 self._bytes -= len(results.pop(low_water)) + RESULT_OVERHEAD
             elif low_water > session.low_water:
@@ -222,21 +231,21 @@ class Sessions:
         by_nonce = {session.nonce: session.id for session in sessions.values()}
         steps = cast("Generator[None, None, Iterator[None] | None]", self.inner.restore(stream.rest()))
         freeing = yield from steps
-        # The inner machine has just swapped, in this same step: from the outside both change at once.
+        # The inner machine swapped its state in this same step, so both appear to change atomically.
         self._sessions, self._by_nonce, self._bytes = sessions, by_nonce, kept
         self._idleness = _Idleness()
         return freeing or iter(())
 
     def forget_sessions(self) -> None:
-        """Their clients are told that they expired."""
+        """Drops all sessions. Their clients will be told that the sessions have expired."""
         self._sessions, self._by_nonce, self._bytes = {}, {}, 0
         self._idleness = _Idleness()
 
     def _forget(self, session: Session, low_water: int) -> None:
-        """Drop the results up to `low_water`: the client has them."""
+        """Drops the results up to `low_water`, which the client has received."""
         results = session.results
         mark, session.low_water = session.low_water, low_water
-        # A mark that leaps must not cost a loop of its distance.
+        # If the mark jumps far ahead, the cost must not be proportional to the distance.
         passed = range(mark + 1, low_water + 1) if low_water - mark <= len(results) else [s for s in results if s <= low_water]
         for sequence in passed:
             result = results.pop(sequence, None)
@@ -244,7 +253,7 @@ class Sessions:
                 self._bytes -= len(result) + RESULT_OVERHEAD
 
     def _govern(self, kind: int, index: int, data: bytes) -> bytes:
-        """The envelopes that carry no command."""
+        """Applies an envelope that carries no command."""
         if kind == OPEN and len(data) == _OPEN.size:
             _, nonce, ttl_ms = _OPEN.unpack(data)
             return self._open(index, nonce, max(TTL_MS_MIN, min(ttl_ms, TTL_MS_MAX)))
@@ -285,13 +294,13 @@ class Sessions:
 
 
 class _Idleness:
-    """The serving leader's own memory of who has been silent since when. Never replicated: it restarts with each term."""
+    """Tracks how long each session has been idle. This state is local to the serving leader, and it is reset in each term."""
 
     def __init__(self) -> None:
         self._term = -1
         self._looked_ms = 0
         self._since: dict[int, tuple[int, int]] = {}
-        """Session: (its last entry when we looked, when we first saw that)."""
+        """For each session, the index of its last entry at the latest scan, and the time at which that index was first seen."""
 
     def overdue(self, sessions: dict[int, Session], now_ms: int, term: int) -> list[bytes]:
         if term != self._term:
@@ -337,7 +346,7 @@ def _pieces(rows: list[tuple[bytes, dict[int, bytes]]]) -> Iterator[bytes]:
 
 
 def _decode(stream: "ChunkReader", sessions: dict[int, Session]) -> Generator[None, None, int]:
-    """Fill `sessions`; gives the bytes of results they keep."""
+    """Decodes the sessions into `sessions`, and returns the total size of their results."""
     kept, step = 0, STEP_BYTES
     for _ in range(stream.count()):
         id, nonce, ttl_ms, low_water, last_index, count = _ROW.unpack(stream.take(_ROW.size))
@@ -357,7 +366,7 @@ def _decode(stream: "ChunkReader", sessions: dict[int, Session]) -> Generator[No
 
 
 class ChunkReader:
-    """Chunks of any size read as fields; what was not read goes on to the inner machine."""
+    """Reads fields from chunks of any size. The unread remainder is passed on to the inner machine."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._chunks = iter(chunks)
@@ -390,7 +399,7 @@ class ChunkReader:
         while have < size:
             chunk = next(self._chunks, None)
             if chunk is None:
-                raise ValueError(f"the snapshot ends within its sessions: {size} bytes wanted, {have} left")
+                raise ValueError(f"the snapshot is truncated in its session table: expected {size} bytes, got {have}")
             parts.append(chunk)
             have += len(chunk)
         self._buffer, self._position = b"".join(parts), 0

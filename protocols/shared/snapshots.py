@@ -1,7 +1,7 @@
-"""How the log is compacted, replaced by a snapshot, or truncated where another leader's differs.
+"""Log compaction, snapshot installation, and truncation of entries that conflict with a new leader's log.
 
-Rules kept here: never truncate what is committed, never let a snapshot replace what holds all of it; own proposals that went are
-superseded only once another entry took their place for good.
+Committed entries are never truncated, and a snapshot never replaces a log that already contains all of its entries. A truncated proposal of
+this node is reported as superseded only after another entry has been committed at its index.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -12,82 +12,84 @@ from quorate.protocols.shared.state import LeaderRole, LogState
 
 
 class Orphans:
-    """Own proposals that were truncated: superseded once another entry stands in their place for good, uncertain until then.
+    """Tracks this node's truncated proposals, whose outcome is uncertain until another entry is committed at their index.
 
-    A truncated entry may live on in another log and be proposed again from there; when an entry of another term is committed at its index,
-    it cannot. Of one incarnation; bounded by what a leader takes in uncommitted.
+    A truncated entry may survive in another node's log and be replicated again from there. That becomes impossible once an entry of another
+    term is committed at its index. The list covers one incarnation, and the limit on a leader's uncommitted proposals bounds its size.
     """
 
     __slots__ = ("_waiting",)
 
     def __init__(self) -> None:
         self._waiting: list[tuple[int, int, int]] = []
-        """(index, term, origin)"""
+        """The truncated proposals, as (index, term, origin)."""
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
     def add(self, dropped: Iterable[Entry], own_terms: Collection[int]) -> None:
-        """Of these entries, just truncated, those that this incarnation proposed."""
+        """Adds those of the truncated entries that this incarnation proposed."""
         self._waiting += [(entry.index, entry.term, entry.origin) for entry in dropped if entry.origin and entry.term in own_terms]
 
     def pass_over(self, index: int) -> None:
-        """A snapshot stands for everything up to `index`: nobody can tell any more what became of proposals there."""
+        """Forgets the proposals up to `index`. A snapshot has replaced that part of the log, so their outcome cannot be determined."""
         self._waiting = [orphan for orphan in self._waiting if orphan[0] > index]
 
     def settle(self, commit: int, term_at: Callable[[int], int | None]) -> list[int]:
-        """The origins whose place another entry took for good."""
+        """Returns the origins of the proposals at whose index another entry has been committed."""
         decided = [orphan for orphan in self._waiting if orphan[0] <= commit]
         self._waiting = [orphan for orphan in self._waiting if orphan[0] > commit]
         return [origin for index, term, origin in decided if term_at(index) not in (None, term)]
 
 
 class Snapshots:
-    """Removes entries at either end of the log."""
+    """Removes entries from either end of the log."""
 
     def __init__(self, state: LogState[LeaderRole]) -> None:
         self.state = state
         self.blobs = Blobs()
-        """What a follower received this turn, as it came: the log need not pack it again."""
+        """The blobs that a follower received in this turn, which can be written to the log without being packed again."""
         self.orphans = Orphans()
 
     def truncate(self, index: int, own_terms: set[int]) -> None:
-        """The leader's log differs above `index`: ours goes. What we proposed there may still commit elsewhere."""
+        """Removes the entries above `index`, which conflict with the leader's log. This node's proposals among them may still commit
+        elsewhere.
+        """
         state, log = self.state, self.state.log
         state.note("truncated", index=index, last=log.last)
         assert index >= state.commit, (state, index)
         self.blobs.clear()
         self._drop_written(index)
         self.orphans.add(log.truncate(index), own_terms)
-        # What was in force before the configurations that went is again.
+        # Revert to the configuration that was in effect before the truncated ones.
         while state.configurations[-1].index > index and len(state.configurations) > 1:
             state.configurations.pop()
 
     def _drop_written(self, index: int) -> None:
-        """On the disk too, with the batch that is being gathered."""
+        """Adds the truncation to the current batch, so that it also happens on disk."""
         out = self.state.out
         if self.state.log.written > index:
             out.truncate = index if out.truncate is None else min(out.truncate, index)
 
     def settle_orphans(self) -> None:
-        """Own proposals whose place another entry took for good are superseded: definitely without effect."""
+        """Refuses this node's proposals at whose index another entry has been committed. They have definitely had no effect."""
         state = self.state
         if self.orphans:
             for origin in self.orphans.settle(state.commit, state.log.term_at):
                 state.refuse(origin, Reason.SUPERSEDED, state.leader)
 
     def compact(self, snapshot: Snapshot) -> None:
-        """Our own snapshot, of what was handed out, is durable."""
+        """Compacts the log after a local snapshot of delivered entries has become durable."""
         state = self.state
         assert snapshot.index <= state.handed and snapshot.index <= state.log.durable, (state, snapshot)
         if not state.is_covered(snapshot):
             state.compact(snapshot)
 
     def install(self, snapshot: Snapshot) -> bool:
-        """A leader's snapshot of more than is committed here is durable here. Whether it replaced the state."""
+        """Installs a leader's durable snapshot that is ahead of the local commit index. Returns whether it replaced the state."""
         state, log = self.state, self.state.log
         if log.term_at(snapshot.index) == snapshot.term:
-            # Our log holds all of it: commit that far instead, nothing is passed over.
+            # The local log contains all entries of the snapshot, so commit them instead of skipping them.
             state.commit = snapshot.index
             return False
         self._drop_written(snapshot.index)
@@ -96,7 +98,7 @@ class Snapshots:
         self.orphans.pass_over(snapshot.index)
         state.configurations = [snapshot.configuration.proposed_in(snapshot.term)]
         state.snapshot = state.out.snapshot = snapshot
-        # It covers all that was committed here and not yet given out.
+        # The snapshot covers all entries that were committed here but not yet delivered.
         state.commit = state.handed = snapshot.index
         state.note("snapshot_installed", index=snapshot.index)
         return True

@@ -1,6 +1,7 @@
-"""What every engine's node keeps: its clocks, the batch being gathered, its snapshot, and whether its promise is durable.
+"""The node state that all engines share: clocks, the current batch of effects, the snapshot, and the durability of the hard state.
 
-A base and not a part: whatever handles a message reads these fields. Each engine adds what it promises, and what it knows of its log.
+The hard state, such as a term and a vote, is called the promise. These are base classes rather than components because every message
+handler reads their fields. Each engine adds its own hard state and its own log.
 """
 
 from abc import ABC, abstractmethod
@@ -28,17 +29,20 @@ from quorate.protocols.shared.options import LogOptions
 from quorate.protocols.shared.rules import ChangeRules
 
 TERM_STEP_MAX = 1 << 48
-"""How far a term may be ahead of what a node knows: elections for many years of absence, also where the low bits name an owner."""
+"""The maximum amount by which a received term may exceed the known term.
+
+This allows for many years of missed elections, even when the low bits of a term identify its owner.
+"""
 
 
 def check_term(heard: int, known: int) -> None:
-    """InvalidMessage for a term that no number of elections can have led to."""
+    """Raises InvalidMessage if a term is too far ahead to be the result of elections."""
     if heard > known + TERM_STEP_MAX:
-        raise InvalidMessage(f"term {heard}, where {known} is the highest known")
+        raise InvalidMessage(f"term {heard} is implausibly far ahead of the highest known term, {known}")
 
 
 class Compacted(Protocol):
-    """A log whose beginning a snapshot can stand for."""
+    """A log whose prefix can be replaced by a snapshot."""
 
     @property
     def base(self) -> int: ...
@@ -55,96 +59,99 @@ class Compacted(Protocol):
 
 @dataclass(slots=True, kw_only=True)
 class LeaderRole:
-    """What a leader of any engine holds: what it took in and has not committed."""
+    """The leader state that all engines share, which accounts for uncommitted proposals."""
 
     first_index: int = 0
-    """Reads are answered once this is committed, by the engine's rule: before it knows what earlier leaders committed, a leader cannot."""
+    """The index that must be committed, by the engine's rule, before reads are served.
+
+    Until then, the leader does not know what earlier leaders have committed.
+    """
     uncommitted_bytes: int = 0
     batch_bytes: int = 0
-    """The part of them that no batch holds yet."""
+    """The size of the uncommitted proposals that are not in a batch yet."""
     batches: deque[tuple[int, int]] = field(default_factory=deque)
-    """(last index, bytes) of batches that are not committed."""
+    """The uncommitted batches, as (last index, bytes)."""
 
     def committed(self, index: int) -> None:
-        """What was taken in up to there makes room."""
+        """Releases the capacity that the proposals up to `index` occupied."""
         while self.batches and self.batches[0][0] <= index:
             self.uncommitted_bytes -= self.batches.popleft()[1]
 
 
 Role = TypeVar("Role", bound=LeaderRole, covariant=True)
-"""An engine's leader."""
+"""An engine's leader role."""
 
 
 class NodeState(ABC, Generic[Role]):
-    """Of any engine with a log."""
+    """The node state of any engine that has a log."""
 
     options: LogOptions
     rules: ChangeRules
     log: Compacted
     configurations: list[Configuration]
-    """The one in force, or the base of those in the log, then every later one known, oldest first."""
+    """The known configurations, oldest first. The first is the one in effect, or the one that precedes those in the log."""
 
     def __init__(self, node: NodeId, snapshot: Snapshot | None) -> None:
         self.node = node
         self.snapshot = snapshot
         self.commit = self.handed = snapshot.index if snapshot else 0
-        """`handed`: the commit index up to which entries were given out."""
+        """`delivered` is the index up to which committed entries have been passed to the driver."""
         self.unsaved = False
-        """The promise changed since the last batch."""
+        """True if the hard state has changed since the last batch."""
         self.promise_serial = 0
-        """The batch that holds the promise as it is."""
+        """The serial of the batch that contains the current hard state."""
         self.synced_serial = 0
         self.now = 0
-        """Ticks, all that elapsed: leases count these."""
+        """The total number of elapsed ticks. Leases use this clock."""
         self.timer = 0
-        """Ticks, one per turn at most: timers count these, so a stall of this process is nobody's silence."""
+        """A clock that advances by at most one tick per turn. Timers use it, so that a local stall is not mistaken for a silent peer."""
         self.out = Effects(1)
 
     @property
     @abstractmethod
     def leader(self) -> NodeId | None:
-        """Whom this node follows, itself if it leads."""
+        """The name of the current leader, which may be this node."""
 
     @property
     @abstractmethod
     def serving(self) -> Role | None:
-        """This node's role if it leads and may serve."""
+        """This node's role if it is the leader and ready to serve, otherwise None."""
 
     @property
     @abstractmethod
     def configuration(self) -> Configuration:
-        """The latest one known here that counts."""
+        """The latest configuration that applies on this node."""
 
     @abstractmethod
     def adopt_configurations(self, entries: Iterable[Entry]) -> None:
-        """Of these entries, those that change the members count from now on, as the engine's rules say."""
+        """Adopts the configurations among these entries, according to the engine's rules."""
 
     @abstractmethod
     def promise(self) -> Message:
-        """What must be durable before anything is answered under it."""
+        """Returns the hard state, which must be durable before any response that depends on it is sent."""
 
     @property
     def promise_durable(self) -> bool:
-        """Whether the promise, as it is now, would survive a crash."""
+        """True if the current hard state would survive a crash."""
         return not self.unsaved and self.promise_serial <= self.synced_serial
 
     def pass_time(self, elapsed: int, turns: int = 1) -> None:
         self.now += elapsed
-        # A turn that came late was our own stall, not the others' silence: it counts as one tick.
+        # A late turn means that this process stalled, not that the peers were silent, so it counts as one tick.
         self.timer += min(turns, elapsed)
 
     def is_covered(self, snapshot: Snapshot) -> bool:
-        """Whether ours stands for as much already."""
+        """Returns whether the current snapshot already covers as much as this one."""
         return self.snapshot is not None and snapshot.index <= self.snapshot.index
 
     def compact(self, snapshot: Snapshot) -> None:
-        """Our own snapshot is durable: drop what it stands for, less a margin for slow followers."""
+        """Drops the entries that a durable local snapshot covers, except for a margin for slow followers."""
         log, options = self.log, self.options
         self.snapshot = self.out.snapshot = snapshot
         log.compact(log.keep_from(snapshot.index, options.margin_entries, options.margin_bytes))
         self.note("compacted", index=snapshot.index, first=log.first)
 
-    # The batch being gathered
+    # The current batch
 
     def send(self, to: NodeId, message: Message) -> None:
         self.out.sends.append(Send(to, message))
@@ -157,37 +164,37 @@ class NodeState(ABC, Generic[Role]):
 
     @abstractmethod
     def note(self, kind: str, **fields: str | int | bool | None) -> None:
-        """For logs, metrics and scenarios, under the engine's word for a term."""
+        """Records an event for logs, metrics and scenarios, with the current term under the engine's name for it."""
 
 
 class LogState(NodeState[Role]):
-    """Of an engine whose followers' logs become like their leader's, entry by entry."""
+    """The node state of an engine in which followers copy the leader's log entry by entry."""
 
     log: Log
 
     def __init__(self, node: NodeId, members: Configuration, log_type: type[Log], snapshot: Snapshot | None, entries: list[Entry]) -> None:
         super().__init__(node, snapshot)
         base, base_term = (snapshot.index, snapshot.term) if snapshot else (0, 0)
-        # The margin below a snapshot is not kept across a restart: what it had replaced need not match it.
+        # The margin below a snapshot is not kept across a restart, because entries that the snapshot replaced may not match it.
         self.log = log_type(base, base_term, [entry for entry in entries if entry.index > base])
         self.configurations = [snapshot.configuration.proposed_in(snapshot.term) if snapshot else members]
         self.adopt_configurations(self.log.entries)
 
     @abstractmethod
     def own_term(self) -> int:
-        """In which this node proposes, if it leads."""
+        """Returns the term in which this node proposes if it is the leader."""
 
     def adopt_configurations(self, entries: Iterable[Entry]) -> None:
-        """Configurations among entries just appended: in force from now on."""
+        """Adopts the configurations among newly appended entries. They take effect immediately."""
         for entry in entries:
             if entry.kind == Kind.CONFIGURATION:
                 self.configurations.append(Configuration.decode(entry.data, entry.index).proposed_in(entry.term))
 
     def take_in(self, me: LeaderRole, term: int, data: bytes, token: Token) -> None:
-        """Append a proposal as the leader of `term`, or refuse it where there is no room."""
+        """Appends a proposal as the leader of `term`, or refuses it if it exceeds a limit."""
         size, options = len(data) + HEADER_SIZE, self.options
         if len(data) > options.entry_bytes_max:
-            self.refuse(token, Reason.TOO_LARGE, self.node, f"{len(data)} bytes; at most {options.entry_bytes_max}")
+            self.refuse(token, Reason.TOO_LARGE, self.node, f"{len(data)} bytes exceeds the limit of {options.entry_bytes_max}")
         elif me.uncommitted_bytes + size > options.uncommitted_bytes_max:
             self.refuse(token, Reason.OVERLOADED, self.node)
         else:
@@ -196,7 +203,7 @@ class LogState(NodeState[Role]):
             self.log.add(term, token, 0, data)
 
     def write_own(self, me: LeaderRole) -> None:
-        """What a leader appended in this turn goes to the log, packed once."""
+        """Packs the entries that the leader appended in this turn, and adds them to the batch."""
         log, out = self.log, self.out
         if log.last > log.written:
             out.entries = log.unwritten()
@@ -206,7 +213,7 @@ class LogState(NodeState[Role]):
                 me.batch_bytes = 0
 
     def write_received(self, blobs: Blobs) -> None:
-        """What came from a leader in this turn goes to the log, as the bytes that came if they will do."""
+        """Adds the entries that were received in this turn to the batch, reusing the received bytes if possible."""
         log, out = self.log, self.out
         if log.last > log.written:
             out.entries = log.unwritten()
@@ -215,7 +222,7 @@ class LogState(NodeState[Role]):
         blobs.clear()
 
     def close(self) -> Effects | None:
-        """End the batch; None if it holds nothing."""
+        """Ends the batch and returns its effects, or None if there are none."""
         self.log.free()
         out = self.out
         if self.commit > self.handed:
@@ -234,5 +241,8 @@ class LogState(NodeState[Role]):
 
 
 def lived_before(members: Configuration, promise: Message | None, snapshot: Snapshot | None, entries: list[Entry]) -> bool:
-    """Whether this node may have promised what it does not remember. A joiner may be one that lost its disk, and the promise with it."""
+    """Returns whether this node may have made a promise that it does not remember.
+
+    A joining node may have lost its disk, and its promises with it.
+    """
     return promise is not None or snapshot is not None or bool(entries) or not members.members

@@ -1,4 +1,4 @@
-"""The replicated log as engines share it: packing to bytes, and the log in memory."""
+"""The replicated log that the engines share: its binary encoding and its in-memory form."""
 
 from quorate.protocols.shared.log.memory import Log
 from quorate.protocols.shared.log.packing import HEADER_SIZE, Blobs, pack, packed_size, unpack

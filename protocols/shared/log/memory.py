@@ -1,13 +1,14 @@
-"""The log in memory: what follows the last dropped index, and how much of it is durable.
+"""The in-memory log: the entries after the last compacted index, and how many of them are durable.
 
-Rules kept here, for every engine that uses it:
-- an index is durable only when the batch that wrote *this* entry was synced. A truncation at i clips every batch still
-  in flight to i, so that the late sync of a batch that was overwritten meanwhile makes nothing durable (the ABA of
-  truncation against writes in flight);
-- entries are contiguous, and their terms never fall.
+The log maintains these invariants for every engine:
 
-Entries stand in blocks, which are freed one at a time after a compaction: to free the entries of a whole log at once would take
-0.1 s for a million of them, and every request would wait for that.
+- An index is durable only once the batch that wrote its *current* entry has been synced. A truncation at index i clips every in-flight
+  batch to i, so the late sync of a batch whose entries were overwritten makes nothing durable. This is the ABA problem between truncation
+  and in-flight writes.
+- Entries are contiguous, and their terms never decrease.
+
+Entries are stored in blocks, which are freed one at a time after a compaction. Freeing a million entries at once would take 0.1 s and delay
+every request.
 """
 
 from bisect import bisect_left, bisect_right
@@ -20,32 +21,32 @@ from quorate.protocols.shared.log.packing import HEADER_SIZE
 
 BLOCK_BITS = 10
 BLOCK_ENTRIES = 1 << BLOCK_BITS
-"""Of one block: freed in about 0.1 ms."""
+"""The number of entries in a block. Freeing one block takes about 0.1 ms."""
 _POSITION = BLOCK_ENTRIES - 1
-"""The low bits of an index, which are its position in its block."""
+"""The mask for the low bits of an index, which are its position within a block."""
 _ABSENT = Entry(0, 0, 0, 0, b"")
-"""Fills the first block of a log that begins in the middle of it."""
+"""A placeholder that pads the first block when the log begins in the middle of that block."""
 
 
 class Log:
-    """Entries base+1 .. last. Everything up to `base` lives in a snapshot."""
+    """The entries from base + 1 to last. A snapshot covers everything up to `base`."""
 
     __slots__ = ("_blocks", "_dropped", "_first_block", "base", "base_term", "durable", "last", "pending", "written")
 
     def __init__(self, base: int = 0, base_term: int = 0, entries: Sequence[Entry] = ()) -> None:
-        """`entries` come from a recovered log: they are durable."""
+        """Creates a log from recovered `entries`, which count as durable."""
         self.base = base
         self.base_term = base_term
         self.last = base
         self._dropped: list[list[Entry]] = []
-        """Blocks that nobody reads any more, until `free` has freed them."""
+        """Unused blocks that wait for `free` to release them."""
         self._begin(base + 1)
         self._append(entries)
         self.written = self.last
-        """Highest index handed out to be written."""
+        """The highest index that has been handed to storage."""
         self.durable = self.last
         self.pending: deque[tuple[int, int]] = deque()
-        """Batches in flight: (serial, last index it makes durable), both ascending."""
+        """The in-flight batches as (serial, last index that the batch makes durable). Both values ascend."""
         assert all(entry.index == index for index, entry in enumerate(entries, base + 1)), self
 
     def __repr__(self) -> str:
@@ -62,11 +63,11 @@ class Log:
 
     @property
     def entries(self) -> list[Entry]:
-        """All of them, in a new list."""
+        """All entries, as a new list."""
         return self.slice(self.base + 1, self.last)
 
     def term_at(self, index: int) -> int | None:
-        """None where the log does not reach: dropped, or not there yet."""
+        """Returns the term of the entry at `index`, or None if that entry has been compacted or does not exist yet."""
         if index == self.base:
             return self.base_term
         return self.get(index).term if self.base < index <= self.last else None
@@ -76,7 +77,7 @@ class Log:
         return self._blocks[(index >> BLOCK_BITS) - self._first_block][index & _POSITION]
 
     def slice(self, low: int, high: int) -> list[Entry]:
-        """Entries low .. high, both included; none if high < low."""
+        """Returns the entries from `low` to `high` inclusive. The list is empty if high < low."""
         assert self.base < low and high <= self.last, (self, low, high)
         if high < low:
             return []
@@ -91,7 +92,7 @@ class Log:
         return found
 
     def slice_bytes(self, low: int, bytes_max: int) -> list[Entry]:
-        """Entries from `low` on that pack into `bytes_max`; at least one."""
+        """Returns the entries from `low` on whose packed size fits in `bytes_max`, and always at least one entry."""
         assert self.base < low <= self.last, (self, low)
         found: list[Entry] = []
         size, at, start = 0, (low >> BLOCK_BITS) - self._first_block, low & _POSITION
@@ -106,7 +107,7 @@ class Log:
         return found
 
     def add(self, term: int, origin: int, kind: int, data: bytes) -> Entry:
-        """Append one new entry; the hot path of a leader."""
+        """Appends one new entry. This is the leader's hot path."""
         index = self.last + 1
         entry = Entry(index, term, origin, kind, data)
         if not index & _POSITION:
@@ -116,19 +117,22 @@ class Log:
         return entry
 
     def extend(self, entries: Sequence[Entry]) -> None:
-        """Append what another node's log holds next."""
+        """Appends entries that were received from another node."""
         assert entries[0].index == self.last + 1, (self, entries[0])
         assert entries[0].term >= self.last_term, (self, entries[0])
         self._append(entries)
         assert entries[-1].index == self.last, (self, entries[-1])
 
     def _begin(self, index: int) -> None:
-        """No entries, and the next one has this index."""
+        """Empties the log, so that the next entry has this index."""
         position = index & _POSITION
         self._blocks: list[list[Entry]] = [[_ABSENT] * position] if position else []
-        """Each but the last is full; an index has the same position in any block. The last one is full before the next is there."""
+        """The blocks of entries. All but the last are full, and a block is added only when the previous one is full.
+
+        The position of an index within its block does not depend on where the log begins.
+        """
         self._first_block = index >> BLOCK_BITS
-        """The number of the first block: its indexes, less their position, shifted by BLOCK_BITS."""
+        """The number of the first block, which is any of its indexes shifted right by BLOCK_BITS."""
 
     def _append(self, entries: Sequence[Entry]) -> None:
         blocks, position, count = self._blocks, (self.last + 1) & _POSITION, len(entries)
@@ -143,7 +147,7 @@ class Log:
         self.last += count
 
     def truncate(self, index: int) -> list[Entry]:
-        """Drop everything above `index`; gives what was dropped."""
+        """Removes and returns all entries above `index`."""
         assert self.base <= index < self.last, (self, index)
         dropped = self.slice(index + 1, self.last)
         at, position = ((index + 1) >> BLOCK_BITS) - self._first_block, (index + 1) & _POSITION
@@ -158,29 +162,29 @@ class Log:
         return dropped
 
     def clip(self, index: int) -> None:
-        """The sync of a batch in flight no longer makes anything durable above `index`: other entries will stand there."""
+        """Prevents in-flight batches from making anything above `index` durable, because other entries will be written there."""
         self.pending = deque((serial, min(last, index)) for serial, last in self.pending)
 
     def unwritten(self) -> list[Entry]:
-        """What no batch holds yet."""
+        """Returns the entries that are not in any batch yet."""
         return self.slice(self.written + 1, self.last)
 
     def mark_written(self, serial: int) -> None:
-        """The batch `serial` holds everything up to the last entry."""
+        """Records that the batch `serial` contains all remaining unwritten entries."""
         if self.last > self.written:
             self.written = self.last
             self.pending.append((serial, self.last))
 
     def synced(self, serial: int) -> bool:
-        """All batches up to `serial` are durable. Whether more of the log became durable by it."""
+        """Records that all batches up to `serial` are durable, and returns whether the durable index advanced."""
         pending, before = self.pending, self.durable
         while pending and pending[0][0] <= serial:
-            # A batch below the base: a snapshot overtook it.
+            # A batch ends below the base if a snapshot has overtaken it.
             self.durable = max(self.durable, min(pending.popleft()[1], self.last))
         return self.durable > before
 
     def compact(self, index: int) -> None:
-        """Drop everything up to `index`; `free` gives its memory back."""
+        """Drops all entries up to `index`. Their memory is released later by `free`."""
         assert self.base <= index <= self.durable, (self, index)
         term = self.term_at(index)
         assert term is not None, (self, index)
@@ -196,12 +200,12 @@ class Log:
         self.base, self.base_term = index, term
 
     def free(self) -> None:
-        """Give back the memory of one block of dropped entries, if there is one."""
+        """Releases the memory of one block of dropped entries, if there is one."""
         if self._dropped:
             self._dropped.pop()
 
     def reset(self, index: int, term: int) -> None:
-        """Start anew after a snapshot that is durable here."""
+        """Discards all entries and restarts the log after a durable snapshot."""
         self._dropped += self._blocks
         self._begin(index + 1)
         self.base, self.base_term = index, term
@@ -209,7 +213,10 @@ class Log:
         self.pending.clear()
 
     def keep_from(self, index: int, entries_max: int, bytes_max: int) -> int:
-        """The lowest index that may be dropped if, up to `index`, a margin of entries and bytes is kept: whichever is less."""
+        """Returns the index up to which the log may be compacted while keeping a margin of entries below `index`.
+
+        The margin is at most `entries_max` entries and at most `bytes_max` bytes.
+        """
         low = max(self.base, index - entries_max)
         size = 0
         for at in range(index, low, -1):
@@ -219,17 +226,17 @@ class Log:
         return low
 
     def first_of_term(self, index: int) -> int:
-        """The first index here whose term is that of `index`. Terms never fall, so halving finds it."""
+        """Returns the first index in the log that has the same term as `index`. Terms never decrease, so a binary search finds it."""
         term = self.term_at(index)
         assert term is not None, (self, index)
         return self.first + bisect_left(range(self.first, self.last + 1), term, key=lambda at: self.get(at).term)
 
     def last_at_most(self, term: int, index: int) -> int:
-        """The last index here whose (term, index) is at most that; the base if all are above."""
+        """Returns the last index whose (term, index) is at most the given pair, or the base if there is none."""
         return self.base + bisect_right(range(self.first, self.last + 1), (term, index), key=lambda at: (self.get(at).term, at))
 
     def last_of_term(self, term: int, at_most: int) -> int | None:
-        """The last index up to `at_most` whose term is `term`; None if there is none."""
+        """Returns the last index up to `at_most` whose term is `term`, or None if there is none."""
         end = max(self.base, min(at_most, self.last))
         found = self.base + bisect_right(range(self.first, end + 1), term, key=lambda at: self.get(at).term)
         if found > self.base and self.get(found).term == term:

@@ -1,8 +1,7 @@
-"""Entries as bytes: one blob a batch, packed once; the same object goes to every follower and to the log on disk.
+"""The binary encoding of entries. A batch is packed once, and the same blob goes to every follower and to the log on disk.
 
-Each entry is a header (index u64, term u64, origin u64, kind u8, length u32, little endian) and its data.
-
-Entries that came packed need not be packed again: what a follower received goes to its log as the same bytes.
+Each entry consists of a little-endian header (index u64, term u64, origin u64, kind u8, length u32) and its data. A follower writes the
+blobs that it receives to its log unchanged, without packing the entries again.
 """
 
 from collections.abc import Sequence
@@ -15,7 +14,7 @@ HEADER_SIZE = HEADER.size
 
 
 def packed_size(entry: Entry) -> int:
-    """Bytes that `entry` takes in a blob; what windows and log bounds count."""
+    """Returns the size of an entry in a blob, in bytes. Windows and log limits count this size."""
     return HEADER_SIZE + len(entry.data)
 
 
@@ -30,7 +29,7 @@ def pack(entries: Sequence[Entry]) -> bytes:
 
 
 def unpack(blob: bytes) -> list[Entry]:
-    """The entries of a blob. ValueError if it is cut or malformed."""
+    """Returns the entries in a blob. Raises ValueError if the blob is truncated or malformed."""
     header = HEADER.unpack_from
     entries: list[Entry] = []
     position, end = 0, len(blob)
@@ -42,14 +41,14 @@ def unpack(blob: bytes) -> list[Entry]:
             position += length
             entries.append(Entry(index, term, origin, kind, data))
     except error as problem:
-        raise ValueError(f"entry header cut at byte {position} of {end}") from problem
+        raise ValueError(f"truncated entry header at byte {position} of {end}") from problem
     if position != end:
-        raise ValueError(f"entry data ends at byte {position}, the blob at {end}")
+        raise ValueError(f"entry data ends at byte {position}, but the blob ends at byte {end}")
     return entries
 
 
 class Blobs:
-    """The blobs of one turn, as long as they follow each other without a gap."""
+    """The blobs that were received in one turn, kept for as long as they are contiguous."""
 
     __slots__ = ("_blobs", "_first", "_last")
 
@@ -58,7 +57,7 @@ class Blobs:
         self._first = self._last = 0
 
     def keep(self, blob: bytes, first: int, last: int) -> None:
-        """`blob` packs exactly the entries first .. last, or is empty where no blob does."""
+        """Keeps a blob that contains exactly the entries `first` to `last`. An empty `blob` means that there is no such blob."""
         if not blob or not self._blobs or self._last != first - 1:
             self._blobs.clear()
             self._first = first
@@ -70,7 +69,7 @@ class Blobs:
         self._blobs.clear()
 
     def take(self, first: int, last: int) -> bytes | None:
-        """Exactly the entries first .. last as they came; None if they must be packed."""
+        """Returns the entries `first` to `last` exactly as they were received, or None if they have to be packed again."""
         blobs, blob = self._blobs, None
         if blobs and self._first == first and self._last == last:
             blob = blobs[0] if len(blobs) == 1 else b"".join(blobs)

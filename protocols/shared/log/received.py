@@ -1,15 +1,15 @@
-"""Entries as peers send them, looked at before anything is done with them: whatever is wrong with them is an InvalidMessage."""
+"""Validates the entries that peers send before they are used. Any defect raises InvalidMessage."""
 
 from quorate.protocols.core import FAST, FAST_ROUND, PROPOSED_AGAIN, Configuration, Entry, InvalidMessage, Kind, original
 from quorate.protocols.shared.log.packing import unpack
 
 KINDS = frozenset(Kind)
 MARKS = {0: 0, PROPOSED_AGAIN: 8, FAST: FAST_ROUND.size}
-"""By what may stand beside a kind: how many bytes it takes of the data."""
+"""The number of data bytes that each flag in an entry's kind occupies."""
 
 
 def unpack_received(blob: bytes, *, marked: bool = False) -> list[Entry]:
-    """The entries of a blob, each of which is one that an engine can have made. `marked`: of one that proposes values again."""
+    """Returns the validated entries in a blob. `marked` allows the flags of engines that propose values again."""
     entries = _unpack(blob)
     for entry in entries:
         if entry.kind:
@@ -18,19 +18,22 @@ def unpack_received(blob: bytes, *, marked: bool = False) -> list[Entry]:
 
 
 def unpack_run(blob: bytes, after: int | None, lowest_term: int, highest_term: int) -> list[Entry]:
-    """Entries that follow `after` (None: any) without a gap, and whose terms never fall. The hot path of a follower: one look at each."""
+    """Returns the entries in a blob, after checking that they follow index `after` without a gap and that their terms never decrease.
+
+    If `after` is None, the first entry may have any index. This is the follower's hot path, so each entry is visited only once.
+    """
     entries = _unpack(blob)
     index = entries[0].index - 1 if after is None and entries else after or 0
     term = lowest_term
     for entry in entries:
         index += 1
         if entry.index != index or entry.term < term:
-            raise InvalidMessage(f"entry {entry.index} of term {entry.term} where {index} of term {term} or later should stand")
+            raise InvalidMessage(f"expected entry {index} of term {term} or later, got entry {entry.index} of term {entry.term}")
         term = entry.term
         if entry.kind:
             _check(entry, marked=False)
     if term > highest_term:
-        raise InvalidMessage(f"an entry of term {term} from a leader of term {highest_term}")
+        raise InvalidMessage(f"received an entry of term {term} from a leader of term {highest_term}")
     return entries
 
 
@@ -42,21 +45,23 @@ def _unpack(blob: bytes) -> list[Entry]:
 
 
 def unpack_votes(blob: bytes, first: int, last: int, highest_term: int, gap_max: int) -> list[Entry]:
-    """An acceptor's votes in the slots first .. last, in order. At most `gap_max` slots between two can be without one."""
+    """Returns an acceptor's votes for the slots `first` to `last`, in order. At most `gap_max` consecutive slots may have no vote."""
     votes = unpack_received(blob, marked=True)
     before = first - 1
     for vote in votes:
         if not before < vote.index <= min(last, before + 1 + gap_max) or vote.term > highest_term:
-            raise InvalidMessage(f"a vote in slot {vote.index}, ballot {vote.term}, after slot {before}, for ballot {highest_term}")
+            raise InvalidMessage(
+                f"invalid vote for slot {vote.index} in ballot {vote.term}, after slot {before} in a report for ballot {highest_term}"
+            )
         before = vote.index
     return votes
 
 
 def _check(entry: Entry, *, marked: bool) -> None:
-    """InvalidMessage if its kind is none, or its data not what its kind says."""
+    """Raises InvalidMessage if the entry's kind is unknown or its data does not match its kind."""
     mark = entry.kind & (PROPOSED_AGAIN | FAST)
     if entry.kind ^ mark not in KINDS or mark not in MARKS or (mark and not marked) or len(entry.data) < MARKS[mark]:
-        raise InvalidMessage(f"entry {entry.index} is of kind {entry.kind}, with {len(entry.data)} bytes")
+        raise InvalidMessage(f"entry {entry.index} has an invalid kind or length: kind {entry.kind}, {len(entry.data)} bytes")
     if entry.kind ^ mark == Kind.CONFIGURATION:
         try:
             configuration = Configuration.decode(original(entry).data, entry.index)
@@ -64,4 +69,4 @@ def _check(entry: Entry, *, marked: bool) -> None:
             raise InvalidMessage(f"entry {entry.index}: {problem}") from None
         count, numbers = len(configuration.members), {member.number for member in configuration.members}
         if not configuration.voters or len(numbers) < count or len(set(configuration.names)) < count:
-            raise InvalidMessage(f"entry {entry.index} names no voter, or a member twice")
+            raise InvalidMessage(f"the configuration in entry {entry.index} has no voter or has a duplicate member")

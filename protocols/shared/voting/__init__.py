@@ -1,16 +1,15 @@
-"""What engines share whose leaders are elected for terms by votes, each with the right to append to a log of (index, term).
+"""The code shared by engines that elect a leader for each term and keep a log of (index, term) entries.
 
-Raft's elections, membership, reads and snapshots do not depend on who moves the entries: Raft's leader pushes them, KRaft's followers
-fetch them. All of that stands here once, so that the two packages hold only their difference.
+Raft's elections, membership changes, reads and snapshots do not depend on how entries are replicated. A Raft leader pushes entries, while
+KRaft followers fetch them. The common code is here, so the two engine packages contain only their differences.
 
-    core         what of the one interface is the same in these engines
-    ballots      the promise (term and vote) and the four messages of elections
-    options      the figures, in ticks and bytes
-    rules        the safeguards, each one method
-    roles        pre-candidate, candidate, leader; the follower is the engine's own
-    state        identity, term and vote, the role
-    election     votes, pre-votes, priorities
-    succession   where roles change
-    commit_tracker  a leader's counting: commits, rounds, lease, check-quorum
-    handover     leadership transfer
+    core            the shared part of the Core interface
+    ballots         the hard state (term and vote) and the four election messages
+    options         the options, in ticks and bytes
+    rules           the safety rules, with one method per rule
+    state           identity, term, vote and roles; each engine extends the follower role
+    election        votes, pre-votes and priorities
+    transitions     role changes
+    commit_tracker  the leader's commit index, rounds, lease and check-quorum
+    handover        leadership transfer
 """

@@ -1,7 +1,7 @@
-"""What is persisted and said in elections: the promise, pre-votes and votes. Tags 1 to 5.
+"""The hard state and the messages of elections, with tags 1 to 5.
 
-Ongaro & Ousterhout 2014, figure 2; thesis 4.2.3 and 9.6 (pre-vote). KIP-595 and KIP-996 have the same four messages under the
-same rules, so KRaft speaks these too, with its epochs for terms and end offsets for last indexes.
+See Ongaro & Ousterhout 2014, figure 2, and the thesis, sections 4.2.3 and 9.6 (pre-vote). KIP-595 and KIP-996 define the same four messages
+with the same rules, so KRaft uses these too, with epochs as terms and end offsets as last indexes.
 """
 
 from quorate.protocols.core import Message, NodeId, message
@@ -9,7 +9,7 @@ from quorate.protocols.core import Message, NodeId, message
 
 @message(1)
 class HardState(Message):
-    """The promise: durable before anything is answered in this term. `vote` is "" while none was given."""
+    """The term and vote, which must be durable before any response in this term is sent. `vote` is "" until the node has voted."""
 
     term: int
     vote: NodeId
@@ -17,7 +17,7 @@ class HardState(Message):
 
 @message(2)
 class PreVote(Message):
-    """Would you vote for me in term + 1? Binds nobody, changes nothing."""
+    """Asks whether the receiver would vote for the sender in term + 1. It changes no state and commits the receiver to nothing."""
 
     term: int
     last_index: int
@@ -27,7 +27,7 @@ class PreVote(Message):
 
 @message(3)
 class PreVoteReply(Message):
-    """`asked` is the term of the request; `term` the answering node's own."""
+    """The response to `PreVote`. `asked` is the term of the request, and `term` is the responder's own term."""
 
     term: int
     asked: int
@@ -36,7 +36,7 @@ class PreVoteReply(Message):
 
 @message(4)
 class Vote(Message):
-    """Vote for me in `term`. `hand_over`: the leader itself sent me, its lease is dropped."""
+    """A request for a vote in `term`. `hand_over` is True if the leader has dropped its lease and asked the sender to take over."""
 
     term: int
     last_index: int

@@ -1,6 +1,6 @@
-"""A leader's commits: count what a majority holds and which rounds it answered, hold the lease, know its peers.
+"""A leader's bookkeeping: it tracks the peers, the commit index, the confirmed rounds and the lease.
 
-How its followers come by the log is each engine's own: Raft pushes, KRaft lets them fetch.
+Each engine defines how followers obtain entries. Raft pushes them, and KRaft lets followers fetch them.
 """
 
 from collections.abc import Callable
@@ -14,44 +14,43 @@ from quorate.protocols.shared.voting.state import Leader, Peer, TermState
 
 
 class CommitTracker(Followers[Leader[Peer]], Generic[Peer]):
-    """What does not depend on who moves the entries."""
+    """The leader's bookkeeping, which does not depend on how entries are replicated."""
 
     def __init__(self, state: TermState[Peer], new_peer: Callable[[int, int, CatchUp], Peer]) -> None:
-        """`new_peer` makes a peer of whom nothing is known, of (last index, timer tick, catch-up)."""
+        """Creates the tracker. `new_peer` builds the initial state of a peer from the last index, the timer tick and a `CatchUp`."""
         self.state = state
         self.new_peer = new_peer
 
     # Peers
 
     def meet_peers(self, me: Leader[Peer]) -> None:
-        """Know every member of the configuration in force. A removed one is kept until its removal is committed."""
+        """Starts tracking every member of the current configuration. A removed member is tracked until its removal is committed."""
         state = self.state
         for name in state.configuration.names:
             if name != state.node and name not in me.peers:
                 me.peers[name] = self.new_peer(state.log.last, state.timer, CatchUp(state.log.last, state.timer))
 
     def on_changed(self, me: Leader[Peer]) -> None:
-        """Another configuration is in force."""
         self.meet_peers(me)
         me.counting_due = True
-        # Majorities of the old configuration answered for the lease; the new one must do so anew.
+        # The lease was granted by a majority of the old configuration, so the new configuration must grant it again.
         me.lease_from = None
 
     def forget(self, me: Leader[Peer], name: NodeId) -> None:
-        """Another disk stands under this name."""
         me.peers.pop(name, None)
 
     def lacks(self, me: Leader[Peer], name: NodeId) -> str:
-        """Why the learner has not caught up; empty if it has."""
         state, peer = self.state, me.peers[name]
         if peer.catch_up.done(peer.match, state.log.last, state.timer, state.options.election_ticks):
             return ""
-        return f"{name} holds {peer.match} of {state.log.last} entries"
+        return f"{name} has replicated {peer.match} of {state.log.last} entries"
 
     # Counting
 
     def count_commits(self, me: Leader[Peer]) -> None:
-        """Commit what a majority of voters holds durably, if it is of our own term."""
+        """Advances the commit index to the highest entry that is durable on a majority of voters, if that entry is from the
+        current term.
+        """
         if not me.counting_due:
             return
         me.counting_due = False
@@ -70,17 +69,17 @@ class CommitTracker(Followers[Leader[Peer]], Generic[Peer]):
         me.count_rounds(self.state.configuration.voters, me.peers, self.state)
 
     def open_round(self, me: Leader[Peer], round_: int) -> None:
-        """A round is sent to everybody."""
+        """Records that a round is being sent to all peers."""
         state = self.state
         every = state.options.heartbeat_ticks
         me.open_round(round_, state.now, every - (state.now % every if state.options.heartbeats_aligned else 0))
 
     def has_lease(self, me: Leader[Peer]) -> bool:
-        """Whether no other leader can have been elected yet, while clocks keep their bound."""
+        """Returns whether no other leader can have been elected yet, provided that clock drift is within its bound."""
         return me.has_lease(self.state.configuration.voters, self.state)
 
     def has_lost_quorum(self, me: Leader[Peer]) -> bool:
-        """Check-quorum: no majority answered within an election timeout."""
+        """Returns whether no majority has responded within an election timeout (check-quorum)."""
         state = self.state
         timer, peers, node = state.timer, me.peers, state.node
         voters = state.configuration.voters

@@ -1,6 +1,6 @@
-"""The part of a core that does not depend on who moves the entries: elections, requests, snapshots, the turn.
+"""The part of a core that does not depend on how entries are replicated: elections, requests, snapshots and the end of a turn.
 
-Raft and KRaft build on it; what they write themselves is how entries, and the word that somebody leads, come to the followers.
+Raft and KRaft build on it. They only define how entries and heartbeats reach the followers.
 """
 
 from abc import ABC, abstractmethod
@@ -24,7 +24,7 @@ from quorate.protocols.shared.voting.succession import Succession
 
 
 class Leading(Rounds[Leader[Peer]], Generic[Peer]):
-    """An engine's leader at work: how it brings entries to its followers."""
+    """The leader side of an engine's replication."""
 
     def __init__(self, commits: CommitTracker[Peer]) -> None:
         self.commits = commits
@@ -37,42 +37,44 @@ class Leading(Rounds[Leader[Peer]], Generic[Peer]):
 
     @abstractmethod
     def replicate(self, me: Leader[Peer], batch: list[Entry], packed: bytes) -> None:
-        """The turn's messages. `batch` is what the log is about to be given, `packed` its bytes."""
+        """Sends the messages of this turn. `batch` holds the entries that are about to be written to the log, and `packed` is their
+        encoding.
+        """
 
     @abstractmethod
     def dismiss(self, me: Leader[Peer], name: NodeId, peer: Peer) -> None:
-        """The peer's removal is committed: the last message to it."""
+        """Sends the last message to a peer whose removal has been committed."""
 
     @abstractmethod
     def resign(self, me: Leader[Peer]) -> None:
-        """Our own removal is committed: let one of the voters take over without waiting for a timeout (3.10, 4.2.2)."""
+        """Lets a voter take over without waiting for a timeout, after this leader's removal has been committed (3.10, 4.2.2)."""
 
     @abstractmethod
     def on_unreachable(self, me: Leader[Peer], peer_name: NodeId) -> None:
-        """The connection to that peer broke."""
+        """Handles a lost connection to a peer."""
 
     @abstractmethod
     def on_transferred(self, me: Leader[Peer], to: NodeId, index: int, *, ok: bool) -> None:
-        """The transfer of the snapshot that ends at `index` is over."""
+        """Handles the result of transferring the snapshot that ends at `index`."""
 
 
 class Following(ABC):
-    """An engine's follower at work: how it takes in entries."""
+    """The follower side of an engine's replication."""
 
     @abstractmethod
     def flush(self) -> None:
-        """The turn's message to the leader."""
+        """Sends this turn's message to the leader."""
 
     @abstractmethod
     def installed(self) -> None:
-        """A snapshot was taken in, or refused because it came late."""
+        """Resumes replication after a snapshot was installed, or was rejected as outdated."""
 
 
 class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
-    """One node; its engine says how it leads and how it follows."""
+    """One node of an engine with terms. The engine supplies the leader and follower sides of replication."""
 
     from_leader: tuple[type[Message], ...]
-    """What only the leader of its term says."""
+    """The message types that only the leader of a term sends."""
 
     def __init__(
         self,
@@ -84,7 +86,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         following: Following,
         follower: Callable[[NodeId | None], Follower],
     ) -> None:
-        """`follower` makes the engine's follower of a leader, or of nobody."""
+        """Creates the core. `follower` builds the engine's follower role for a given leader, or for None."""
         self.state: TermState[Peer] = state
         self.commits = commits
         self.snapshots = snapshots
@@ -104,7 +106,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
     # Elections and reads
 
     def hear(self, sender: NodeId, message: Message) -> None:
-        """A message that every engine with terms knows."""
+        """Handles the election and read messages that all engines with terms share."""
         state = self.state
         match message:
             case ReadIndex():
@@ -137,7 +139,10 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
             self.succession.become_follower(state.term, None)
 
     def is_of_our_term(self, sender: NodeId, term: int, message: Message) -> bool:
-        """Follow a higher term. Tell of ours whoever speaks in a lower one: a leader would else be kept waiting for ever by pre-vote."""
+        """Returns whether a message should be processed, and adopts its term if that is higher.
+
+        The sender of a lower term is notified of the current one. Otherwise pre-vote could keep a leader waiting forever.
+        """
         state = self.state
         if term > state.term:
             check_term(term, state.term)
@@ -152,7 +157,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
 
     @abstractmethod
     def tell_term(self, sender: NodeId, message: Message) -> None:
-        """This message is of a lower term: let its sender know of ours, if it must."""
+        """Notifies the sender of a message with a lower term of the current term, if the message type requires it."""
 
     def unreachable(self, peer: NodeId) -> None:
         role, following = self.state.role, self.state.following
@@ -183,10 +188,10 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
     def received(self, sender: NodeId, snapshot: Snapshot) -> None:
         state = self.state
         if snapshot.term > state.term:
-            # Begun for a node that has lost its disk since: a log is never ahead of the term that is durable with it.
+            # The transfer began before this node lost its disk. A log must never be ahead of the term that is stored with it.
             self.succession.become_follower(snapshot.term, None)
         if isinstance(state.role, Leader):
-            return  # a leader lacks nothing
+            return  # A leader never needs a snapshot.
         if state.rules.may_install(snapshot.index, state.commit):
             self.snapshots.install(snapshot)
         self.following.installed()
@@ -195,7 +200,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         if isinstance(self.state.role, Leader):
             self.leading.on_transferred(self.state.role, to, snapshot.index, ok=ok)
 
-    # The end of a turn: everything that arrived in it shares one batch in the log and one message per follower
+    # The end of a turn. All events of a turn share one log batch and one message per follower.
 
     def take(self) -> Effects | None:
         role = self.state.role
@@ -208,7 +213,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         return self.state.close()
 
     def _lead(self, me: Leader[Peer]) -> bool:
-        """Whether this leader's removal is committed: it led until now."""
+        """Ends a leader's turn. Returns whether its own removal has been committed, in which case it must step down."""
         state = self.state
         self.commits.count_commits(me)
         removed = self.outcomes.report()
@@ -227,7 +232,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         return removed
 
     def _follow(self) -> None:
-        """Everybody else's turn."""
+        """Ends the turn of a node that is not the leader."""
         state = self.state
         if state.following is not None:
             self.following.flush()
@@ -235,11 +240,13 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         self.outcomes.report()
         state.write_received(self.snapshots.blobs)
 
-    # How long this node may be left alone, so that whoever hosts a thousand idle groups need not tick each of them a hundred times a second
+    # Idle time, which saves a host with a thousand idle groups from ticking each of them a hundred times per second
 
     def idle_ticks(self) -> int:
-        """The first tick that may do something if nothing arrives before it, but for what the engine's leader does for its peers. Never
-        later than the tick at which a node that is ticked all along would act; sooner does no harm."""
+        """Returns the number of ticks until this node may act if no event arrives, ignoring the engine's own replication timers.
+
+        The result is never later than the tick at which a continuously ticked node would act. An earlier tick is harmless.
+        """
         state, elections = self.state, self.elections
         if elections.promises.fresh or self.reads.waiting_count or self.handover.running is not None:
             return 1
@@ -249,7 +256,9 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         return max(1, elections.timeout - (state.timer - elections.since))
 
     def _quorum_ticks(self, me: Leader[Peer]) -> int:
-        """Until check-quorum would end this leadership. A learner that is to vote is looked at with every tick."""
+        """Returns the number of ticks until check-quorum would depose this leader. A learner that awaits promotion is checked on every
+        tick.
+        """
         state = self.state
         timer, peers = state.timer, me.peers
         heard: list[int] = []

@@ -1,9 +1,10 @@
-"""Elections: when a node may try, and whom it votes for.
+"""Elections: when a node may campaign, and which candidate it votes for.
 
-Votes: first come, first served, one per term, to logs at least as up to date (thesis 3.4, 3.6.1). Pre-vote, stickiness and
-check-quorum keep a node that lost the leader alone from deposing it (4.2.3, 6.2, 9.6). The timers are those of
-protocols/shared/election_timer.
-Priorities follow JRaft: who ranks lower stands back, less with each timeout.
+A node grants one vote per term, to the first candidate whose log is at least as up to date as its own (thesis 3.4, 3.6.1). Pre-vote, leader
+stickiness and check-quorum prevent a single node that has lost contact with the leader from deposing it (4.2.3, 6.2, 9.6). The timers are
+in protocols/shared/election_timer.
+
+Priorities follow JRaft: a node whose priority is below the target does not campaign, and the target decreases with each timeout.
 """
 
 from typing import Generic
@@ -15,13 +16,13 @@ from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, Vote,
 from quorate.protocols.shared.voting.options import NEVER_ELECTED
 from quorate.protocols.shared.voting.state import Candidate, Peer, PreCandidate, TermState
 
-# JRaft lets the target fall by at least this much, or by a fifth of it.
+# As in JRaft, the target decreases by a fifth, but by at least this much.
 PRIORITY_STEP_MIN = 10
 PRIORITY_STEP_PART = 5
 
 
 class Elections(ElectionTimer, Generic[Peer]):
-    """Votes of one node, and when it asks for them."""
+    """Requests and grants the votes of one node."""
 
     def __init__(self, state: TermState[Peer]) -> None:
         self.target_priority = state.options.target_priority
@@ -37,21 +38,22 @@ class Elections(ElectionTimer, Generic[Peer]):
         self.target_priority = self.state.options.target_priority
 
     def ignores(self, vote: Vote) -> bool:
-        """A vote request that is not even looked at, its term neither; unless the leader itself caused it."""
+        """Returns whether a vote request, including its term, is ignored. A request that results from a leadership transfer never is."""
         return not vote.hand_over and (self.is_sticky() or self.promises.bind)
 
-    # Trying
+    # Campaigning
 
     def may_campaign(self, *, hand_over: bool = False) -> bool:
-        """Whether this node could lead: a voter of the configuration in force, not excluded, bound to no lease.
+        """Returns whether this node is a voter, is eligible by its priority, and is not bound by a lease promise.
 
-        The configuration in force is always the log's latest, so there is no unapplied one to campaign with.
+        The configuration in effect is always the latest one in the log, so a node never campaigns with an unapplied configuration.
         """
         state = self.state
         latest = state.configuration
-        # A voter that its latest configuration leaves out may be the only one to hold it: until that commits, it must
-        # be able to lead, not counting itself (4.2.2). Changes are alone, so the one before the latest is committed,
-        # whether this node knows it or not: after a restart it knows no commit index, and a joiner's first is empty.
+        # A voter that the latest configuration removes may be the only node that has that configuration. Until the change commits, it must
+        # be able to lead, without counting its own vote (4.2.2). Changes happen one at a time, so the previous configuration is committed
+        # even if this node does not know that. After a restart it has no commit index, and the first configuration of a joining node is
+        # empty.
         node, disk = state.node, state.options.storage
         voter = latest.has_voter(node, disk) or (latest.index > state.commit and state.configurations[-2].has_voter(node, disk))
         if not voter or state.options.priority == NEVER_ELECTED:
@@ -59,7 +61,9 @@ class Elections(ElectionTimer, Generic[Peer]):
         return hand_over or not self.promises.bind
 
     def outranks(self) -> bool:
-        """JRaft: whether this node's priority reaches the target, which falls with each timeout, never below 1."""
+        """Returns whether this node's priority reaches the target. If it does not, the target is lowered, but never below 1 (as
+        in JRaft).
+        """
         options = self.state.options
         if options.priority < NEVER_ELECTED or options.priority >= self.target_priority:
             return True
@@ -68,11 +72,11 @@ class Elections(ElectionTimer, Generic[Peer]):
         return False
 
     def position(self) -> tuple[int, int]:
-        """(last term, last index): what logs are compared by."""
+        """Returns (last term, last index), by which logs are compared."""
         return self.state.log.last_term, self.state.log.last
 
     def ask_pre_votes(self, me: PreCandidate) -> bool:
-        """Ask all other voters. Whether nobody else need be asked."""
+        """Sends a pre-vote request to all other voters. Returns whether this node's own vote is already a majority."""
         state = self.state
         last_term, last_index = self.position()
         message = PreVote(state.term, last_index, last_term, state.options.priority)
@@ -82,8 +86,11 @@ class Elections(ElectionTimer, Generic[Peer]):
         return self.has_won(me)
 
     def ask_votes(self, me: Candidate) -> None:
-        """Ask all other voters, once term, vote and log are durable: a request that outlived them would win votes, for what
-        this node lost in a crash, in a term that it would then enter a second time."""
+        """Requests votes from all other voters once the term, the vote and the log are durable.
+
+        A request that was sent earlier could survive a crash. It would win votes for entries that this node has lost, in a term that the
+        node would then enter a second time.
+        """
         state = self.state
         last_term, last_index = self.position()
         message = Vote(state.term, last_index, last_term, me.hand_over)
@@ -98,21 +105,21 @@ class Elections(ElectionTimer, Generic[Peer]):
         return self.state.rules.count_votes(me.votes, configuration) >= majority(len(configuration.voters))
 
     def has_lost(self, me: PreCandidate | Candidate) -> bool:
-        """A majority refused: waiting longer is of no use."""
+        """Returns whether a majority has refused, so that there is no point in waiting."""
         voters = self.state.configuration.voters
         return len(me.refusals & voters) >= majority(len(voters))
 
     def count(self, me: PreCandidate | Candidate, sender: NodeId, *, granted: bool) -> None:
-        """Note one answer."""
+        """Records one response."""
         if granted:
             me.votes[sender] = me.votes.get(sender, 0) + 1
         else:
             me.refusals.add(sender)
 
-    # Answering
+    # Voting
 
     def on_pre_vote(self, sender: NodeId, message: PreVote) -> bool:
-        """Answer as one would a vote in term + 1, without changing anything. Whether to yield to the sender."""
+        """Responds as it would to a vote request in term + 1, without changing any state. Returns whether to yield to the sender."""
         state = self.state
         granted = (
             message.term >= state.term
@@ -128,8 +135,10 @@ class Elections(ElectionTimer, Generic[Peer]):
         return granted and self._yields_to(sender, message)
 
     def _yields_to(self, sender: NodeId, message: PreVote) -> bool:
-        """Two who ask at once would split the votes: the lesser stands back, but never twice in a row, since the other
-        may be one that can speak but not hear."""
+        """Returns whether this pre-candidate should yield to another one, which avoids a split vote.
+
+        The lower-ranked node yields, but never twice in a row, because the other node may be able to send but not to receive.
+        """
         state = self.state
         if not isinstance(state.role, PreCandidate) or self.yielded:
             return False
@@ -137,7 +146,7 @@ class Elections(ElectionTimer, Generic[Peer]):
         return (message.last_term, message.last_index, message.priority, sender) > ours
 
     def on_vote(self, sender: NodeId, message: Vote) -> bool:
-        """The request is of our term. Whether we vote for the sender."""
+        """Handles a vote request for the current term, and returns whether the vote was granted."""
         state = self.state
         granted = (
             state.rules.may_grant(state.vote, sender)

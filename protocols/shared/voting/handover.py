@@ -1,4 +1,4 @@
-"""Leadership transfer between terms: bring the target up to date, drop the lease, dismiss it (TimeoutNow, or EndQuorumEpoch in KRaft)."""
+"""Leadership transfer between terms: bring the target up to date, drop the lease, and send TimeoutNow (EndQuorumEpoch in KRaft)."""
 
 from collections.abc import Callable
 from typing import Generic
@@ -9,7 +9,7 @@ from quorate.protocols.shared.voting.state import Leader, Peer, TermState
 
 
 class Handover(LeadershipTransfer, Generic[Peer]):
-    """How the target comes to lead."""
+    """Carries out a leadership transfer in Raft or KRaft."""
 
     def __init__(self, state: TermState[Peer], send: Callable[[NodeId], None]) -> None:
         super().__init__(state)
@@ -18,7 +18,9 @@ class Handover(LeadershipTransfer, Generic[Peer]):
         """Tells a voter to start an election at once."""
 
     def advance(self, me: Leader[Peer]) -> None:
-        """Once a turn: the target is told when it holds the whole log; again with each heartbeat interval."""
+        """Tells the target to take over once it has the whole log, and repeats that in each heartbeat interval. This is called once per
+        turn.
+        """
         running, state = self.running, self.state
         if running is None:
             return
@@ -30,7 +32,7 @@ class Handover(LeadershipTransfer, Generic[Peer]):
             self.dismiss(me, running.to)
 
     def dismiss(self, me: Leader[Peer], to: NodeId) -> None:
-        """Let `to` start an election now, which no promise to our lease will delay: so there is no lease any more."""
+        """Tells `to` to start an election immediately. Lease promises do not delay that election, so the lease is dropped."""
         if self.state.rules.drops_lease_before_hand_over():
             me.lease_forfeited = True
         self.send(to)

@@ -1,9 +1,9 @@
-"""What the parts of a node share: identity, persistent state, clocks, and the effects being gathered.
+"""The state that the components of a node share: identity, persistent state, clocks and pending effects.
 
-Persistent (durable before it is answered): term, vote, log. All else is rebuilt after a restart; the commit index
-starts at the snapshot. Figure 3.1 of Ongaro's thesis.
+The term, the vote and the log are persistent, and are durable before any response depends on them. Everything else is rebuilt after a
+restart, and the commit index starts at the snapshot. See figure 3.1 of Ongaro's thesis.
 
-Each role holds only its own state, so that a follower cannot have votes.
+Each role holds only its own state, so a follower cannot have votes, for example.
 """
 
 from dataclasses import dataclass, field
@@ -19,22 +19,22 @@ from quorate.protocols.shared.voting.options import TermOptions
 from quorate.protocols.shared.voting.rules import TermRules
 
 Peer = TypeVar("Peer", bound=HeardPeer)
-"""What the engine's leader knows of a follower."""
+"""The type in which the engine's leader tracks a follower."""
 
 
 @dataclass(slots=True)
 class Follower:
-    """Engines add what theirs must remember."""
+    """The follower role, to which each engine adds its own fields."""
 
     leader: NodeId | None = None
 
 
 @dataclass(slots=True)
 class PreCandidate:
-    """Asks whether an election could be won, in no new term."""
+    """A node that checks whether it could win an election, without starting a new term."""
 
     votes: dict[NodeId, int] = field(default_factory=dict)
-    """How often each node's grant arrived."""
+    """The number of grants received from each node."""
     refusals: set[NodeId] = field(default_factory=set)
 
 
@@ -42,27 +42,29 @@ class PreCandidate:
 class Candidate:
     hand_over: bool
     votes: dict[NodeId, int] = field(default_factory=dict)
-    """Its own is missing until it is durable."""
+    """The number of grants received from each node. The candidate's own vote is added once it is durable."""
     refusals: set[NodeId] = field(default_factory=set)
 
 
 @dataclass(slots=True)
 class Leader(Leadership, Generic[Peer]):
-    """`first_index` is where its own term begins: nothing is committed by counting below it."""
+    """The leader role. `first_index` is the first index of its term, and no lower entry is committed by counting replicas."""
 
     peers: dict[NodeId, Peer] = field(default_factory=dict)
     counting_due: bool = False
-    """Something was acknowledged since the last count."""
+    """True if an acknowledgement has arrived since the commit index was last computed."""
 
 
 CAMPAIGNING = (PreCandidate, Candidate)
 NOT_FOLLOWING = (Leader, PreCandidate, Candidate)
-"""Tuples, for isinstance builds a union anew with each call, and these are asked for with every message."""
+"""These are tuples because they are checked for every message, and a union would be rebuilt in each `isinstance` call."""
 
 
 class TermState(LogState[Leader[Peer]], ElectedState[Leader[Peer]], Generic[Peer]):
-    """One node's state, of an engine that extends the options, the rules and the follower. Parts read it freely; roles
-    change in the succession only."""
+    """The state of one node. Each engine extends the options, the rules and the follower role.
+
+    All components may read the state, but only `RoleTransitions` changes the role.
+    """
 
     def __init__(
         self,
@@ -111,7 +113,7 @@ class TermState(LogState[Leader[Peer]], ElectedState[Leader[Peer]], Generic[Peer
 
     @property
     def status(self) -> Status:
-        """The node at a glance, for people and metrics."""
+        """A summary of the node's state, for operators and metrics."""
         log, role = self.log, self.role
         progress: dict[NodeId, Progress] = {}
         match role:

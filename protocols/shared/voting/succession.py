@@ -1,7 +1,7 @@
-"""Succession: from a leader that is lost to the next one. Roles change here only.
+"""Role transitions, from the loss of a leader to the election of the next one. Roles change only in this module.
 
-Raft's elections (Ongaro's thesis 3.4, 3.10, 9.6), which KIP-595 and KIP-996 took over for KRaft. Rule kept here: a leader exists only with
-a durable term, so whatever it sends is under a term and a vote that survive a crash.
+These are Raft's elections (Ongaro's thesis 3.4, 3.10, 9.6), which KIP-595 and KIP-996 adopted for KRaft. A node becomes the leader only
+after its term is durable, so everything it sends has a term and a vote that survive a crash.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ from quorate.protocols.shared.voting.state import NOT_FOLLOWING, Candidate, Foll
 
 
 class Succession(Generic[Peer]):
-    """The beginnings of roles, and what leads from one to the next."""
+    """Moves a node between the follower, pre-candidate, candidate and leader roles."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class Succession(Generic[Peer]):
         reads: Reads[Leader[Peer]],
         follower: Callable[[NodeId | None], Follower],
     ) -> None:
-        """`follower` makes the engine's follower of a leader, or of nobody."""
+        """Creates the component. `follower` builds the engine's follower role for a given leader, or for None."""
         self.state = state
         self.elections = elections
         self.commits = commits
@@ -38,12 +38,12 @@ class Succession(Generic[Peer]):
         self.reads = reads
         self.follower = follower
         self.led_terms: set[int] = set()
-        """Terms that this incarnation led: what it proposed in them is its own."""
+        """The terms in which this incarnation was the leader. The proposals of those terms are its own."""
 
-    # What leads to an election
+    # Events that lead to an election
 
     def tick(self) -> bool:
-        """A tick passed. Whether this leader must leave: no quorum answers it."""
+        """Handles a tick. Returns whether this node is a leader that must step down because no quorum responds."""
         timed_out = self.elections.tick()
         self.reads.tick()
         self.handover.tick()
@@ -55,7 +55,7 @@ class Succession(Generic[Peer]):
         return False
 
     def on_timeout(self) -> None:
-        """No leader was heard for an election timeout, or shortly after its connection broke."""
+        """Handles an election timeout, or the shorter timeout that follows a lost connection to the leader."""
         elections = self.elections
         elections.heard = None
         if not elections.may_campaign() or not elections.outranks():
@@ -67,14 +67,14 @@ class Succession(Generic[Peer]):
             self.become_candidate(hand_over=False)
 
     def on_dismissed(self) -> None:
-        """The leader hands over to this node."""
+        """Starts an election because the leader is transferring leadership to this node."""
         if self.elections.may_campaign(hand_over=True):
             self.become_candidate(hand_over=True)
         elif self.state.options.priority == NEVER_ELECTED:
             self.state.note("transfer_declined")
 
     def on_synced(self, serial: int) -> None:
-        """All batches up to `serial` are durable, our own vote perhaps among them."""
+        """Records that all batches up to `serial` are durable. They may include this node's own vote."""
         state = self.state
         state.synced_serial = max(state.synced_serial, serial)
         more = state.log.synced(serial)
@@ -85,16 +85,16 @@ class Succession(Generic[Peer]):
             self.on_votes(role)
 
     def follow(self, leader: NodeId) -> None:
-        """A message of our term from its leader."""
+        """Follows the leader that sent a message in the current term."""
         following = self.state.following
         if following is None or following.leader != leader:
             if following is not None and following.leader is not None:
-                raise InvalidMessage(f"{leader} leads term {self.state.term}, as {following.leader} does")
+                raise InvalidMessage(f"{leader} claims to be the leader of term {self.state.term}, but {following.leader} is its leader")
             self.become_follower(self.state.term, leader)
         self.elections.leader_heard()
 
     def stand_back(self) -> None:
-        """Another asks for the same, with the better claim: stand back for one attempt."""
+        """Skips one attempt in favour of a higher-ranked pre-candidate."""
         self.become_follower(self.state.term, None)
         self.elections.yielded = True
         self.elections.restart_timer_quickly()
@@ -113,8 +113,10 @@ class Succession(Generic[Peer]):
             self.elections.restart_timer_quickly()
 
     def on_votes(self, me: Candidate) -> None:
-        """Count, whenever a vote arrived or our own became durable: a leader's own vote is among the majority, so that
-        whatever it sends is under a term that is durable here."""
+        """Counts the votes whenever one arrives or this node's own vote becomes durable.
+
+        A leader's own vote is always part of its majority, so everything it sends has a term that is durable on this node.
+        """
         state = self.state
         if state.rules.own_vote_counts(durable=state.promise_durable):
             me.votes[state.node] = 1
